@@ -237,6 +237,13 @@ impl fmt::Display for PercentEncoded<'_> {
     }
 }
 
+/// Whether the part of a URL after `?` looks like that of a blocking query. A guess that is cheap enough for every request:
+/// nothing is decoded or validated.
+pub fn is_likely_blocking(raw: &str) -> bool {
+    let mut pairs = raw.split('&').filter_map(|part| part.split_once('='));
+    pairs.any(|(name, value)| matches!(name, "index" | "hash") && !matches!(value, "" | "0"))
+}
+
 /// A text as Go encodes it in a query, where a blank becomes `+`.
 fn encode_query_text(text: &str) -> String {
     PercentEncoded(text).to_string().replace("%20", "+")
@@ -307,6 +314,12 @@ mod tests {
         assert_eq!(mode("consistent="), Some(ReadConsistency::Consistent));
         assert_eq!(mode("max_stale=5s"), Some(ReadConsistency::Stale));
         assert_eq!(mode("max_stale=0s"), None);
+    }
+
+    #[test]
+    fn a_query_blocks_on_an_index_or_a_hash() {
+        assert!(["index=7", "stale&wait=1s&index=10", "hash=ab"].into_iter().all(is_likely_blocking));
+        assert!(!["", "index", "index=", "index=0&wait=1s", "filter=index=7"].into_iter().any(is_likely_blocking));
     }
 
     #[test]

@@ -91,10 +91,10 @@ impl HttpService {
         self.authorizer.default_policy().is_some()
     }
 
-    /// Answers a request.
-    pub async fn answer(self: &Arc<Self>, request: Request) -> Response {
+    /// Answers a request, and may leave an empty one in its place.
+    pub async fn answer(self: &Arc<Self>, request: &mut Request) -> Response {
         let gzip_for = takes_gzip(request.headers()).then(|| self.rendering_client(request.extensions()));
-        let mut response = match self.plans.answer(self, &request) {
+        let mut response = match self.plans.answer(self, request) {
             Some(answer) => {
                 let response = answer.await;
                 log_error(&response, request.method(), request.uri());
@@ -121,13 +121,13 @@ impl HttpService {
         response
     }
 
-    async fn answer_by_route(self: &Arc<Self>, method: &Method, mut request: Request) -> Response {
-        let prepared = self.prepare_request(&mut request);
+    async fn answer_by_route(self: &Arc<Self>, method: &Method, request: &mut Request) -> Response {
+        let prepared = self.prepare_request(request);
         if let Some(response) = prepared.unwrap_or_else(|error| Some(error_response(error))) {
             drain_refused_body(request.body_mut()).await;
             return response;
         }
-        let Ok(response) = self.routes.clone().call(request).await;
+        let Ok(response) = self.routes.clone().call(std::mem::take(request)).await;
         match response.headers().get(ALLOW) {
             Some(handled) => method_response(method, handled),
             None => response,
@@ -285,8 +285,8 @@ mod tests {
     }
 
     async fn ask(method: &str, uri: &str) -> (u16, HeaderMap, String) {
-        let request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
-        let (head, body) = service().answer(request).await.into_parts();
+        let mut request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
+        let (head, body) = service().answer(&mut request).await.into_parts();
         let body: Bytes = to_bytes(body, usize::MAX).await.unwrap();
         (head.status.as_u16(), head.headers, String::from_utf8(body.to_vec()).unwrap())
     }
@@ -294,8 +294,8 @@ mod tests {
     /// Each blocking query holds this for as long as it waits.
     #[test]
     fn what_answers_a_request_is_small() {
-        let request = Request::new(Body::empty());
-        assert!(size_of_val(&service().answer(request)) <= 1024);
+        let mut request = Request::new(Body::empty());
+        assert!(size_of_val(&service().answer(&mut request)) <= 1024);
     }
 
     #[tokio::test]

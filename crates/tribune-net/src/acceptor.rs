@@ -1,40 +1,38 @@
 //! The accept loop: admission, the handshake, limits on what a connection may do, and the graceful end.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use http::Version;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use metrics::Counter;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::call::{IoStream, TwoWayTransport, run_reverse_connection};
 use crate::certificate_verifier::ClientAuth;
 use crate::certificates::{TlsCredentials, TlsError};
-use crate::connection_activity::{ConnectionActivity, ConnectionTimeout, observe_reads};
+use crate::client_stream::ClientStream;
+use crate::connection_activity::{ConnectionActivity, ConnectionTimeout};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::connection_service::{ClearText, ClientAddress, ConnectionService, RequestHandler, SharedHandler};
 use crate::handshake::{self, AcceptorTls, HandshakeError};
+use crate::http_server::HttpServer;
 use crate::identity::{PeerIdentity, PeerRole};
 use crate::limits::AcceptorLimits;
 use crate::listener::{AcceptedStream, Listener};
+use crate::long_poll::LongPollPredicate;
 use crate::memory::MemoryShare;
-use crate::outgoing_body::{StreamExecutor, wait_for_stall, with_stall_detection};
+use crate::outgoing_body::{wait_for_stall, with_stall_detection};
 use crate::refusal;
 use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
-use crate::request_line::EscapedRequestLines;
 
 /// How long no connection is accepted when the system has no more file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -57,6 +55,7 @@ pub struct Acceptor {
     is_tls_optional: bool,
     reverse_transport: Option<TwoWayTransport>,
     accepted: Counter,
+    is_long_poll: LongPollPredicate,
     stream_handler: Option<StreamHandler>,
 }
 
@@ -72,6 +71,7 @@ impl Acceptor {
             is_tls_optional: false,
             reverse_transport: None,
             accepted: Counter::noop(),
+            is_long_poll: |_| false,
             stream_handler: None,
         }
     }
@@ -86,6 +86,12 @@ impl Acceptor {
     #[must_use]
     pub fn with_counter(self, accepted: Counter) -> Self {
         Self { accepted, ..self }
+    }
+
+    /// The same acceptor, which keeps no buffers for an HTTP/1 connection while such a request waits for its answer.
+    #[must_use]
+    pub fn with_long_polls(self, is_long_poll: LongPollPredicate) -> Self {
+        Self { is_long_poll, ..self }
     }
 
     /// The same acceptor with TLS. Handshakes are performed beside the accept loop, in a bounded time;
@@ -150,8 +156,7 @@ impl Acceptor {
         }
         let (stopping, stopped) = watch::channel(false);
         let server = Arc::new(ConnectionServer {
-            http1: build_http_server(&self.limits).http1_only(),
-            http2: build_http_server(&self.limits).http2_only(),
+            http: HttpServer::new(&self.limits, self.is_long_poll),
             limits: self.limits.clone(),
             tls: self.tls.map(Arc::new),
             is_tls_optional: self.is_tls_optional,
@@ -248,8 +253,7 @@ impl AcceptLoop {
 
 /// What all connections of one acceptor share.
 struct ConnectionServer {
-    http1: auto::Builder<StreamExecutor>,
-    http2: auto::Builder<StreamExecutor>,
+    http: HttpServer,
     limits: AcceptorLimits,
     tls: Option<Arc<AcceptorTls>>,
     /// Whether those who speak no TLS are served too.
@@ -302,18 +306,9 @@ impl ConnectedClient {
     }
 }
 
-/// What has a connection end that is in order.
-enum ConnectionSignal {
-    TimedOut(ConnectionTimeout),
-    /// Another client needs its permit.
-    Evicted,
-    /// The server stops, or the connection must be made anew.
-    FinishRequests,
-}
-
 /// Why a connection is over.
-enum ConnectionEnd<E> {
-    Finished(Result<(), E>),
+enum ConnectionEnd {
+    Finished(std::io::Result<()>),
     TimedOut(ConnectionTimeout),
     /// It was evicted to make room for another client.
     Evicted,
@@ -321,17 +316,7 @@ enum ConnectionEnd<E> {
     Stalled,
 }
 
-impl<E> From<ConnectionSignal> for ConnectionEnd<E> {
-    fn from(signal: ConnectionSignal) -> Self {
-        match signal {
-            ConnectionSignal::TimedOut(timeout) => Self::TimedOut(timeout),
-            ConnectionSignal::Evicted => Self::Evicted,
-            ConnectionSignal::FinishRequests => Self::Finished(Ok(())),
-        }
-    }
-}
-
-impl<E: fmt::Display> ConnectionEnd<E> {
+impl ConnectionEnd {
     fn log(self, client: IpAddr) {
         match self {
             Self::Finished(Ok(())) | Self::TimedOut(ConnectionTimeout::Idle) => {}
@@ -362,7 +347,9 @@ impl ConnectionServer {
         permit: ConnectionPermit,
     ) -> BoxFuture<'static, ()> {
         match self.tls.clone() {
-            None => Box::pin(self.serve_requests(stream, ConnectedClient::unknown(client, None), handler, permit)),
+            None => {
+                Box::pin(self.serve_requests(Box::new(stream), ConnectedClient::unknown(client, None), handler, permit))
+            }
             Some(tls) => Box::pin(self.serve_over_tls(tls, stream, client, handler, permit)),
         }
     }
@@ -385,7 +372,7 @@ impl ConnectionServer {
             };
             if !speaks_tls {
                 let caller = ConnectedClient::unknown(client, Some(ClearText));
-                return Box::pin(self.serve_requests(stream, caller, handler, permit)).await;
+                return Box::pin(self.serve_requests(Box::new(stream), caller, handler, permit)).await;
             }
         }
         let passed = tokio::select! {
@@ -406,12 +393,12 @@ impl ConnectionServer {
         if let Some(handler) = &self.stream_handler {
             let over = self.wait_until_over(caller.certificate_changes, None, &permit);
             return tokio::select! {
-                () = handler(secured.stream, client) => {}
+                () = handler(*secured.stream, client) => {}
                 () = over => {}
             };
         }
         if secured.is_reverse {
-            return Box::pin(self.serve_reverse(secured.stream, caller, permit)).await;
+            return Box::pin(self.serve_reverse(*secured.stream, caller, permit)).await;
         }
         Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)).await
     }
@@ -430,7 +417,7 @@ impl ConnectionServer {
                 .log_refusal(client, "its certificate does not name the node that its reverse tunnel leads to");
         };
         // The other side sends no requests on it, but it is in use.
-        let _in_use = permit.activity.start_request(Version::HTTP_2);
+        let _in_use = permit.activity.start_request();
         let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
         let asked = run_reverse_connection(stream, (identity.clone(), client), transport, enough);
         if let Err(error) = Box::pin(asked).await {
@@ -455,7 +442,7 @@ impl ConnectionServer {
 
     async fn serve_requests(
         self: Arc<Self>,
-        stream: impl IoStream + 'static,
+        stream: Box<dyn IoStream>,
         caller: ConnectedClient,
         handler: SharedHandler,
         permit: ConnectionPermit,
@@ -471,7 +458,7 @@ impl ConnectionServer {
             _ => Arc::clone(&permit.memory),
         };
         let outdated = ConnectedClient::wait_until_outdated(changes, identity.clone());
-        let mut stream = EscapedRequestLines::new(observe_reads(stream, Arc::clone(activity)));
+        let mut stream = ClientStream::new(stream, Arc::clone(activity));
         let service = ConnectionService {
             handler,
             client: ClientAddress(client),
@@ -481,68 +468,47 @@ impl ConnectionServer {
             memory,
             upload_interval: limits.upload_interval,
         };
-        // It is polled when one of the signals wakes it, and not each time the connection has something to do.
+        let closing = CancellationToken::new();
+        // It is polled when one of the signals wakes it, and not each time the connection has something to do. In a box,
+        // because a set of futures has room for one more than are in it.
         let mut signals = FuturesUnordered::new();
-        signals.push(self.wait_for_signal(activity, Some(outdated)));
-        let mut stalled = pin!(wait_for_stall(limits.answer_stall_max));
-        let serving = pin!(async {
-            let speaks_http2 = tokio::select! {
-                // First, so that a request that has arrived is answered though the server stops.
+        signals.push(Box::pin(self.watch_signals(activity, outdated, &closing)));
+        let serving = with_stall_detection(async {
+            tokio::select! {
+                // First, so that what it sends is seen by the last.
                 biased;
-                speaks_http2 = stream.speaks_http2() => speaks_http2,
-                Some(signal) = signals.next() => return ConnectionEnd::from(signal),
-            };
-            let http = match speaks_http2 {
-                Ok(true) => &self.http2,
-                Ok(false) => &self.http1,
-                Err(error) => return ConnectionEnd::Finished(Err(error.into())),
-            };
-            let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-            loop {
-                tokio::select! {
-                    // First, so that what it sends is seen by the last.
-                    biased;
-                    ended = connection.as_mut() => return ConnectionEnd::Finished(ended),
-                    Some(signal) = signals.next() => match signal {
-                        ConnectionSignal::FinishRequests => {
-                            connection.as_mut().graceful_shutdown();
-                            signals.push(self.wait_for_signal(activity, None));
-                        }
-                        signal => return ConnectionEnd::from(signal),
-                    },
-                    () = stalled.as_mut() => return ConnectionEnd::Stalled,
-                }
+                ended = self.http.serve(&mut stream, &service, &closing) => ConnectionEnd::Finished(ended),
+                Some(end) = signals.next() => end,
+                () = wait_for_stall(limits.answer_stall_max) => ConnectionEnd::Stalled,
             }
         });
-        with_stall_detection(serving).await.log(client);
+        serving.await.log(client);
     }
 
-    /// Resolves when the connection has to end, at once or after its requests. `outdated` does when it must be made anew;
-    /// without it the connection is ending already.
-    ///
-    /// In a box, because a set of futures has room for one more than are in it.
-    fn wait_for_signal<'a>(
-        &'a self,
-        activity: &'a ConnectionActivity,
-        outdated: Option<BoxFuture<'static, ()>>,
-    ) -> BoxFuture<'a, ConnectionSignal> {
+    /// Resolves when the connection has to end at once. When the server stops or the connection is `outdated`, it is
+    /// `closing`, and ends after its requests.
+    async fn watch_signals(
+        &self,
+        activity: &ConnectionActivity,
+        outdated: BoxFuture<'static, ()>,
+        closing: &CancellationToken,
+    ) -> ConnectionEnd {
         let mut stopped = self.stopped.clone();
-        Box::pin(async move {
-            let over = async {
-                let Some(outdated) = outdated else { return std::future::pending().await };
-                tokio::select! {
-                    _ = stopped.wait_for(|stopped| *stopped) => {}
-                    () = outdated => {}
-                }
-            };
+        let close_when_over = async {
             tokio::select! {
-                timeout = activity.wait_for_timeout(self.limits.header_timeout, self.limits.idle_timeout) => {
-                    ConnectionSignal::TimedOut(timeout)
-                }
-                () = activity.wait_for_close() => ConnectionSignal::Evicted,
-                () = over => ConnectionSignal::FinishRequests,
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = outdated => {}
             }
-        })
+            closing.cancel();
+            std::future::pending().await
+        };
+        tokio::select! {
+            timeout = activity.wait_for_timeout(self.limits.header_timeout, self.limits.idle_timeout) => {
+                ConnectionEnd::TimedOut(timeout)
+            }
+            () = activity.wait_for_close() => ConnectionEnd::Evicted,
+            never = close_when_over => never,
+        }
     }
 
     /// Refusals are logged as warnings: otherwise nobody learns why a node cannot join.
@@ -557,26 +523,6 @@ impl ConnectionServer {
     }
 }
 
-fn build_http_server(limits: &AcceptorLimits) -> auto::Builder<StreamExecutor> {
-    let mut builder = auto::Builder::new(StreamExecutor { stall_max: limits.answer_stall_max });
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(None)
-        .title_case_headers(true)
-        .max_headers(limits.header_fields_max)
-        .max_buf_size(limits.header_bytes_max)
-        .half_close(false);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(limits.http2_streams_max)
-        .initial_connection_window_size(limits.http2_window)
-        .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))
-        .keep_alive_interval(limits.keep_alive_interval);
-    builder
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -588,9 +534,7 @@ mod tests {
     /// Each client that waits for a change holds one of these.
     #[test]
     fn what_serves_a_connection_is_small() {
-        let bytes = future_bytes(|server, stream: AcceptedStream, caller, handler, permit| {
-            ConnectionServer::serve_requests(server, stream, caller, handler, permit)
-        });
-        assert!(bytes <= 3072, "{bytes}");
+        let bytes = future_bytes(ConnectionServer::serve_requests);
+        assert!(bytes <= 1536, "{bytes}");
     }
 }

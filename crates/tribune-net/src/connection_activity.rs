@@ -4,25 +4,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::io::AsyncRead;
 use tokio::sync::Notify;
-use tokio::task::coop;
 use tokio::time::Instant;
-use tokio_util::io::InspectReader;
 
 use crate::request_counter::{CountedRequest, RequestCounter};
 
-/// What a client that speaks HTTP/2 sends first.
-const HTTP2_PREFACE_START: &[u8] = b"PRI";
-
 /// Marks the absence of a time.
 const NEVER: u64 = u64::MAX;
-
-/// What is read for one of the 128 units of the budget that the runtime gives a task: it is spent after 32 kB.
-const BUDGET_UNIT_BYTES: usize = 256;
 
 /// A connection that had requests counts as idle after this time: until then its client may be about to ask again.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -37,6 +27,8 @@ pub(crate) struct ConnectionActivity {
     has_served: AtomicBool,
     is_http2: AtomicBool,
     is_protected: AtomicBool,
+    is_flushed: AtomicBool,
+    was_busy_at_flush: AtomicBool,
     close_request: Notify,
 }
 
@@ -58,6 +50,8 @@ impl ConnectionActivity {
             has_served: AtomicBool::new(false),
             is_http2: AtomicBool::new(false),
             is_protected: AtomicBool::new(false),
+            is_flushed: AtomicBool::new(false),
+            was_busy_at_flush: AtomicBool::new(false),
             close_request: Notify::new(),
         })
     }
@@ -114,10 +108,14 @@ impl ConnectionActivity {
         }
     }
 
-    fn note_bytes(&self, bytes: &[u8]) {
-        if !self.has_served.load(Relaxed) && bytes.starts_with(HTTP2_PREFACE_START) {
-            self.is_http2.store(true, Relaxed);
-        }
+    /// Notes that the client speaks HTTP/2, where bytes need not be the beginning of a header.
+    pub(crate) fn note_http2(&self) {
+        self.is_http2.store(true, Relaxed);
+        self.header_since.store(NEVER, Relaxed);
+    }
+
+    /// Notes that bytes have arrived.
+    pub(crate) fn note_read(&self) {
         let waiting = !self.requests.is_busy() && self.header_since.load(Relaxed) == NEVER;
         if waiting && !self.is_http2.load(Relaxed) {
             let now = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(NEVER - 1);
@@ -126,39 +124,32 @@ impl ConnectionActivity {
     }
 
     /// Notes that a whole header has arrived; the request counts as in flight until the guard is dropped.
-    pub(crate) fn start_request(&self, version: http::Version) -> CountedRequest {
-        if version == http::Version::HTTP_2 {
-            self.is_http2.store(true, Relaxed);
-        }
+    pub(crate) fn start_request(&self) -> CountedRequest {
         let request = self.requests.start_request();
         self.has_served.store(true, Relaxed);
         self.header_since.store(NEVER, Relaxed);
+        self.is_flushed.store(false, Relaxed);
         request
     }
-}
 
-/// The stream, whose reads are noted.
-pub(crate) fn observe_reads<T: AsyncRead>(
-    stream: T,
-    activity: Arc<ConnectionActivity>,
-) -> InspectReader<T, impl FnMut(&[u8])> {
-    InspectReader::new(stream, move |came: &[u8]| {
-        if !came.is_empty() {
-            activity.note_bytes(came);
-            spend_task_budget(came.len());
-        }
-    })
-}
+    /// Notes that the HTTP library has something to send.
+    pub(crate) fn note_write(&self) {
+        self.is_flushed.store(false, Relaxed);
+    }
 
-/// Makes a task that reads much yield to others early. The runtime counts reads only, and a task that may read
-/// megabytes at a time keeps all others waiting for milliseconds.
-fn spend_task_budget(bytes: usize) {
-    // When the budget is spent the next read finds that out, and wakes the task.
-    let mut cx = Context::from_waker(Waker::noop());
-    for _ in 0..bytes / BUDGET_UNIT_BYTES {
-        match coop::poll_proceed(&mut cx) {
-            Poll::Ready(unit) => unit.made_progress(),
-            Poll::Pending => return,
-        }
+    /// Notes that it has sent all that it had.
+    pub(crate) fn note_flush(&self) {
+        self.is_flushed.store(true, Relaxed);
+        self.was_busy_at_flush.store(self.requests.is_busy(), Relaxed);
+    }
+
+    /// Whether the library has flushed since it last wrote and since the last request began.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.is_flushed.load(Relaxed)
+    }
+
+    /// Whether it has done so after the end of the last answer, which it may hold for a while without writing.
+    pub(crate) fn has_sent_all_answers(&self) -> bool {
+        self.is_flushed() && !self.was_busy_at_flush.load(Relaxed)
     }
 }

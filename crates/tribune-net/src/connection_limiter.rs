@@ -218,7 +218,7 @@ mod tests {
         client: IpAddr,
     ) -> (ConnectionPermit, crate::request_counter::CountedRequest) {
         let permit = admission.try_acquire(client).unwrap();
-        let request = permit.activity.start_request(http::Version::HTTP_11);
+        let request = permit.activity.start_request();
         (permit, request)
     }
 

@@ -77,6 +77,12 @@ impl SharedHandler {
     }
 }
 
+/// An answer as the HTTP library takes it.
+pub(crate) type OutgoingResponse = Response<OutgoingBody<AnswerBody>>;
+
+/// One that is in the making.
+pub(crate) type ResponseFuture = BoxFuture<'static, Result<OutgoingResponse, Infallible>>;
+
 /// The service of one connection.
 pub(crate) struct ConnectionService {
     pub(crate) handler: SharedHandler,
@@ -89,12 +95,12 @@ pub(crate) struct ConnectionService {
 }
 
 impl hyper::service::Service<Request<Incoming>> for ConnectionService {
-    type Response = Response<OutgoingBody<AnswerBody>>;
+    type Response = OutgoingResponse;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Future = ResponseFuture;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        let in_flight = self.activity.start_request(request.version());
+        let in_flight = self.activity.start_request();
         // Over HTTP/1 the library leaves the body out by itself.
         let wants_header_only = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let bytes = REQUEST_BYTES + header_bytes(&request);

@@ -51,7 +51,8 @@ pub(crate) struct AcceptorTls {
 
 /// A connection after its handshake.
 pub(crate) struct SecuredConnection {
-    pub(crate) stream: server::TlsStream<AcceptedStream>,
+    /// In a box: it is large, and each future that passes it on keeps room for it.
+    pub(crate) stream: Box<server::TlsStream<AcceptedStream>>,
     pub(crate) identity: Option<PeerIdentity>,
     pub(crate) is_reverse: bool,
     /// Changes when certificates are loaded that this connection was not made with.
@@ -120,7 +121,7 @@ impl AcceptorTls {
         let (_, session) = stream.get_ref();
         let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
         let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
-        Ok(SecuredConnection { stream, identity, is_reverse, certificate_changes: changes })
+        Ok(SecuredConnection { stream: Box::new(stream), identity, is_reverse, certificate_changes: changes })
     }
 
     /// The configuration for the certificates in force, made once for each set of them.

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// After this much silence the kernel asks whether a client is still there.
 pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+/// Connections of all clients: a hundred thousand watchers with one each, and room beside them.
+const CONNECTIONS_MAX: usize = 128 * 1024;
 /// Requests at a time on one HTTP/2 connection, as many as Go's servers allow.
 const HTTP2_STREAMS_MAX: u32 = 250;
 /// The same for another node, which asks for all its clients at once, each with watches of its own.
@@ -66,7 +68,7 @@ impl AcceptorLimits {
     /// Limits for a server that holds thousands of parked watchers, with Consul's share per client.
     pub fn new(excess_text: &'static str) -> Self {
         Self {
-            connections_max: 65_536,
+            connections_max: CONNECTIONS_MAX,
             per_client_max: Some(200),
             loopback_limited: false,
             limit_exceeded_text: excess_text,

@@ -32,8 +32,8 @@ fn note_chunk(given: Option<Instant>) {
 }
 
 /// Runs `sending` so that it can detect when its answers stall.
-pub(crate) async fn with_stall_detection<F: Future>(sending: F) -> F::Output {
-    CHUNK_SENT_AT.scope(Cell::new(None), sending).await
+pub(crate) fn with_stall_detection<F: Future>(sending: F) -> impl Future<Output = F::Output> {
+    CHUNK_SENT_AT.scope(Cell::new(None), sending)
 }
 
 /// Resolves when a chunk was not taken for so long. To be polled in a [`with_stall_detection`] task, after what sends.
@@ -58,7 +58,8 @@ pub(crate) struct StreamExecutor {
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        let stall_max = self.stall_max;
+        // In a box, or the task would have room for it twice.
+        let (stream, stall_max) = (Box::pin(stream), self.stall_max);
         // It ends with its connection, which the HTTP library sees to.
         tokio::spawn(with_stall_detection(async move {
             tokio::select! {
@@ -159,7 +160,7 @@ mod tests {
 
     fn answer(bytes: usize) -> OutgoingBody<Full<Bytes>> {
         let activity = crate::connection_activity::ConnectionActivity::new();
-        let request = activity.start_request(http::Version::HTTP_2);
+        let request = activity.start_request();
         OutgoingBody::new(Full::new(Bytes::from(vec![7; bytes])), MemoryShare::new(0).part(0), request)
     }
 

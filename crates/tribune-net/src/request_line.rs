@@ -8,95 +8,10 @@
 //! A byte is changed only where a request line certainly stands: bodies are counted as the library counts them, and
 //! behind one of another kind nothing is changed any more on that connection.
 
-use std::io::{self, BufRead as _};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-
-use bytes::{Buf, Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use std::io::BufRead as _;
 
 /// How much of a line is looked at: more than a header has that tells the length of a body.
 const LINE_START_MAX: usize = 64;
-
-/// What a client that speaks HTTP/2 sends first.
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-/// Longer than the headers of most requests.
-const FIRST_READ_BYTES: usize = 4096;
-
-/// The stream of a client, whose request lines are escaped where they must be.
-pub(crate) struct EscapedRequestLines<T> {
-    stream: T,
-    escaper: RequestLineEscaper,
-    /// What was read already and waits for its reader.
-    waiting: Bytes,
-}
-
-impl<T> EscapedRequestLines<T> {
-    pub(crate) fn new(stream: T) -> Self {
-        Self { stream, escaper: RequestLineEscaper::default(), waiting: Bytes::new() }
-    }
-}
-
-impl<T: AsyncRead + Unpin> EscapedRequestLines<T> {
-    /// Whether the client speaks HTTP/2, by what it sends first. Who reads on gets that too, and all at once: the HTTP
-    /// library would take the first bytes apart from the rest, and double its buffer for that.
-    pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
-        let mut first = BytesMut::with_capacity(FIRST_READ_BYTES);
-        while first.len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(&first) {
-            if self.read_buf(&mut first).await? == 0 {
-                break;
-            }
-        }
-        let speaks_http2 = first.starts_with(HTTP2_PREFACE);
-        first.extend_from_slice(&self.waiting);
-        self.waiting = Bytes::copy_from_slice(&first);
-        Ok(speaks_http2)
-    }
-}
-
-impl<T: AsyncRead + Unpin> AsyncRead for EscapedRequestLines<T> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        if this.waiting.is_empty() {
-            let before = buffer.filled().len();
-            ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-            let Some(escaped) = this.escaper.escape(&buffer.filled()[before..]) else { return Poll::Ready(Ok(())) };
-            buffer.set_filled(before);
-            this.waiting = escaped.into();
-        }
-        let length = this.waiting.len().min(buffer.remaining());
-        buffer.put_slice(&this.waiting[..length]);
-        this.waiting.advance(length);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<T: AsyncWrite + Unpin> AsyncWrite for EscapedRequestLines<T> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, pieces)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-}
 
 /// Which part of a connection the next byte belongs to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -111,8 +26,9 @@ enum ConnectionPart {
     Untracked,
 }
 
+/// Escapes the request lines of one connection.
 #[derive(Debug, Default)]
-struct RequestLineEscaper {
+pub(crate) struct RequestLineEscaper {
     part: ConnectionPart,
     /// The beginning of a line that comes in several pieces.
     line: Vec<u8>,
@@ -120,7 +36,7 @@ struct RequestLineEscaper {
 
 impl RequestLineEscaper {
     /// The bytes with their request lines escaped; `None` if they can stay as they are, as nearly all can.
-    fn escape(&mut self, read: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn escape(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let (mut escaped, mut copied, mut at) = (Vec::new(), 0, 0);
         while at < read.len() {
             let is_request_line = self.part == ConnectionPart::RequestLine;
@@ -215,8 +131,6 @@ fn must_be_escaped(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    const RAW_REQUEST: &str = "GET /a?b=\"1\" HTTP/1.1\r\nContent-Length: 0\r\n\r\n";
-
     /// What the library is given when the bytes come in pieces of this length.
     fn escape_pieces(sent: &[u8], length: usize) -> Vec<u8> {
         let mut escaper = RequestLineEscaper::default();
@@ -241,22 +155,6 @@ mod tests {
             for length in 1..=sent.len() {
                 let given = escape_pieces(sent.as_bytes(), length);
                 assert_eq!(String::from_utf8_lossy(&given), expected, "in pieces of {length}");
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn what_tells_the_version_is_read_again() {
-        const HTTP2: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nmore";
-        for (sent, is_http2) in [(RAW_REQUEST, false), (HTTP2, true), ("PRI * HTTP/1.1\r\n\r\n", false), ("PRI", false)]
-        {
-            for length in 0..=sent.len() {
-                let (first, rest) = sent.as_bytes().split_at(length);
-                let mut stream = EscapedRequestLines::new(AsyncReadExt::chain(first, rest));
-                assert_eq!(stream.speaks_http2().await.unwrap(), is_http2, "{sent:?} after {length}");
-                let mut read = Vec::new();
-                stream.read_to_end(&mut read).await.unwrap();
-                assert_eq!(String::from_utf8_lossy(&read), sent.replace('"', "%22"), "after {length}");
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Which requests stay and which leave: `?dc` absent or ours passes through untouched, any other is forwarded.
 
-use std::ops::ControlFlow;
+use std::mem::take;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -45,19 +45,21 @@ impl DcLayer {
         Self { own, forwarder, summaries, authorizer }
     }
 
-    /// Answers a request that concerns other datacenters. One for this datacenter comes back as it was.
-    pub async fn answer_or_return(&self, request: Request) -> ControlFlow<axum::response::Response, Request> {
+    /// Takes and answers a request that concerns other datacenters. One for this datacenter is left as it is.
+    pub async fn answer_if_remote(&self, request: &mut Request) -> Option<axum::response::Response> {
         if let Some(summaries) = &self.summaries
-            && let Some(service) = summarized_service(&request)
+            && let Some(service) = summarized_service(request)
         {
-            let (head, _) = request.into_parts();
+            let (head, _) = take(request).into_parts();
             let answered = Box::pin(self.answer_summary(summaries, &service, head)).await;
-            return ControlFlow::Break(answered.unwrap_or_else(|failure| failure.to_response()).into_response());
+            return Some(answered.unwrap_or_else(|failure| failure.to_response()).into_response());
         }
-        let Some(named) = remote_datacenter(&self.own, request.uri()) else { return ControlFlow::Continue(request) };
-        ControlFlow::Break(match (DatacenterName::new(named.to_lowercase()), &self.forwarder) {
+        let named = remote_datacenter(&self.own, request.uri())?;
+        Some(match (DatacenterName::new(named.to_lowercase()), &self.forwarder) {
             // In boxes, so that requests which stay are no larger for it: each that waits takes this memory.
-            (Ok(datacenter), Some(forwarder)) => Box::pin(forwarder.answer(&datacenter, request)).await.into_response(),
+            (Ok(datacenter), Some(forwarder)) => {
+                Box::pin(forwarder.answer(&datacenter, take(request))).await.into_response()
+            }
             _ => ForwardError::UnknownDatacenter.to_response().into_response(),
         })
     }
@@ -119,10 +121,10 @@ mod tests {
 
     async fn ask(uri: &str) -> (u16, String) {
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, None, Arc::new(NoAccessControl));
-        let request = Request::get(uri).body(Body::empty()).unwrap();
-        let response = match layer.answer_or_return(request).await {
-            ControlFlow::Continue(request) => request.uri().to_string().into_response(),
-            ControlFlow::Break(response) => response,
+        let mut request = Request::get(uri).body(Body::empty()).unwrap();
+        let response = match layer.answer_if_remote(&mut request).await {
+            None => request.uri().to_string().into_response(),
+            Some(response) => response,
         };
         let (head, body) = response.into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::RemoteLookup;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig, NoOtherDatacenters};
 use tribune_gossip::GossipPool;
@@ -250,7 +251,9 @@ impl Daemon {
         let security = self.node.parts.security.clone();
         let limits = share_open_files(&settings.client_limits, CLIENT_SIXTEENTHS);
         let admission = ConnectionLimiter::new(&limits);
-        let acceptor = |listener: Listener| Acceptor::new(listener, limits.clone()).with_limiter(&admission);
+        let acceptor = |listener: Listener| {
+            Acceptor::new(listener, limits.clone()).with_limiter(&admission).with_long_polls(is_likely_blocking)
+        };
         let frontend = self.node.parts.frontend.clone();
         let plain = bound.http.into_iter().map(|listener| {
             let is_unix = matches!(listener, Listener::Unix(_));

@@ -29,6 +29,10 @@ const OTHER_FILES: u64 = 500;
 const WATCH_LIMIT: Duration = Duration::from_secs(600);
 /// Connections opened at once: the listen queue is finite.
 const OPENING: usize = 128;
+/// Memory of a watcher. It takes 9 kB, and a page more with any buffer that its connection keeps.
+const WATCHER_BYTES_MAX: usize = 11_000;
+/// What a server may grow by beside them.
+const OTHER_BYTES_MAX: usize = 16 << 20;
 
 /// The changes of one service: index of each, and the version it brought.
 type History = BTreeMap<u64, u64>;
@@ -40,7 +44,7 @@ struct WatcherHistory {
 }
 
 #[test]
-fn ten_thousand_watchers_miss_no_change_and_wake_for_none_that_is_not_theirs() {
+fn ten_thousand_watchers_take_little_memory_miss_no_change_and_wake_for_none_that_is_not_theirs() {
     let watchers = watchers_allowed();
     if watchers < WATCHERS {
         skip(&format!("only {watchers} of {WATCHERS} watchers: the limit of open files is low (ulimit -Hn)"));
@@ -67,6 +71,7 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
     for (service, history) in histories.iter_mut().enumerate() {
         change(node, service, 0, history);
     }
+    let allocated_before = allocated_bytes(node);
     let blocked = Arc::new(AtomicUsize::new(0));
     let opening = Arc::new(Semaphore::new(OPENING));
     let mut watching = JoinSet::new();
@@ -79,6 +84,8 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
         }
     };
     tokio::time::timeout(WATCH_LIMIT, all_blocked).await.expect("every watcher waits");
+    let grown = allocated_bytes(node).saturating_sub(allocated_before);
+    assert!(grown <= watchers * WATCHER_BYTES_MAX + OTHER_BYTES_MAX, "{} bytes for each", grown / watchers);
     for version in 1..=CHANGES {
         for service in changed_services() {
             change(node, service, version, &mut histories[service]);
@@ -90,6 +97,13 @@ async fn watch_and_change(node: &TestNode, watchers: usize) -> (Vec<History>, Ve
     }
     let ended = tokio::time::timeout(WATCH_LIMIT, watching.join_all()).await;
     (histories, ended.expect("every watcher saw the last version"))
+}
+
+/// The resident memory of a node, without its program.
+fn allocated_bytes(node: &TestNode) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    let kilobytes = status.split_ascii_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
+    kilobytes.unwrap().parse::<usize>().unwrap() * 1024
 }
 
 fn changed_services() -> impl Iterator<Item = usize> {

@@ -123,8 +123,8 @@ async fn a_stream_tells_what_happens_from_now_on_and_goes_on_where_it_broke_off(
     set_check(&node, "passing").await;
     let open = async |last: &str| {
         let request = Request::get("/v1/tribune/history?kind=check").header("accept", "text/event-stream");
-        let request = request.header("last-event-id", last).body(Body::from(Bytes::new())).unwrap();
-        let response = node.http.answer(request).await;
+        let mut request = request.header("last-event-id", last).body(Body::from(Bytes::new())).unwrap();
+        let response = node.http.answer(&mut request).await;
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         response.into_body()
     };
@@ -177,8 +177,8 @@ async fn a_stream_ends_with_its_token_however_far_it_is_behind() {
     }
     let reader = root.with_rules("reader", r#"key_prefix "pub/" { policy = "read" }"#).await;
     let request = Request::get("/v1/tribune/history?kind=key&after=0.0").header("accept", "text/event-stream");
-    let request = request.header("x-consul-token", &reader.token).body(Body::empty()).unwrap();
-    let mut stream = node.http.answer(request).await.into_body();
+    let mut request = request.header("x-consul-token", &reader.token).body(Body::empty()).unwrap();
+    let mut stream = node.http.answer(&mut request).await.into_body();
     let mut seen = next_event(&mut stream).await.matches("data: ").count();
     let own = reader.get("acl/token/self").await.json();
     root.ask("DELETE", &format!("acl/token/{}", own["AccessorID"].as_str().unwrap()), "").await;

@@ -223,8 +223,8 @@ async fn an_answer_comes_after_the_whole_body() {
             *count.lock().unwrap() = turn;
             Ok::<_, std::convert::Infallible>(Bytes::from_static(b"part"))
         });
-        let request = Request::put(path).body(Body::from_stream(chunks)).unwrap();
-        let status = node.http.answer(request).await.status();
+        let mut request = Request::put(path).body(Body::from_stream(chunks)).unwrap();
+        let status = node.http.answer(&mut request).await.status();
         assert!(!status.is_success(), "{path}");
         assert_eq!(*taken.lock().unwrap(), 5, "{path}: {status}");
     }

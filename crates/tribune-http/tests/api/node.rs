@@ -205,8 +205,8 @@ impl TestNode {
     }
 
     pub(crate) async fn ask(&self, request: http::request::Builder, body: impl Into<Bytes>) -> Answer {
-        let request = request.body(Body::from(body.into())).unwrap();
-        let response = tokio::time::timeout(PATIENCE, self.http.answer(request)).await.unwrap();
+        let mut request = request.body(Body::from(body.into())).unwrap();
+        let response = tokio::time::timeout(PATIENCE, self.http.answer(&mut request)).await.unwrap();
         let (head, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
         Answer { status: head.status.as_u16(), headers: head.headers, body }

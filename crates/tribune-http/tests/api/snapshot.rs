@@ -67,7 +67,8 @@ async fn what_is_no_snapshot_changes_nothing() {
 async fn whoever_sends_a_large_body_slowly_holds_up_nobody() {
     let node = TestNode::start().await;
     let silence = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
-    let mut slow = Box::pin(node.http.answer(Request::put("/v1/snapshot").body(silence).unwrap()));
+    let mut request = Request::put("/v1/snapshot").body(silence).unwrap();
+    let mut slow = Box::pin(node.http.answer(&mut request));
     assert!(futures::poll!(&mut slow).is_pending());
     let whole = node.ask(Request::put("/v1/snapshot"), "no archive");
     let answer = tokio::time::timeout(Duration::from_secs(5), whole).await.unwrap();

@@ -1,7 +1,6 @@
 //! One gateway: the pool of all servers, the forwarder and everything around it, put together as `tribune` does.
 
 use std::net::SocketAddr;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,12 +87,12 @@ impl Plan {
             Arc::new(tribune_core::NoAccessControl),
         );
         let (layer, api) = (Arc::new(layer), self.site.api());
-        let layer = Router::new().fallback(move |request| {
+        let layer = Router::new().fallback(move |mut request| {
             let (layer, api) = (Arc::clone(&layer), api.clone());
             async move {
-                match layer.answer_or_return(request).await {
-                    ControlFlow::Continue(request) => api.oneshot(request).await.into_response(),
-                    ControlFlow::Break(response) => response,
+                match layer.answer_if_remote(&mut request).await {
+                    None => api.oneshot(request).await.into_response(),
+                    Some(response) => response,
                 }
             }
         });

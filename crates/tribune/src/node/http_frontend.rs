@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::mem::take;
 use std::net::IpAddr;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -118,8 +118,8 @@ impl HttpFrontend {
         tower::service_fn(move |request: Request<RequestBody>| {
             let frontend = self.clone();
             // A body that there is costs an allocation.
-            let request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
-            async move { Ok(frontend.answer(request).await) }
+            let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
+            async move { Ok(frontend.answer(&mut request).await) }
         })
     }
 
@@ -140,7 +140,7 @@ impl HttpFrontend {
 
     /// The answer to a request from this process, with its whole body.
     pub(crate) async fn answer_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
-        let (head, body) = self.answer(request.map(Body::from)).await.into_parts();
+        let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
         match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
             Ok(body) => Response::from_parts(head, body),
             Err(error) => {
@@ -153,7 +153,7 @@ impl HttpFrontend {
 
     /// The same as a fallback of other routes.
     pub(crate) fn into_router(self) -> Router {
-        Router::new().fallback(async move |request| self.answer(request).await)
+        Router::new().fallback(async move |mut request| self.answer(&mut request).await)
     }
 
     fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
@@ -172,11 +172,13 @@ impl HttpFrontend {
         self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui })));
     }
 
-    async fn answer(&self, mut request: Request) -> Response {
+    /// The request is lent down to whoever takes it: each future that was given it would keep room for it twice, for as long
+    /// as a blocking query waits.
+    async fn answer(&self, request: &mut Request) -> Response {
         let Some(active) = self.active.load_full() else {
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
-        if let Some(text) = self.refusal_reason(&active.rules, &request) {
+        if let Some(text) = self.refusal_reason(&active.rules, request) {
             debug!(method = %request.method(), path = request.uri().path(), %text, "a request was refused");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
@@ -193,10 +195,10 @@ impl HttpFrontend {
             }
             if path.starts_with(&ui.path) {
                 // In a box, so that all other requests are no larger for it.
-                return Box::pin(ui.answer(request)).await;
+                return Box::pin(ui.answer(take(request))).await;
             }
         }
-        let parameter = move_token_to_header(&mut request, self.tokens.load().get(AgentTokenPurpose::Default));
+        let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
         let mut response = active.backend.answer(request).await;
         restore_in_redirect(&mut response, parameter);
         response
@@ -204,18 +206,20 @@ impl HttpFrontend {
 }
 
 impl Backend {
-    async fn answer(&self, request: Request) -> Response {
+    async fn answer(&self, request: &mut Request) -> Response {
         match self {
-            Self::Server(datacenters, service) => match datacenters.answer_or_return(request).await {
-                ControlFlow::Continue(request) => service.answer(request).await,
-                ControlFlow::Break(response) => response,
-            },
+            Self::Server(datacenters, service) => {
+                if let Some(response) = datacenters.answer_if_remote(request).await {
+                    return response;
+                }
+                service.answer(request).await
+            }
             Self::Client(uplink, service, metrics) => {
                 if is_answered_by_agent(request.uri().path()) && !uplink.is_for_remote(request.uri()) {
                     return service.answer(request).await;
                 }
                 let (method, uri, begun) = (request.method().clone(), request.uri().clone(), Instant::now());
-                let response = Box::pin(uplink.answer(request)).await.into_response();
+                let response = Box::pin(uplink.answer(take(request))).await.into_response();
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
                 response
             }

@@ -1,0 +1,78 @@
+//! HTTP on a connection that was admitted: which version its client speaks, and the library's settings for each.
+
+use std::io;
+use std::pin::pin;
+
+use hyper::server::conn::{http1, http2};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio_util::sync::CancellationToken;
+
+use crate::client_stream::ClientStream;
+use crate::connection_service::ConnectionService;
+use crate::limits::AcceptorLimits;
+use crate::long_poll::{LongPollPredicate, LongPollService};
+use crate::outgoing_body::StreamExecutor;
+
+/// Speaks HTTP/1 and HTTP/2 on the connections of one acceptor.
+pub(crate) struct HttpServer {
+    http1: http1::Builder,
+    http2: http2::Builder<StreamExecutor>,
+    is_long_poll: LongPollPredicate,
+}
+
+impl HttpServer {
+    pub(crate) fn new(limits: &AcceptorLimits, is_long_poll: LongPollPredicate) -> Self {
+        let mut http1 = http1::Builder::new();
+        http1
+            .header_read_timeout(None)
+            .title_case_headers(true)
+            .max_headers(limits.header_fields_max)
+            .max_buf_size(limits.header_bytes_max)
+            .half_close(false);
+        let mut http2 = http2::Builder::new(StreamExecutor { stall_max: limits.answer_stall_max });
+        http2
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(limits.http2_streams_max)
+            .initial_connection_window_size(limits.http2_window)
+            .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))
+            .keep_alive_interval(limits.keep_alive_interval);
+        Self { http1, http2, is_long_poll }
+    }
+
+    /// Serves until the client goes, or until the requests are answered that are under way when the connection is `closing`.
+    pub(crate) async fn serve(
+        &self,
+        stream: &mut ClientStream,
+        service: &ConnectionService,
+        closing: &CancellationToken,
+    ) -> io::Result<()> {
+        let speaks_http2 = tokio::select! {
+            // First, so that a request that has arrived is answered though the server stops.
+            biased;
+            speaks_http2 = stream.speaks_http2() => speaks_http2?,
+            () = closing.cancelled() => return Ok(()),
+        };
+        let served = match speaks_http2 {
+            // In a box, so that the connections of HTTP/1, one for each watcher, have no room for it.
+            true => Box::pin(self.serve_http2(stream, service, closing)).await,
+            false => LongPollService::new(service, self.is_long_poll).serve(&self.http1, stream, closing).await,
+        };
+        served.map_err(io::Error::other)
+    }
+
+    async fn serve_http2(
+        &self,
+        stream: &mut ClientStream,
+        service: &ConnectionService,
+        closing: &CancellationToken,
+    ) -> hyper::Result<()> {
+        service.activity.note_http2();
+        let mut connection = pin!(self.http2.serve_connection(TokioIo::new(stream), service));
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => return ended,
+            () = closing.cancelled() => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await
+    }
+}
