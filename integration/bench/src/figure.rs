@@ -5,6 +5,7 @@ mod dns;
 mod failover;
 mod http;
 mod install;
+mod kv;
 mod memory;
 mod register;
 mod renew;
@@ -18,11 +19,11 @@ use anyhow::Result;
 use tribune_integration::TestCluster;
 
 pub(crate) use dns::question as srv_question;
-pub(crate) use install::INSTANCES as INSTALL_INSTANCES;
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
 pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
+pub(crate) use watch::parked;
 
 use crate::record::Measure;
 use crate::server::Server;
@@ -36,17 +37,21 @@ pub(crate) enum Figure {
     Http,
     /// Durable registrations with one client and with 64.
     Register,
+    /// Durable KV puts with one client and with 64.
+    Kv,
     /// The time until the last of many blocked watchers has the new answer.
     Watch,
     /// Resident memory per instance.
     Memory,
+    /// Resident memory per blocked watcher.
+    Parked,
     /// From `kill -9` and start to the first correct answer.
     Restart,
     /// Three servers: registrations, KV puts, consistent reads at the leader and at a follower.
     Cluster,
     /// Three servers: from `kill -9` of the leader to the next acknowledged write.
     Failover,
-    /// Three servers: from the start of one that lost its disk until it has all data.
+    /// Three servers: from the start of one that lost its disk until it has all data of the largest size.
     Install,
     /// Three servers: renewals of checks and sessions, and what they write to disk.
     Renew,
@@ -71,7 +76,7 @@ pub(crate) type Readings = Vec<(Measure, f64)>;
 
 impl Figure {
     /// The figures that are taken round by round while the servers run.
-    pub(crate) const ROUNDS: [Self; 4] = [Self::Dns, Self::Http, Self::Register, Self::Watch];
+    pub(crate) const ROUNDS: [Self; 5] = [Self::Dns, Self::Http, Self::Register, Self::Kv, Self::Watch];
 
     /// Measures one round of this figure on a server that holds `instances`.
     pub(crate) async fn round(self, server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
@@ -79,11 +84,14 @@ impl Figure {
             Self::Dns => dns::round(server, instances, options).await,
             Self::Http => http::round(server, instances, options).await,
             Self::Register => register::round(server, options).await,
+            Self::Kv => kv::round(server, options).await,
             Self::Watch => watch::round(server, options).await,
             // These two change the server's life and are taken between the rounds.
             Self::Memory | Self::Restart => Ok(Readings::new()),
             // These have servers of their own.
-            Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan => Ok(Readings::new()),
+            Self::Parked | Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan => {
+                Ok(Readings::new())
+            }
         }
     }
 
@@ -92,16 +100,21 @@ impl Figure {
 
     /// Whether it is taken on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        self != Self::Wan && !Self::CLUSTERED.contains(&self)
+        !matches!(self, Self::Parked | Self::Wan) && !Self::CLUSTERED.contains(&self)
     }
 
-    /// Measures one round of this figure on three servers.
-    pub(crate) async fn clustered(self, cluster: &mut TestCluster, options: &LoadOptions) -> Result<Readings> {
+    /// Measures one round of this figure on three servers; one that lost its disk is given `instances`.
+    pub(crate) async fn clustered(
+        self,
+        cluster: &mut TestCluster,
+        instances: usize,
+        options: &LoadOptions,
+    ) -> Result<Readings> {
         match self {
             Self::Cluster => cluster::round(cluster, options).await,
             Self::Renew => renew::round(cluster, options).await,
             Self::Failover => failover::round(cluster).await,
-            Self::Install => install::round(cluster).await,
+            Self::Install => install::round(cluster, instances).await,
             _ => Ok(Readings::new()),
         }
     }

@@ -1,14 +1,26 @@
-//! The part of a run that needs more than one server: three of them, and two datacenters.
+//! The part of a run that needs servers of its own: new ones, three of them, and two datacenters.
 
 use anyhow::Result;
 use serde_json::json;
 use tribune_integration::{ClusterSettings, TestCluster};
 
 use crate::Bench;
-use crate::figure::{self, Distance, Figure, INSTALL_INSTANCES, Readings, WAN_INSTANCES};
+use crate::figure::{self, Distance, Figure, Readings, WAN_INSTANCES};
 use crate::server::Program;
 
 impl Bench {
+    /// Takes the memory of watchers, once for each program.
+    pub(crate) async fn parked(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::Parked) {
+            return;
+        }
+        for program in programs {
+            self.progress.say(format!("{}: the memory of watchers", program.label));
+            let readings = figure::parked(program).await;
+            self.note("Parked", 0, &program.label, readings);
+        }
+    }
+
     /// Takes the figures of three servers: one datacenter of each program, which take turns.
     pub(crate) async fn clustered(&mut self, programs: &[Program]) -> Result<()> {
         let wanted: Vec<_> =
@@ -30,12 +42,12 @@ impl Bench {
         for figure in wanted {
             let failover = figure == Figure::Failover;
             let rounds = if failover { self.arguments.kills } else { self.arguments.rounds };
-            let instances = if figure == Figure::Install { INSTALL_INSTANCES } else { 0 };
+            let instances = self.arguments.sizes.last().copied().filter(|_| figure == Figure::Install).unwrap_or(0);
             for turn in 0..rounds * programs.len() {
                 let (round, which) = (turn / programs.len(), (turn + turn / programs.len()) % programs.len());
                 let label = &programs[which].label;
                 self.progress.say(format!("{label}: {figure:?}, round {} of {rounds}", round + 1));
-                let readings = figure.clustered(&mut clusters[which], &self.options).await;
+                let readings = figure.clustered(&mut clusters[which], instances, &self.options).await;
                 self.note(&format!("{figure:?}"), instances, label, readings);
             }
         }

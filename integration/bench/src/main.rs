@@ -49,13 +49,13 @@ struct Arguments {
     /// Measure our program with access control and 100 rules, beside itself without
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
-    /// Figures to take; also cluster, renew, failover and install on three servers, and wan on two datacenters
-    #[arg(long, value_delimiter = ',', default_value = "dns,http,register,watch,memory,restart")]
+    /// Figures to take; also parked on a new server, cluster, renew, failover and install on three servers, and wan on two datacenters
+    #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances at which everything is measured, rising
     #[arg(long, value_delimiter = ',', default_value = "1000,10000,100000")]
     sizes: Vec<usize>,
-    /// Registrations and memory at sizes up to a million; the peer stops at a hundred thousand
+    /// Writes, reads, watchers and memory at sizes up to a million; the peer stops at a hundred thousand
     #[arg(long, conflicts_with_all = ["sizes", "only"])]
     scale: bool,
     /// File to draw the registrations of 64 clients to at all sizes, as SVG
@@ -92,7 +92,8 @@ struct Arguments {
 
 /// The sizes of `--scale`, and the figures.
 const SCALE_SIZES: [usize; 5] = [1000, 10_000, 100_000, 400_000, 1_000_000];
-const SCALE_FIGURES: [Figure; 3] = [Figure::Register, Figure::Memory, Figure::Restart];
+const SCALE_FIGURES: [Figure; 7] =
+    [Figure::Http, Figure::Register, Figure::Kv, Figure::Watch, Figure::Memory, Figure::Restart, Figure::Parked];
 /// More than this takes a peer minutes to load and more memory than many machines have.
 const PEER_INSTANCES_MAX: usize = 100_000;
 
@@ -196,6 +197,7 @@ impl Bench {
         }
         // What follows has servers of its own; these would only be in the way.
         self.servers.clear();
+        self.parked(programs).await;
         self.clustered(programs).await?;
         self.federated(programs).await?;
         self.progress.end();
@@ -241,7 +243,7 @@ impl Bench {
                 self.records.add(figure::LOAD_BYTES, size, label, written as f64 / added);
             }
             if self.arguments.only.contains(&Figure::Memory) {
-                let bytes = baseline.per_instance(server, size).await?;
+                let bytes = baseline.growth_per(server, size).await?;
                 self.records.add(figure::PER_INSTANCE, size, label, bytes);
                 self.records.add(figure::RAW, size, label, Baseline::raw());
             }

@@ -6,16 +6,13 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use tribune_integration::TestCluster;
 
-use super::register::{catalog, run, salt};
+use super::kv::{KEYS, put};
+use super::register::{MANY, catalog, run, salt};
 use super::{LoadOptions, Readings};
 use crate::load::{self, LoadProfile};
 use crate::process;
 use crate::record::Measure;
 use crate::wire::{Connection, request};
-
-const MANY: usize = 64;
-/// Keys that are written and read in turn, each client its own.
-const KEYS: u64 = 16;
 
 const REGISTER_ONE: Measure = Measure::higher("3 servers: catalog register, 1 client", "registrations/s");
 const REGISTER_MANY: Measure = Measure::higher("3 servers: catalog register, 64 clients", "registrations/s");
@@ -48,11 +45,6 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
         readings.push((measure, run(address, profile(MANY), read).await?));
     }
     Ok(readings)
-}
-
-fn put(client: usize, turn: u64, salt: u64) -> Bytes {
-    let body = format!("value {turn} of client {client} since {salt}");
-    request("PUT", &format!("/v1/kv/bench/{client}/{}", turn % KEYS), &body)
 }
 
 fn read(client: usize, turn: u64) -> Bytes {

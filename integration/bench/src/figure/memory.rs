@@ -27,9 +27,9 @@ impl Baseline {
         Ok(Self(resident(server).await?))
     }
 
-    /// Bytes per instance above this baseline.
-    pub(crate) async fn per_instance(self, server: &Server, instances: usize) -> Result<f64> {
-        Ok((resident(server).await? - self.0) / instances as f64)
+    /// Bytes above this baseline for each of so many instances or watchers.
+    pub(crate) async fn growth_per(self, server: &Server, count: usize) -> Result<f64> {
+        Ok((resident(server).await? - self.0) / count as f64)
     }
 
     /// Bytes of a registration of this data set.

@@ -22,7 +22,7 @@ pub(crate) const LOAD_RATE: Measure = Measure::higher("load: new instances, 64 c
 /// Bytes written to disk for each of them.
 pub(crate) const LOAD_BYTES: Measure = Measure::lower("load: written to disk", "bytes/registration");
 
-const MANY: usize = 64;
+pub(super) const MANY: usize = 64;
 /// Instances that each client of the catalog goes round.
 const CATALOG_RING: u64 = 16;
 /// Instances that each client of the agent goes round: an agent has some dozens, not thousands.

@@ -1,7 +1,7 @@
 //! Wake-up: from the acknowledgement of a change to the last of many blocked watchers holding the new answer.
 //!
 //! Before the change other services are changed for a while; a watcher that is answered then counts as falsely
-//! woken.
+//! woken. And the memory that watchers take while they wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +11,11 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::{LoadOptions, Readings};
+use super::{Baseline, LoadOptions, Readings};
 use crate::dataset::{INSTANCES_PER_SERVICE, registration};
 use crate::process;
 use crate::record::Measure;
-use crate::server::Server;
+use crate::server::{Program, Server};
 use crate::wire::{Connection, request};
 
 /// Numbers of the watched instances and of the disturbing ones; apart from the data set's nodes.
@@ -30,6 +30,9 @@ const WAKE_LIMIT: Duration = Duration::from_secs(30);
 const BLOCK_LIMIT: Duration = Duration::from_secs(60);
 /// A server that has used less than this of a second's half is taken to have received every query.
 const IDLE: Duration = Duration::from_millis(40);
+/// Watchers whose memory is taken: with a connection each, they fit into the 20,000 open files that many machines allow.
+const PARKED_WATCHERS: usize = 10_000;
+const PER_WATCHER: Measure = Measure::lower("memory per watcher, of 10,000", "bytes");
 
 /// What the watchers have in common.
 struct WatcherGroup {
@@ -50,6 +53,16 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
     Ok(readings)
 }
 
+/// The memory of watchers, on a server of its own: one that has had some before would use the same memory again.
+pub(crate) async fn parked(program: &Program) -> Result<Readings> {
+    let server = Server::start(program).await?;
+    let baseline = Baseline::take(&server).await?;
+    let (_, mut watching) = park_watchers(&server, PARKED_WATCHERS).await?;
+    let bytes = baseline.growth_per(&server, PARKED_WATCHERS).await?;
+    ensure!(watching.try_join_next().is_none(), "a watcher ended early");
+    Ok(vec![(PER_WATCHER, bytes)])
+}
+
 fn measures(watchers: usize) -> Result<(Measure, Measure)> {
     Ok(match watchers {
         1_000 => (
@@ -64,7 +77,11 @@ fn measures(watchers: usize) -> Result<(Measure, Measure)> {
     })
 }
 
-async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
+/// Returns when so many wait for a change.
+async fn park_watchers(
+    server: &Server,
+    watchers: usize,
+) -> Result<(Arc<WatcherGroup>, JoinSet<Result<(Instant, Connection)>>)> {
     let mut writer = Connection::open(server.http()).await?;
     for number in 0..INSTANCES_PER_SERVICE {
         change(&mut writer, "watched", WATCHED_FROM + number, 1024).await?;
@@ -84,7 +101,12 @@ async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
     })
     .await
     .context("the queries did not arrive in time")??;
+    Ok((group, watching))
+}
 
+async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
+    let (group, mut watching) = park_watchers(server, watchers).await?;
+    let mut writer = Connection::open(server.http()).await?;
     for turn in 0..DISTURBANCES {
         change(&mut writer, "other", OTHERS_FROM, 1024 + turn).await?;
     }
