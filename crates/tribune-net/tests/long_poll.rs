@@ -7,10 +7,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum_core::body::Body;
+use futures::StreamExt;
 use http::header::DATE;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -48,7 +49,9 @@ impl Server {
     }
 
     async fn send(&self, requests: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        let mut stream = socket.connect(self.address).await.unwrap();
         stream.write_all(requests.as_bytes()).await.unwrap();
         stream
     }
@@ -76,11 +79,13 @@ async fn answer(
         holding.send(release).unwrap();
         let _ = released.await;
     }
-    let chunks = head.uri.query().and_then(|query| query.strip_prefix("wait=")?.parse().ok());
     let body = match head.uri.path() {
         "/empty" => Body::empty(),
         "/long" => "0123456789".repeat(6000).into(),
-        "/chunks" => Body::from_stream(futures::stream::iter(vec![Ok::<_, Infallible>("piece"); chunks.unwrap_or(3)])),
+        "/chunks" => Body::from_stream(futures::stream::iter(["one", "two", "three"]).then(async |chunk| {
+            tokio::task::yield_now().await;
+            Ok::<_, Infallible>(chunk)
+        })),
         _ => format!("<{} {:?} {:?}>", head.uri, head.headers, body.collect().await.unwrap().to_bytes()).into(),
     };
     Ok(Response::builder().header(DATE, "today").body(body).unwrap())
@@ -105,7 +110,7 @@ async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
     const REQUESTS: [&str; 17] = [
         "GET /a HTTP/1.1\r\n\r\n",
         "GET /long HTTP/1.1\r\n\r\n",
-        "PUT /long HTTP/1.1\r\nContent-Length: 2\r\n\r\nab",
+        "PUT /a HTTP/1.1\r\nContent-Length: 2\r\n\r\nab",
         "GET /a?wait=\"1\" HTTP/1.1\r\nX: \u{e9}\r\nX: 2\r\n\r\n",
         "GET http://host/a?wait HTTP/1.1\r\n\r\n",
         "GET /long?wait HTTP/1.1\r\n\r\n",
@@ -135,16 +140,21 @@ async fn any_two_requests_are_answered_byte_for_byte_as_without_parking() {
 #[tokio::test]
 async fn a_connection_is_parked_only_when_the_end_of_its_answer_is_sent() {
     let server = Server::parking();
-    let mut stream = BufReader::new(server.send("").await);
-    // The library makes a pause after some rounds of writing, which may fall on the last chunk.
-    for chunks in 1..600 {
-        stream.write_all(format!("GET /chunks?wait={chunks} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        while !answer.ends_with("\r\n0\r\n\r\n") {
-            assert!(in_time(stream.read_line(&mut answer)).await.unwrap() > 0);
-        }
-        assert_eq!(answer.matches("piece").count(), chunks);
+    let mut stream = server.send("GET /chunks?wait HTTP/1.1\r\n\r\n").await;
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"three\r\n0\r\n\r\n") {
+        answer.push(in_time(stream.read_u8()).await.unwrap());
     }
+}
+
+#[tokio::test]
+async fn a_connection_is_parked_only_when_the_answer_before_is_sent() {
+    // Behind a body that nobody has read, the library takes the next request while it is still sending.
+    const UNREAD: &str = "PUT /long HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
+    let server = Server::parking();
+    let answers = rest(server.send(&[UNREAD, "GET /a?wait HTTP/1.1\r\n\r\n", LAST].concat()).await).await;
+    assert_eq!(answers.matches("0123456789").count(), 6000);
+    assert!(answers.contains("</a?wait ") && answers.contains("</last "));
 }
 
 #[tokio::test]
