@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +39,9 @@ const EXTENSION: &str = "snapshot";
 const UNFINISHED: &str = "unfinished";
 /// Bytes written at once; before each write the free disk space is checked.
 const WRITE_BYTES: usize = 64 << 10;
+/// Bytes that are written or freed between two syncs. The log waits while the disk works on them: for hundreds of megabytes
+/// at once longer than an election timeout.
+const SYNC_BYTES: u64 = 4 << 20;
 /// Bytes read at once.
 const READ_BYTES: usize = 1 << 20;
 /// No record comes near this; a length beyond it is damage.
@@ -83,7 +87,7 @@ pub(crate) fn write_snapshot(
 ) -> Result<(), io::Error> {
     let unfinished = directory.join(UNFINISHED);
     let written = File::create(&unfinished).and_then(|file| {
-        let file = SnapshotFile { file, directory, is_abandoned };
+        let file = SnapshotFile { file, directory, is_abandoned, unsynced_bytes: 0 };
         let out = encode_snapshot(BufWriter::with_capacity(WRITE_BYTES, file), meta, state.records())?;
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()
     });
@@ -94,7 +98,28 @@ pub(crate) fn write_snapshot(
     }
     std::fs::rename(&unfinished, snapshot_path(directory, meta))?;
     File::open(directory)?.sync_all()?;
-    list_snapshots(directory)?.into_iter().skip(SNAPSHOTS_KEPT).try_for_each(std::fs::remove_file)
+    list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
+}
+
+/// Removes a snapshot, and frees its space in steps where that is possible. Blocks.
+fn remove_snapshot(path: &Path) -> Result<(), io::Error> {
+    let file = File::options().write(true).open(path);
+    std::fs::remove_file(path)?;
+    // What is left is freed when the file is closed.
+    let _ = file.and_then(|file| shrink_unless_used(&file));
+    Ok(())
+}
+
+/// Leaves alone what has another name, as in a backup, and what is locked because it is being sent to another server.
+fn shrink_unless_used(file: &File) -> Result<(), io::Error> {
+    let metadata = file.metadata()?;
+    if metadata.nlink() == 0 && file.try_lock().is_ok() {
+        for steps_left in (1..metadata.len().div_ceil(SYNC_BYTES)).rev() {
+            file.set_len(steps_left * SYNC_BYTES)?;
+            file.sync_data()?;
+        }
+    }
+    Ok(())
 }
 
 /// The file of the snapshot at this position in the log.
@@ -109,6 +134,7 @@ struct SnapshotFile<'a> {
     file: File,
     directory: &'a Path,
     is_abandoned: &'a AtomicBool,
+    unsynced_bytes: u64,
 }
 
 impl Write for SnapshotFile<'_> {
@@ -117,7 +143,13 @@ impl Write for SnapshotFile<'_> {
             return Err(io::Error::other("the replica stops"));
         }
         check_log_reserve(self.directory)?;
-        self.file.write(&bytes[..bytes.len().min(WRITE_BYTES)])
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.unsynced_bytes = 0;
+        }
+        let written = self.file.write(&bytes[..bytes.len().min(WRITE_BYTES)])?;
+        self.unsynced_bytes += written as u64;
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -350,5 +382,48 @@ impl<R: Read> Read for Hashed<R> {
         let length = self.inner.read(buffer)?;
         self.hasher.update(&buffer[..length]);
         Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::SnapshotLocation;
+    use crate::snapshot::outgoing::OutgoingSnapshot;
+
+    const LONG: u64 = 3 * SYNC_BYTES + 1;
+
+    /// How much of a long snapshot is left for the system to free when it is removed while it is used so.
+    fn left_after_removal<T>(use_it: impl FnOnce(&Path, &Path) -> T) -> u64 {
+        let directory = tempfile::tempdir().unwrap();
+        let path = snapshot_path(directory.path(), &SnapshotMeta::default());
+        let file = File::create(&path).unwrap();
+        file.set_len(LONG).unwrap();
+        let _user = use_it(directory.path(), &path);
+        remove_snapshot(&path).unwrap();
+        assert!(!path.exists());
+        file.metadata().unwrap().len()
+    }
+
+    #[test]
+    fn a_snapshot_is_freed_in_steps_unless_it_is_linked_or_being_sent() {
+        assert_eq!(left_after_removal(|_, _| ()), SYNC_BYTES);
+        let link = |directory: &Path, path: &Path| std::fs::hard_link(path, directory.join("backup")).unwrap();
+        assert_eq!(left_after_removal(link), LONG);
+        let send = |directory: &Path, _: &Path| {
+            let place = SnapshotLocation::Directory(directory.to_owned());
+            OutgoingSnapshot::open(&place, &SnapshotMeta::default(), &State::default()).unwrap()
+        };
+        assert_eq!(left_after_removal(send), LONG);
+    }
+
+    /// The null device takes all writes and refuses to sync, and so tells when that is tried.
+    #[test]
+    fn a_snapshot_is_synced_while_it_is_written() {
+        let (directory, is_abandoned) = (tempfile::tempdir().unwrap(), &AtomicBool::new(false));
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        let mut file = SnapshotFile { file, directory: directory.path(), is_abandoned, unsynced_bytes: 0 };
+        file.write_all(&vec![0; SYNC_BYTES as usize]).unwrap();
+        assert_eq!(file.write(&[0]).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     }
 }

@@ -23,8 +23,9 @@ impl OutgoingSnapshot {
     pub(crate) fn open(place: &SnapshotLocation, meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
         let SnapshotLocation::Directory(directory) = place else { return Self::from_state(meta, state) };
         match File::open(file::snapshot_path(directory, meta)) {
-            Ok(file) => Ok(Self::File { length: file.metadata()?.len(), file }),
-            Err(_) => Self::from_state(meta, state),
+            // The lock keeps it whole when newer snapshots take its place meanwhile.
+            Ok(file) if file.try_lock_shared().is_ok() => Ok(Self::File { length: file.metadata()?.len(), file }),
+            _ => Self::from_state(meta, state),
         }
     }
 
