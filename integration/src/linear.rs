@@ -1,30 +1,32 @@
 //! Whether a history of calls is linearizable: whether it could have come from one object that did one thing at a
 //! time, each call somewhere between when it was sent and when it was answered.
 //!
-//! The algorithm is Wing and Gong's with Lowe's memory: try the calls that may be next, one after the other, and
-//! never try the same set of done calls with the same state twice. A call without an answer may have been done at
-//! any later time, or never.
+//! The algorithm is Wing and Gong's with Lowe's memory: try the calls that may be next, and never try the same set of
+//! done calls with the same state twice. A call without an answer may have been done at any later time, or never. Trying
+//! every subset of those would double the work with each, so an order is dropped when another one has come as far with
+//! fewer of them.
 
 mod catalog;
 mod kv;
 mod lock;
 
-use std::collections::HashSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
 pub use catalog::{CatalogCall, CatalogModel};
 pub use kv::{KvCall, KvModel};
 pub use lock::{LockCall, LockModel};
 
-/// Sets of done calls remembered before a history is given up as too complex: some hundred megabytes.
-const VISITED_MAX: usize = 2_000_000;
+/// Orders remembered before a history is given up as too complex: some hundred megabytes.
+const ORDERS_MAX: usize = 2_000_000;
 
 /// What an object does, one call at a time.
 pub trait Model {
     /// All that matters of the past.
     type State: Clone + Eq + Hash;
     /// A call with its answer; the answer is absent when the outcome is unknown.
-    type Call;
+    type Call: PartialEq;
 
     /// Before the first call.
     fn initial() -> Self::State;
@@ -59,144 +61,113 @@ pub enum Verdict {
 /// Judges the history of one object.
 pub fn check<M: Model>(history: &[Event<M::Call>]) -> Verdict {
     let mut search = Search::<M>::new(history);
-    loop {
-        if search.pending == 0 {
+    let mut furthest = 0;
+    while let Some((_, order)) = search.open.pop_first() {
+        if order.done.in_a_row == search.answered.len() {
             return Verdict::Linearizable;
         }
-        if search.visited.len() > VISITED_MAX {
+        if search.orders > ORDERS_MAX {
             return Verdict::Undecided;
         }
-        match search.timeline.entries[search.at] {
-            TimelineEntry::Sent(call) => {
-                if !search.try_call(call) {
-                    search.at = search.timeline.next[search.at];
-                }
-            }
-            TimelineEntry::Answered(call) => {
-                if search.done.len() >= search.deepest.0 {
-                    search.deepest = (search.done.len(), call);
-                }
-                if !search.undo() {
-                    return Verdict::Violated(search.deepest.1);
-                }
-            }
-        }
+        furthest = furthest.max(order.done.in_a_row);
+        search.extend(&order);
     }
+    Verdict::Violated(search.answered[furthest])
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TimelineEntry {
-    Sent(usize),
-    Answered(usize),
-}
-
-/// What is sent and answered, in the order of time; calls are taken out when done and put back when undone.
-struct Timeline {
-    entries: Vec<TimelineEntry>,
-    /// Neighbours of each entry; the last place is before the first and after the last entry.
-    next: Vec<usize>,
-    before: Vec<usize>,
-    /// Where each call is sent and answered.
-    positions: Vec<(usize, Option<usize>)>,
-}
-
+/// A best-first search for an order of the calls.
 struct Search<'a, M: Model> {
     history: &'a [Event<M::Call>],
-    timeline: Timeline,
-    at: usize,
-    state: M::State,
-    /// Calls done so far, with the state before each.
-    done: Vec<(usize, M::State)>,
-    set: Vec<u64>,
-    visited: HashSet<(Box<[u64]>, M::State)>,
-    /// Answered calls that are not done yet.
-    pending: usize,
-    /// The most calls that were done when one stood in the way, and that one.
-    deepest: (usize, usize),
+    /// The calls that were answered, in the order of their answers.
+    answered: Vec<usize>,
+    /// The others in the order of sending, each with the last one before it that is equal to it.
+    unanswered: Vec<(usize, Option<usize>)>,
+    /// Orders that are still to be extended: first those with fewest unanswered calls, which make others needless, and of
+    /// these the one that has come furthest.
+    open: BTreeMap<(usize, Reverse<usize>, usize), PartialOrder<M::State>>,
+    /// With which unanswered calls each place was reached.
+    reached: HashMap<(DoneCalls, M::State), Vec<Vec<usize>>>,
+    orders: usize,
+}
+
+/// The beginning of an order.
+struct PartialOrder<S> {
+    done: DoneCalls,
+    state: S,
+    /// The unanswered calls that are taken to have been done.
+    assumed: Vec<usize>,
+}
+
+/// Which of the answered calls are done, by their place in the order of answers.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+struct DoneCalls {
+    /// So many from the first on.
+    in_a_row: usize,
+    /// And these, sorted.
+    ahead: Vec<usize>,
 }
 
 impl<'a, M: Model> Search<'a, M> {
     fn new(history: &'a [Event<M::Call>]) -> Self {
-        let timeline = Timeline::new(history);
-        Self {
-            at: timeline.next[timeline.entries.len()],
-            timeline,
-            state: M::initial(),
-            done: Vec::new(),
-            set: vec![0; history.len().div_ceil(64)],
-            visited: HashSet::new(),
-            pending: history.iter().filter(|event| event.answered.is_some()).count(),
-            deepest: (0, 0),
-            history,
+        let mut calls: Vec<_> = (0..history.len()).collect();
+        calls.sort_by_key(|call| history[*call].answered.unwrap_or(history[*call].sent));
+        let (answered, unanswered): (_, Vec<usize>) = calls.iter().partition(|call| history[**call].answered.is_some());
+        let with_twin = |(place, call): (usize, &usize)| {
+            (*call, unanswered[..place].iter().copied().rfind(|other| history[*other].call == history[*call].call))
+        };
+        let unanswered = unanswered.iter().enumerate().map(with_twin).collect();
+        let mut search =
+            Self { history, answered, unanswered, open: BTreeMap::new(), reached: HashMap::new(), orders: 0 };
+        search.add(PartialOrder { done: DoneCalls::default(), state: M::initial(), assumed: Vec::new() });
+        search
+    }
+
+    /// Adds the orders that are one call longer.
+    fn extend(&mut self, order: &PartialOrder<M::State>) {
+        let (history, PartialOrder { done, state, assumed }) = (self.history, order);
+        let next_answer = history[self.answered[done.in_a_row]].answered;
+        // Calls that touch count as concurrent.
+        let apply =
+            |call: usize| (Some(history[call].sent) <= next_answer).then(|| M::apply(state, &history[call].call))?;
+        for place in (done.in_a_row..self.answered.len()).filter(|place| !done.ahead.contains(place)) {
+            if let Some(state) = apply(self.answered[place]) {
+                self.add(PartialOrder { done: done.with(place), state, assumed: assumed.clone() });
+            }
+        }
+        for place in 0..self.unanswered.len() {
+            // Of equal calls it does not matter which was done, so it is the earliest.
+            let (call, twin) = self.unanswered[place];
+            if !assumed.contains(&call)
+                && twin.is_none_or(|twin| assumed.contains(&twin))
+                && let Some(state) = apply(call)
+            {
+                self.add(PartialOrder { done: done.clone(), state, assumed: [assumed, &[call][..]].concat() });
+            }
         }
     }
 
-    /// Does the call next, if that is possible and new.
-    fn try_call(&mut self, call: usize) -> bool {
-        let Some(after) = M::apply(&self.state, &self.history[call].call) else { return false };
-        self.set[call / 64] |= 1 << (call % 64);
-        if !self.visited.insert((self.set.clone().into(), after.clone())) {
-            self.set[call / 64] &= !(1 << (call % 64));
-            return false;
+    /// Keeps an order unless another one came to the same place with no other unanswered calls: whatever can follow
+    /// this one can follow that one.
+    fn add(&mut self, order: PartialOrder<M::State>) {
+        let others = self.reached.entry((order.done.clone(), order.state.clone())).or_default();
+        if others.iter().any(|other| other.iter().all(|call| order.assumed.contains(call))) {
+            return;
         }
-        self.done.push((call, std::mem::replace(&mut self.state, after)));
-        self.pending -= usize::from(self.history[call].answered.is_some());
-        self.timeline.remove(call);
-        self.at = self.timeline.next[self.timeline.entries.len()];
-        true
-    }
-
-    /// Takes the last call back and goes on behind it; false when there is none.
-    fn undo(&mut self) -> bool {
-        let Some((call, before)) = self.done.pop() else { return false };
-        self.state = before;
-        self.set[call / 64] &= !(1 << (call % 64));
-        self.pending += usize::from(self.history[call].answered.is_some());
-        self.timeline.restore(call);
-        self.at = self.timeline.next[self.timeline.positions[call].0];
-        true
+        others.push(order.assumed.clone());
+        self.orders += 1;
+        self.open.insert((order.assumed.len(), Reverse(order.done.in_a_row), self.orders), order);
     }
 }
 
-impl Timeline {
-    fn new<C>(history: &[Event<C>]) -> Self {
-        // At the same moment what is sent comes first: calls that touch count as concurrent.
-        let sent = history.iter().enumerate().map(|(call, event)| (event.sent, 0, TimelineEntry::Sent(call)));
-        let answered = history.iter().enumerate().filter_map(|(call, event)| Some((event.answered?, call)));
-        let answered = answered.map(|(time, call)| (time, 1, TimelineEntry::Answered(call)));
-        let mut timed: Vec<_> = sent.chain(answered).collect();
-        timed.sort_by_key(|(time, order, _)| (*time, *order));
-        let entries: Vec<_> = timed.into_iter().map(|(_, _, entry)| entry).collect();
-        let mut positions = vec![(0, None); history.len()];
-        for (place, entry) in entries.iter().enumerate() {
-            match entry {
-                TimelineEntry::Sent(call) => positions[*call].0 = place,
-                TimelineEntry::Answered(call) => positions[*call].1 = Some(place),
-            }
+impl DoneCalls {
+    fn with(&self, place: usize) -> Self {
+        let Self { mut in_a_row, mut ahead } = self.clone();
+        ahead.insert(ahead.partition_point(|other| *other < place), place);
+        while ahead.first() == Some(&in_a_row) {
+            ahead.remove(0);
+            in_a_row += 1;
         }
-        let count = entries.len() + 1;
-        let next = (0..count).map(|place| (place + 1) % count).collect();
-        let before = (0..count).map(|place| (place + count - 1) % count).collect();
-        Self { entries, next, before, positions }
-    }
-
-    fn remove(&mut self, call: usize) {
-        let (sent, answered) = self.positions[call];
-        for place in [Some(sent), answered].into_iter().flatten() {
-            let (before, next) = (self.before[place], self.next[place]);
-            self.next[before] = next;
-            self.before[next] = before;
-        }
-    }
-
-    /// In the opposite order of taking out, so that each place finds its neighbours as they were.
-    fn restore(&mut self, call: usize) {
-        let (sent, answered) = self.positions[call];
-        for place in [answered, Some(sent)].into_iter().flatten() {
-            let (before, next) = (self.before[place], self.next[place]);
-            self.next[before] = place;
-            self.before[next] = place;
-        }
+        Self { in_a_row, ahead }
     }
 }
 

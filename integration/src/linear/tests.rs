@@ -277,6 +277,24 @@ fn a_lost_update_is_found() {
     assert!(matches!(check::<KvModel>(&history), Verdict::Violated(_)));
 }
 
+/// As when the disk of the leader is full for some seconds.
+#[test]
+fn a_history_with_many_unanswered_writes_in_a_row_is_judged() {
+    let register = |version| CatalogCall::Register { instance: version % 3, version };
+    let write = |number: u32| if number % 4 == 3 { CatalogCall::Deregister(number % 3) } else { register(number) };
+    let after = |lists: &[&[u32]]| {
+        let unanswered = (0..40).map(|number| Event { call: write(number), sent: number.into(), answered: None });
+        let lists = lists.iter().zip((100..).step_by(2)).map(|(versions, sent)| {
+            let call = CatalogCall::List(versions.iter().map(|version| (version % 3, *version)).collect());
+            Event { call, sent, answered: Some(sent + 1) }
+        });
+        check::<CatalogModel>(&unanswered.chain(lists).collect::<Vec<_>>())
+    };
+    assert_eq!(after(&[&[0, 1, 2]]), Verdict::Linearizable);
+    assert_eq!(after(&[&[0], &[], &[6]]), Verdict::Linearizable);
+    assert_eq!(after(&[&[0], &[6], &[0]]), Verdict::Violated(42), "one write was done twice");
+}
+
 #[test]
 fn long_histories_take_no_time() {
     // Eight clients that overlap all the time, 4,000 calls on one key.
