@@ -2,6 +2,7 @@
 //! would leave them without a quorum afterwards.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use smol_str::SmolStr;
 
@@ -50,8 +51,8 @@ pub(super) fn next_step(
     }
     look.remove_departed()
         .or_else(|| look.add_learner())
-        .or_else(|| look.promote_learner())
         .or_else(|| look.remove_dead())
+        .or_else(|| look.promote_learner().filter(|_| !look.awaits_removal()))
         .or_else(|| look.demote_read_replica())
 }
 
@@ -106,16 +107,16 @@ impl<'a> StepPlanner<'a> {
     }
 
     /// Dead servers are removed when they are less than half of the voters, rounded down: three servers of which one
-    /// is dead stay three until a fourth has joined, so that a server which restarts still has its vote.
+    /// is dead stay three until a fourth is ready to vote, so that a server which restarts still has its vote.
+    ///
+    /// The dead one goes before that one is promoted. Beside it the new one would be needed for a quorum of three, and
+    /// if it failed then, two healthy servers would have no leader.
     fn remove_dead(&self) -> Option<AutopilotStep> {
         if !self.input.config.cleanup_dead_servers {
             return None;
         }
-        let dead = |peer: &&AutopilotPeer| {
-            let time = self.input.config.server_stabilization_time;
-            let since = self.histories.get(&peer.id).and_then(|seen| seen.dead_since);
-            since.is_some_and(|since| self.now.duration_since(since) >= time)
-        };
+        let time = self.input.config.server_stabilization_time;
+        let dead = |peer: &&AutopilotPeer| self.dead_for(peer).is_some_and(|dead| dead >= time);
         if let Some(learner) = self.other_peers().filter(dead).find(|peer| !peer.voter) {
             return Some(self.removal_step(learner));
         }
@@ -123,8 +124,19 @@ impl<'a> StepPlanner<'a> {
         let first = *voters.first()?;
         let after = self.votes.without_voter(is_healthy(self.histories, first));
         let enough = after.all as u64 >= self.input.config.min_quorum;
-        let minority = voters.len() < self.votes.all / 2;
+        let minority = voters.len() < (self.votes.all + usize::from(self.promote_learner().is_some())) / 2;
         (minority && enough && self.votes.keeps_quorum_with(after)).then(|| self.removal_step(first))
+    }
+
+    /// Whether a voter has died too lately to be removed.
+    fn awaits_removal(&self) -> bool {
+        let time = self.input.config.server_stabilization_time;
+        let is_newly_dead = |peer: &AutopilotPeer| peer.voter && self.dead_for(peer).is_some_and(|dead| dead < time);
+        self.input.config.cleanup_dead_servers && self.other_peers().any(is_newly_dead)
+    }
+
+    fn dead_for(&self, peer: &AutopilotPeer) -> Option<Duration> {
+        Some(self.now.duration_since(self.histories.get(&peer.id)?.dead_since?))
     }
 
     fn removal_step(&self, peer: &AutopilotPeer) -> AutopilotStep {

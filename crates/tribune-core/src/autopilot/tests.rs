@@ -226,8 +226,8 @@ fn of_three_the_failed_one_keeps_its_vote_until_a_fourth_has_come() {
     dc.join("s4");
     assert_eq!(dc.after(1), Some(AutopilotStep::AddLearner("s4".into())));
     assert_eq!(dc.after(1), None);
-    assert_eq!(dc.after(10), Some(AutopilotStep::Promote("s4".into())));
-    assert_eq!(dc.after(1), removed("s3", RemovalReason::Failed));
+    assert_eq!(dc.after(10), removed("s3", RemovalReason::Failed));
+    assert_eq!(dc.after(1), Some(AutopilotStep::Promote("s4".into())));
     assert_eq!(dc.after(60), None);
 }
 
@@ -293,8 +293,42 @@ fn a_disk_that_was_lost_leaves_its_old_id_behind() {
     dc.join("s3b");
     assert_eq!(dc.after(1), Some(AutopilotStep::AddLearner("s3b".into())));
     dc.after(1);
-    assert_eq!(dc.after(10), Some(AutopilotStep::Promote("s3b".into())));
-    assert_eq!(dc.after(1), removed("s3", RemovalReason::NotAMember));
+    assert_eq!(dc.after(10), removed("s3", RemovalReason::NotAMember));
+    assert_eq!(dc.after(1), Some(AutopilotStep::Promote("s3b".into())));
+}
+
+#[test]
+fn a_disk_that_is_lost_again_at_any_moment_of_its_replacement_costs_no_quorum() {
+    for seconds in 0..30 {
+        let mut dc = Dc::of(3);
+        for (lost, new, seconds) in [("s3", "s3b", seconds), ("s3b", "s3c", 30)] {
+            dc.forget(lost);
+            dc.join(new);
+            (0..seconds).for_each(|_| drop(dc.after(1)));
+        }
+        let peers: Vec<_> = dc.cluster.peers.iter().map(|peer| (peer.id.as_str(), peer.voter)).collect();
+        assert_eq!(peers, [("s1", true), ("s2", true), ("s3c", true)], "after {seconds} s");
+    }
+}
+
+#[test]
+fn a_replacement_that_came_before_the_failure_was_known_waits_for_the_removal() {
+    let mut dc = Dc::of(3);
+    dc.join("s4");
+    (0..5).for_each(|_| drop(dc.after(1)));
+    dc.live("s3", Liveness::Failed);
+    let steps: Vec<_> = (0..30).filter_map(|_| dc.after(1)).map(Some).collect();
+    assert_eq!(steps, [removed("s3", RemovalReason::Failed), Some(AutopilotStep::Promote("s4".into()))]);
+}
+
+#[test]
+fn where_three_voters_are_the_least_the_new_one_votes_before_the_failed_one_goes() {
+    let mut dc = Dc::of(3);
+    dc.config.min_quorum = 3;
+    dc.live("s3", Liveness::Failed);
+    dc.join("s4");
+    let steps: Vec<_> = (0..30).filter_map(|_| dc.after(1)).skip(1).map(Some).collect();
+    assert_eq!(steps, [Some(AutopilotStep::Promote("s4".into())), removed("s3", RemovalReason::Failed)]);
 }
 
 #[test]
