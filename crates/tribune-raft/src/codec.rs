@@ -22,6 +22,9 @@ const VERSION: u8 = 1;
 /// Version byte and checksum.
 const HEADER_BYTES: usize = 5;
 
+/// Room for most records, so that their buffer need not grow while they are encoded.
+const USUAL_BYTES: usize = 512;
+
 /// Why bytes could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
@@ -54,7 +57,9 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// The same for a value that should take no more than `bytes_max` when encoded. One that is longer costs no more work
 /// than one of that length.
 pub(crate) fn encode_within<T: Serialize>(value: &T, bytes_max: usize) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = write_within(vec![0; HEADER_BYTES], value, bytes_max)?;
+    let mut header = Vec::with_capacity(USUAL_BYTES);
+    header.resize(HEADER_BYTES, 0);
+    let mut bytes = write_within(header, value, bytes_max)?;
     bytes[0] = VERSION;
     let checksum = checksum(&bytes);
     bytes[1..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());

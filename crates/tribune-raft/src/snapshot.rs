@@ -11,15 +11,20 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 use tribune_core::State;
 
 use crate::blocking_pool::BlockingPool;
 use crate::log::LogGrowth;
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
+
+use file::SnapshotReadError;
 
 /// Keeps the newest snapshot, in memory and on the disk.
 #[derive(Debug)]
@@ -29,8 +34,9 @@ pub(crate) struct SnapshotStore {
     interval: Duration,
     growth: LogGrowth,
     newest: Mutex<NewestSnapshot>,
-    /// One file is written at a time. Held by the thread that does, which may outlive whoever asked for it.
-    writing: Arc<tokio::sync::Mutex<()>>,
+    /// One file is written at a time. Held by the thread that does, which may outlive whoever asked for it. It says which
+    /// received snapshot is on the disk and waits to be installed, if one does.
+    writing: Arc<tokio::sync::Mutex<Option<SnapshotMeta>>>,
     is_abandoned: Arc<AtomicBool>,
 }
 
@@ -110,11 +116,49 @@ impl SnapshotStore {
         self.newest.lock().snapshot.clone()
     }
 
-    /// Makes this the newest snapshot, on the disk first. One that is older than the newest is ignored.
-    /// Writing one that a leader has sent does not give way to other work: the leader waits.
-    pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: State, is_sent: bool) -> Result<(), io::Error> {
-        let asked = Instant::now();
+    /// Decodes and verifies a snapshot that a leader has sent, and writes its bytes to the disk meanwhile, so that
+    /// [`Self::store_newest`] need not encode it again. [`Self::discard_received`] must follow.
+    pub(crate) async fn receive(&self, chunks: Vec<Bytes>) -> Result<Result<Snapshot, SnapshotReadError>, io::Error> {
+        let SnapshotLocation::Directory(directory) = self.location.clone() else {
+            return self.offload.run_blocking(move || file::decode_chunks(chunks)).await;
+        };
+        let (mut received, is_abandoned) = (self.lock_writing().await?, self.is_abandoned.clone());
+        let receive = move || {
+            *received = None;
+            let (decoded, is_written) = thread::scope(|scope| {
+                let (chunks, written) =
+                    (chunks.clone(), scope.spawn(|| file::write_chunks(&directory, chunks, &is_abandoned)));
+                // What keeps it from being written is reported when it is stored.
+                (file::decode_chunks(chunks), matches!(written.join(), Ok(Ok(()))))
+            });
+            match &decoded {
+                Ok(snapshot) if is_written => *received = Some(snapshot.meta.clone()),
+                _ => file::remove_unfinished(&directory),
+            }
+            decoded
+        };
+        self.offload.run_blocking(receive).await
+    }
+
+    /// Frees the space of a snapshot that was received and not stored, also before the last start.
+    pub(crate) async fn discard_received(&self) {
+        let SnapshotLocation::Directory(directory) = self.location.clone() else { return };
+        let Ok(mut received) = self.lock_writing().await else { return };
+        *received = None;
+        // It has no outcome.
+        let _ = self.offload.run_blocking(move || (file::remove_unfinished(&directory), received)).await;
+    }
+
+    /// Fails once writing is abandoned: the directory may belong to another replica by then.
+    async fn lock_writing(&self) -> Result<OwnedMutexGuard<Option<SnapshotMeta>>, io::Error> {
         let writing = self.writing.clone().lock_owned().await;
+        if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(writing) }
+    }
+
+    /// Makes this the newest snapshot, on the disk first. One that is older than the newest is ignored.
+    pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: State) -> Result<(), io::Error> {
+        let asked = Instant::now();
+        let mut writing = self.lock_writing().await?;
         self.newest.lock().begun = Some(Instant::now());
         if self.newest_snapshot().is_some_and(|newest| newest.meta.last_log_id >= meta.last_log_id) {
             return Ok(());
@@ -124,11 +168,14 @@ impl SnapshotStore {
         metrics::histogram!("raft.snapshot.create").record(asked.elapsed().as_secs_f64() * 1e3);
         let begun = Instant::now();
         let is_abandoned = self.is_abandoned.clone();
-        let write = move || (place.write_snapshot(&written.0, &written.1, &is_abandoned), writing);
-        let (outcome, _one_at_a_time) = match is_sent {
-            true => self.offload.run_blocking(write).await?,
-            false => self.offload.run_in_background(write).await?,
+        let is_received = writing.take().is_some_and(|received| received == meta);
+        let write = move || match &place {
+            SnapshotLocation::Directory(directory) if is_received => {
+                (file::finish_snapshot(directory, &written.0), writing)
+            }
+            _ => (place.write_snapshot(&written.0, &written.1, &is_abandoned), writing),
         };
+        let (outcome, _one_at_a_time) = self.offload.run_in_background(write).await?;
         outcome?;
         let took = begun.elapsed().as_secs_f64() * 1e3;
         metrics::histogram!("raft.snapshot.persist").record(took);
@@ -160,7 +207,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     /// snapshot before stays the newest, and the next attempt comes after the snapshot interval.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let begun = Instant::now();
-        if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone(), false).await {
+        if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone()).await {
             tracing::error!(%error, "cannot write a snapshot, the log grows until one succeeds; is the disk full?");
             metrics::counter!("raft.snapshot.failed").increment(1);
         }
@@ -172,6 +219,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use tribune_core::Index;
+
     use super::*;
     use crate::types::log_id;
 
@@ -185,7 +236,79 @@ mod tests {
         let newest = Snapshot { meta: meta.clone(), snapshot: State::default() };
         let (place, offload) = (SnapshotLocation::Nowhere, BlockingPool::Inline);
         let snapshots = SnapshotStore::new(place, offload, Duration::ZERO, growth.clone(), Some(newest));
-        snapshots.store_newest(meta, State::default(), true).await.unwrap();
+        snapshots.store_newest(meta, State::default()).await.unwrap();
         assert_eq!(growth.next_snapshot_bytes_max(), SINCE);
+    }
+
+    fn store_in(directory: &Path) -> SnapshotStore {
+        let place = SnapshotLocation::Directory(directory.to_owned());
+        SnapshotStore::new(place, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None)
+    }
+
+    /// A snapshot whose state tells its position, and the chunks in which it is sent.
+    fn sent(position: u64) -> (Snapshot, Vec<Bytes>) {
+        let meta = SnapshotMeta { last_log_id: Some(log_id(1, position)), ..SnapshotMeta::default() };
+        let mut state = State::default();
+        state.advance_index(Index(position));
+        let chunks = file::encode_chunks(&meta, state.records()).unwrap();
+        (Snapshot { meta, snapshot: state }, chunks)
+    }
+
+    /// The indexes of the states in all files, rising.
+    fn stored(directory: &Path) -> Vec<u64> {
+        let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let mut found: Vec<_> = files.map(|path| file::read_snapshot(&path).unwrap().snapshot.index().0).collect();
+        found.sort_unstable();
+        found
+    }
+
+    #[tokio::test]
+    async fn a_received_snapshot_counts_when_it_is_stored_and_is_not_encoded_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = store_in(directory.path());
+        let received = snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        assert!(file::list_snapshots(directory.path()).unwrap().is_empty());
+        snapshots.store_newest(received.meta, State::default()).await.unwrap();
+        snapshots.discard_received().await;
+        assert_eq!(stored(directory.path()), [5]);
+    }
+
+    #[tokio::test]
+    async fn a_received_snapshot_that_is_damaged_or_not_stored_leaves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = store_in(directory.path());
+        assert!(snapshots.receive(vec![sent(5).1[0].slice(1..)]).await.unwrap().is_err());
+        assert_eq!(stored(directory.path()), [0; 0]);
+        snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        snapshots.discard_received().await;
+        assert_eq!(stored(directory.path()), [0; 0]);
+    }
+
+    #[tokio::test]
+    async fn what_an_earlier_replica_left_is_discarded_and_that_one_touches_nothing_any_more() {
+        let directory = tempfile::tempdir().unwrap();
+        let earlier = store_in(directory.path());
+        earlier.receive(sent(5).1).await.unwrap().unwrap();
+        earlier.abandon_writing().await;
+        assert!(earlier.receive(sent(7).1).await.is_err());
+        earlier.discard_received().await;
+        assert_eq!(stored(directory.path()), [5]);
+        store_in(directory.path()).discard_received().await;
+        assert_eq!(stored(directory.path()), [0; 0]);
+    }
+
+    #[tokio::test]
+    async fn what_is_written_between_receiving_and_storing_is_not_taken_for_the_snapshot() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = store_in(directory.path());
+        let store = async |Snapshot { meta, snapshot }| snapshots.store_newest(meta, snapshot).await.unwrap();
+        let received = snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        store(sent(3).0).await;
+        store(received).await;
+        assert_eq!(stored(directory.path()), [3, 5]);
+        let received = snapshots.receive(sent(7).1).await.unwrap().unwrap();
+        assert!(snapshots.receive(vec![Bytes::from("damaged")]).await.unwrap().is_err());
+        store(received).await;
+        assert_eq!(stored(directory.path()), [5, 7]);
     }
 }

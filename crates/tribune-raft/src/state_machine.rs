@@ -252,7 +252,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: State) -> Result<(), io::Error> {
         let begun = Instant::now();
-        self.snapshots.store_newest(meta.clone(), snapshot.clone(), true).await?;
+        self.snapshots.store_newest(meta.clone(), snapshot.clone()).await?;
         self.state = snapshot;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -18,7 +18,6 @@ use super::read::ReadIndexOutcome;
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord};
 use crate::disk_space::DiskSpace;
 use crate::error::Error;
-use crate::snapshot::file;
 use crate::snapshot::incoming::ChunkOutcome;
 use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
@@ -213,7 +212,13 @@ impl Replica {
         match self.0.incoming.take_chunk(&from, piece) {
             ChunkOutcome::Continue(length) => Ok(SnapshotChunkReply::Continue(length)),
             ChunkOutcome::TooLong => Ok(SnapshotChunkReply::Damaged("it is longer than a snapshot may be".to_owned())),
-            ChunkOutcome::Complete(pieces) => self.install_snapshot(vote, position, pieces).await,
+            ChunkOutcome::Complete(pieces) => {
+                // An attempt that its sender gave up may have left one, and the space would be needed twice.
+                self.0.snapshots.discard_received().await;
+                let installed = self.install_snapshot(vote, position, pieces).await;
+                self.0.snapshots.discard_received().await;
+                installed
+            }
         }
     }
 
@@ -226,7 +231,7 @@ impl Replica {
     ) -> Result<SnapshotChunkReply, ServeError> {
         let bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
         self.require_disk_space(|space| space.check_for_log(bytes))?;
-        let decoded = self.0.offload.run_blocking(move || file::decode_chunks(pieces)).await;
+        let decoded = self.0.snapshots.receive(pieces).await;
         let snapshot = match decoded.map_err(|error| self.stopped_serve_error(&error))? {
             Ok(decoded) => decoded,
             Err(error) => return Ok(SnapshotChunkReply::Damaged(error.to_string())),

@@ -20,8 +20,9 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
 use bytes::Bytes;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Index, State};
 
@@ -85,20 +86,41 @@ pub(crate) fn write_snapshot(
     state: &State,
     is_abandoned: &AtomicBool,
 ) -> Result<(), io::Error> {
-    let unfinished = directory.join(UNFINISHED);
-    let written = File::create(&unfinished).and_then(|file| {
+    write_unfinished(directory, is_abandoned, |out| encode_snapshot(out, meta, state.records()).map(drop))?;
+    finish_snapshot(directory, meta)
+}
+
+/// Writes a snapshot that came in chunks durably, as it is. It counts for nothing before [`finish_snapshot`]. Blocks.
+pub(crate) fn write_chunks(directory: &Path, chunks: Vec<Bytes>, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
+    write_unfinished(directory, is_abandoned, |out| chunks.into_iter().try_for_each(|chunk| out.write_all(&chunk)))
+}
+
+fn write_unfinished(
+    directory: &Path,
+    is_abandoned: &AtomicBool,
+    write: impl FnOnce(&mut BufWriter<SnapshotFile<'_>>) -> Result<(), io::Error>,
+) -> Result<(), io::Error> {
+    let written = File::create(directory.join(UNFINISHED)).and_then(|file| {
         let file = SnapshotFile { file, directory, is_abandoned, unsynced_bytes: 0 };
-        let out = encode_snapshot(BufWriter::with_capacity(WRITE_BYTES, file), meta, state.records())?;
+        let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
+        write(&mut out)?;
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()
     });
-    if let Err(error) = written {
-        // The incomplete file would only take space, and lack of space may be why it failed.
-        let _ = std::fs::remove_file(&unfinished);
-        return Err(error);
-    }
-    std::fs::rename(&unfinished, snapshot_path(directory, meta))?;
+    // The incomplete file would only take space, and lack of space may be why it failed.
+    written.inspect_err(|_| remove_unfinished(directory))
+}
+
+/// Gives the snapshot that was written last its name, and removes those that are no longer kept. Blocks.
+pub(crate) fn finish_snapshot(directory: &Path, meta: &SnapshotMeta) -> Result<(), io::Error> {
+    std::fs::rename(directory.join(UNFINISHED), snapshot_path(directory, meta))?;
     File::open(directory)?.sync_all()?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
+}
+
+/// Removes a snapshot that will not be finished. Blocks.
+pub(crate) fn remove_unfinished(directory: &Path) {
+    // The next one overwrites what stays.
+    let _ = remove_snapshot(&directory.join(UNFINISHED));
 }
 
 /// Removes a snapshot, and frees its space in steps where that is possible. Blocks.
@@ -129,6 +151,11 @@ pub(crate) fn snapshot_path(directory: &Path, meta: &SnapshotMeta) -> PathBuf {
     directory.join(format!("{index:020}-{term:020}.{EXTENSION}"))
 }
 
+/// Why nothing is written once that is abandoned.
+pub(crate) fn abandoned_error() -> io::Error {
+    io::Error::other("the replica stops")
+}
+
 /// A file whose writes fail before they take the disk space that the log needs, and when nobody waits for them any more.
 struct SnapshotFile<'a> {
     file: File,
@@ -140,7 +167,7 @@ struct SnapshotFile<'a> {
 impl Write for SnapshotFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_abandoned.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the replica stops"));
+            return Err(abandoned_error());
         }
         check_log_reserve(self.directory)?;
         if self.unsynced_bytes >= SYNC_BYTES {
@@ -163,7 +190,7 @@ fn encode_snapshot<W: Write>(
     meta: &SnapshotMeta,
     records: impl Iterator<Item = SnapshotRecord>,
 ) -> Result<W, io::Error> {
-    let mut out = Hashed { inner: out, hasher: Sha256::new() };
+    let mut out = HashingWriter::new(out);
     out.write_all(MAGIC)?;
     out.write_all(&[FORM])?;
     let position = meta.last_log_id.as_ref().map(Into::into);
@@ -172,8 +199,8 @@ fn encode_snapshot<W: Write>(
         write_record(&mut out, &record)?;
     }
     out.write_all(&0u32.to_le_bytes())?;
-    let Hashed { mut inner, hasher } = out;
-    inner.write_all(&hasher.finalize())?;
+    let HashingWriter { mut inner, hasher } = out;
+    inner.write_all(hasher.finish().as_ref())?;
     Ok(inner)
 }
 
@@ -237,7 +264,7 @@ impl Read for ChunkReader {
 
 /// Reads and verifies a snapshot that came in chunks. Blocks.
 pub(crate) fn decode_chunks(pieces: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
-    decode_snapshot(ChunkReader(pieces.into()), |record| record)
+    decode_changed_chunks(pieces, |record| record)
 }
 
 /// Reads and verifies records that came in chunks, to replace the state at `index`. Blocks.
@@ -246,7 +273,15 @@ pub(crate) fn decode_rebased_chunks(pieces: Vec<Bytes>, index: Index) -> Result<
         true => record,
         false => record.rebased_to(index),
     };
-    decode_snapshot(ChunkReader(pieces.into()), rebase).map(|decoded| decoded.snapshot)
+    decode_changed_chunks(pieces, rebase).map(|decoded| decoded.snapshot)
+}
+
+fn decode_changed_chunks(
+    pieces: Vec<Bytes>,
+    change: impl Fn(SnapshotRecord) -> SnapshotRecord,
+) -> Result<Snapshot, SnapshotReadError> {
+    let length = pieces.iter().map(|piece| piece.len() as u64).sum();
+    decode_verified([pieces.clone(), pieces].map(|pieces| ChunkReader(pieces.into())), length, change)
 }
 
 fn write_record<T: Serialize>(out: &mut impl Write, record: &T) -> Result<(), io::Error> {
@@ -272,15 +307,28 @@ pub(crate) fn list_snapshots(directory: &Path) -> Result<Vec<PathBuf>, io::Error
 
 /// Reads and verifies a snapshot. Blocks.
 pub(crate) fn read_snapshot(path: &Path) -> Result<Snapshot, SnapshotReadError> {
-    decode_snapshot(BufReader::with_capacity(READ_BYTES, File::open(path)?), |record| record)
+    let open = || File::open(path).map(|file| BufReader::with_capacity(READ_BYTES, file));
+    decode_verified([open()?, open()?], path.metadata()?.len(), |record| record)
+}
+
+/// Decodes one reader of a snapshot while another thread hashes a second one, which takes half as long as decoding.
+fn decode_verified(
+    [decoded, hashed]: [impl Read + Send; 2],
+    length: u64,
+    change: impl Fn(SnapshotRecord) -> SnapshotRecord,
+) -> Result<Snapshot, SnapshotReadError> {
+    thread::scope(|scope| {
+        let hashing = scope.spawn(|| verify_hash(hashed, length));
+        let snapshot = decode_snapshot(decoded, change)?;
+        hashing.join().unwrap_or_else(|panic| resume_unwind(panic)).map(|()| snapshot)
+    })
 }
 
 /// Decodes on a thread of its own while this one builds the state: both take about as long.
 fn decode_snapshot(
-    input: impl Read + Send,
+    mut input: impl Read + Send,
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
 ) -> Result<Snapshot, SnapshotReadError> {
-    let mut input = Hashed { inner: input, hasher: Sha256::new() };
     let mut start = [0; MAGIC.len() + 1];
     read_exact(&mut input, &mut start)?;
     if !start.starts_with(MAGIC) {
@@ -290,9 +338,8 @@ fn decode_snapshot(
         let form = start[MAGIC.len()];
         return Err(SnapshotReadError::Version(format!("it has format {form}, this version knows format {FORM}")));
     }
-    let meta: SnapshotMetaRecord = read_record(&mut input)?
-        .ok_or_else(|| SnapshotReadError::Damaged("it holds nothing".into()))
-        .and_then(|bytes| Ok(codec::decode(&bytes)?))?;
+    let meta: SnapshotMetaRecord = read_record(&mut input, &mut Vec::new())?
+        .ok_or_else(|| SnapshotReadError::Damaged("it holds nothing".into()))?;
     let (batches, decoded) = mpsc::sync_channel(BATCHES_AHEAD);
     let (state, decoding) = thread::scope(|scope| {
         let decoder = scope.spawn(|| decode_records(&mut input, batches));
@@ -308,9 +355,9 @@ fn decode_snapshot(
 
 /// Decodes all records, until nobody takes them any more: then one of them was wrong.
 fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>>) -> Result<(), SnapshotReadError> {
-    let mut batch = Vec::with_capacity(BATCH_RECORDS);
-    while let Some(bytes) = read_record(input)? {
-        batch.push(codec::decode(&bytes)?);
+    let (mut batch, mut buffer) = (Vec::with_capacity(BATCH_RECORDS), Vec::new());
+    while let Some(record) = read_record(input, &mut buffer)? {
+        batch.push(record);
         if batch.len() == BATCH_RECORDS {
             let full = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_RECORDS));
             if batches.send(full).is_err() {
@@ -323,8 +370,11 @@ fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>
     Ok(())
 }
 
-/// The next encoded record; `None` at the mark after the last.
-fn read_record(input: &mut impl Read) -> Result<Option<Vec<u8>>, SnapshotReadError> {
+/// The next record; `None` at the mark after the last.
+fn read_record<T: DeserializeOwned>(
+    input: &mut impl Read,
+    buffer: &mut Vec<u8>,
+) -> Result<Option<T>, SnapshotReadError> {
     let mut length = [0; 4];
     read_exact(input, &mut length)?;
     let length = u32::from_le_bytes(length);
@@ -334,20 +384,26 @@ fn read_record(input: &mut impl Read) -> Result<Option<Vec<u8>>, SnapshotReadErr
     if length > RECORD_BYTES_MAX {
         return Err(SnapshotReadError::Damaged(format!("a record claims to be {length} bytes long")));
     }
-    let mut bytes = vec![0; length as usize];
-    read_exact(input, &mut bytes)?;
-    Ok(Some(bytes))
+    buffer.resize(length as usize, 0);
+    read_exact(input, buffer)?;
+    Ok(Some(codec::decode(buffer)?))
 }
 
-fn verify_end<R: Read>(input: Hashed<R>) -> Result<(), SnapshotReadError> {
-    let Hashed { mut inner, hasher } = input;
-    let mut stored = [0; 32];
-    read_exact(&mut inner, &mut stored)?;
-    if stored != *hasher.finalize() {
-        return Err(SnapshotReadError::Damaged("its hash does not match its content".into()));
-    }
-    if inner.read(&mut [0])? != 0 {
+fn verify_end(mut input: impl Read) -> Result<(), SnapshotReadError> {
+    read_exact(&mut input, &mut [0; SHA256_OUTPUT_LEN])?;
+    if input.read(&mut [0])? != 0 {
         return Err(SnapshotReadError::Damaged("something follows its end".into()));
+    }
+    Ok(())
+}
+
+fn verify_hash(mut input: impl Read, length: u64) -> Result<(), SnapshotReadError> {
+    let mut content = HashingWriter::new(io::sink());
+    io::copy(&mut input.by_ref().take(length.saturating_sub(SHA256_OUTPUT_LEN as u64)), &mut content)?;
+    let mut stored = [0; SHA256_OUTPUT_LEN];
+    read_exact(&mut input, &mut stored)?;
+    if stored != content.hasher.finish().as_ref() {
+        return Err(SnapshotReadError::Damaged("its hash does not match its content".into()));
     }
     Ok(())
 }
@@ -359,13 +415,19 @@ fn read_exact(input: &mut impl Read, buffer: &mut [u8]) -> Result<(), SnapshotRe
     })
 }
 
-/// Hashes what is written or read.
-struct Hashed<T> {
-    inner: T,
-    hasher: Sha256,
+/// Hashes what is written, by ring: on processors without instructions for it that is nearly twice as fast as sha2.
+struct HashingWriter<W> {
+    inner: W,
+    hasher: Context,
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W> HashingWriter<W> {
+    fn new(inner: W) -> Self {
+        Self { inner, hasher: Context::new(&SHA256) }
+    }
+}
+
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.hasher.update(&bytes[..written]);
@@ -374,14 +436,6 @@ impl<W: Write> Write for Hashed<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.inner.flush()
-    }
-}
-
-impl<R: Read> Read for Hashed<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.inner.read(buffer)?;
-        self.hasher.update(&buffer[..length]);
-        Ok(length)
     }
 }
 
