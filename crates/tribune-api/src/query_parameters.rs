@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
+use smol_str::SmolStr;
 use tribune_core::{ReadConsistency, parse_bool};
 
 use crate::duration::GoDuration;
@@ -30,7 +31,7 @@ pub const PARAMETERS_MAX: usize = 256;
 
 /// The parameters of one request, decoded, in their order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct QueryParameters(Vec<(String, String)>);
+pub struct QueryParameters(Vec<(SmolStr, SmolStr)>);
 
 /// What every read understands.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -244,6 +245,11 @@ pub fn is_likely_blocking(raw: &str) -> bool {
     pairs.any(|(name, value)| matches!(name, "index" | "hash") && !matches!(value, "" | "0"))
 }
 
+/// Whether a query string can have a parameter of this name, perhaps escaped: one that cannot need not be parsed for it.
+pub fn may_name(raw: &str, name: &str) -> bool {
+    raw.contains(name) || raw.contains('%')
+}
+
 /// A text as Go encodes it in a query, where a blank becomes `+`.
 fn encode_query_text(text: &str) -> String {
     PercentEncoded(text).to_string().replace("%20", "+")
@@ -270,8 +276,11 @@ pub fn routed_path(path: &str) -> Cow<'_, str> {
     }
 }
 
-fn decode_query_text(text: &str) -> Result<String, ApiError> {
-    percent_decode(text, true).ok_or_else(|| {
+fn decode_query_text(text: &str) -> Result<SmolStr, ApiError> {
+    if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
+        return Ok(text.into());
+    }
+    percent_decode(text, true).map(SmolStr::from).ok_or_else(|| {
         ApiError::bad_request(format!("Invalid query string: bad percent escape or not UTF-8 in {text:?}"))
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::{Method, Response, StatusCode, request};
-use tribune_api::query_parameters::decode_path_segment;
+use tribune_api::query_parameters::{decode_path_segment, may_name};
 use tribune_api::{Layout, QueryParameters};
 use tribune_core::acl::{Access, Resource, TokenSecret};
 use tribune_core::{AuthorizeError, Authorizer, DatacenterName};
@@ -101,8 +101,7 @@ fn summarized_service(request: &Request) -> Option<String> {
 /// The other datacenter that a request is for: only the API is forwarded. A query that cannot be read stays, to be
 /// refused with its reason.
 pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
-    // An escaped name has a percent sign.
-    let raw = uri.query().filter(|raw| raw.contains("dc") || raw.contains('%'))?;
+    let raw = uri.query().filter(|raw| may_name(raw, "dc"))?;
     let path = ApiPath::new(uri.path())?;
     let path = path.routed();
     if AGENT_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {

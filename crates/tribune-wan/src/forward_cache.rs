@@ -125,26 +125,24 @@ impl ForwardCache {
     }
 
     fn get(&mut self, key: &str, accepted: Duration, now: Instant, contact: Option<Instant>) -> Option<AgedResponse> {
-        let age = self.entries.get(key)?.age(now, contact);
-        let answer = self.mark_used(key, now)?;
-        (age <= accepted).then_some((answer, age))
+        let entry = self.mark_used(key, now)?;
+        let age = entry.age(now, contact);
+        (age <= accepted).then(|| (entry.answer.clone(), age))
     }
 
-    fn mark_used(&mut self, key: &str, now: Instant) -> Option<Arc<ForwardedResponse>> {
-        let (name, entry) = self.entries.get_key_value(key)?;
-        let (name, old) = (name.clone(), entry.use_number);
-        self.uses += 1;
-        self.by_use.remove(&old);
-        self.by_use.insert(self.uses, name);
+    fn mark_used(&mut self, key: &str, now: Instant) -> Option<&ForwardCacheEntry> {
         let entry = self.entries.get_mut(key)?;
+        self.uses += 1;
+        if let Some(name) = self.by_use.remove(&entry.use_number) {
+            self.by_use.insert(self.uses, name);
+        }
         (entry.use_number, entry.last_use) = (self.uses, now);
-        Some(entry.answer.clone())
+        Some(entry)
     }
 
     /// Keeps an answer that somebody has asked for, unless a younger one is there.
     pub(crate) fn insert(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
-        self.mark_used(key, now);
-        if self.entries.get(key).is_none_or(|kept| answer.age <= kept.age(now, None)) {
+        if self.mark_used(key, now).is_none_or(|kept| answer.age <= kept.age(now, None)) {
             self.store(key, answer, now);
         }
     }

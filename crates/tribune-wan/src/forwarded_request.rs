@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, request};
 use http_body::Body;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
-use tribune_api::query_parameters::{PercentEncoded, WaitLimits, routed_path};
+use tribune_api::query_parameters::{PercentEncoded, WaitLimits, may_name, routed_path};
 use tribune_api::{ApiError, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, DatacenterName};
@@ -54,7 +54,7 @@ const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensu
 const PATHS_WITH_ADDRESSES: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/internal/query/"];
 
 /// Headers that concern one connection only (RFC 9110, 7.6.1), or that are written anew for the next.
-const HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
+static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
     header::CONNECTION,
     header::HOST,
     header::CONTENT_LENGTH,
@@ -162,9 +162,8 @@ impl ForwardedRequest {
     /// Replaces `near=_agent`, which only the agent of the client can resolve, by its name; removes it without one.
     #[must_use]
     pub(crate) fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
-        let is_agent =
-            QueryParameters::parse(&self.query).is_ok_and(|query| query.get_non_empty("near") == Some("_agent"));
-        if is_agent {
+        let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some("_agent");
+        if may_name(&self.query, "near") && QueryParameters::parse(&self.query).is_ok_and(is_agent) {
             self.query = without_parameters(&self.query, &["near"]);
             if let Some(name) = agent {
                 self.query = with_parameter(&self.query, "near", name);
@@ -272,9 +271,10 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
 pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
-    let internal = headers.keys().filter(|name| name.as_str().starts_with(INTERNAL_PREFIX)).cloned();
-    let removed: Vec<HeaderName> = named.chain(internal).collect();
-    for name in removed.iter().chain(&HOP_BY_HOP_HEADERS) {
+    let stays_here =
+        |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || name.as_str().starts_with(INTERNAL_PREFIX);
+    let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
+    for name in removed {
         headers.remove(name);
     }
     headers

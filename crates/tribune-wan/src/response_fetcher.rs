@@ -185,14 +185,22 @@ impl ResponseFetcher {
     async fn try_answer(
         &self,
         datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
+        mut forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
+        // All that waits is in a box, so that an answer from the cache has no room for it.
         let Some(question) = self.classify_request(datacenter, &forwarded)? else {
-            return self.stream_response(datacenter, forwarded).await;
+            return Box::pin(self.stream_response(datacenter, forwarded)).await;
         };
         match question.mode {
-            FetchMode::Cached(control) => self.answer_cached(datacenter, forwarded, question, control).await,
-            FetchMode::New(join) => self.answer_shared(datacenter, forwarded, question, join).await,
+            FetchMode::New(join) => Box::pin(self.answer_shared(datacenter, forwarded, question, join)).await,
+            FetchMode::Cached(control) => {
+                // What the client accepts is decided here; the other side is asked for what it has.
+                forwarded.headers.remove(header::CACHE_CONTROL);
+                match self.fresh_answer(datacenter, &forwarded, &question.key, &control) {
+                    Some(response) => Ok(response),
+                    None => Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await,
+                }
+            }
         }
     }
 
@@ -227,23 +235,29 @@ impl ResponseFetcher {
         }
     }
 
-    /// A kept answer where the client accepts it; else a new one, which is kept.
-    async fn answer_cached(
+    /// A kept answer, where the client accepts it.
+    fn fresh_answer(
         &self,
         datacenter: &DatacenterName,
-        mut forwarded: ForwardedRequest,
+        forwarded: &ForwardedRequest,
+        key: &Arc<str>,
+        control: &CacheControl,
+    ) -> Option<Response<RemoteBody>> {
+        let last_contact = self.transport.last_contact(datacenter);
+        let (answer, age) = self.cache.lock().get_fresh(key, control, Instant::now(), last_contact)?;
+        metrics::counter!("tribune.wan.cache_hits").increment(1);
+        self.refresher.start_refresh(datacenter, forwarded, key);
+        Some(cache_hit(&answer, age))
+    }
+
+    /// A new answer for a client that accepts kept ones.
+    async fn answer_and_keep(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
         question: ShareableRequest,
         control: CacheControl,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        // What the client accepts is decided here; the other side is asked for what it has.
-        forwarded.headers.remove(header::CACHE_CONTROL);
-        let last_contact = self.transport.last_contact(datacenter);
-        let kept = self.cache.lock().get_fresh(&question.key, &control, Instant::now(), last_contact);
-        if let Some((answer, age)) = kept {
-            metrics::counter!("tribune.wan.cache_hits").increment(1);
-            self.refresher.start_refresh(datacenter, &forwarded, &question.key);
-            return Ok(cache_hit(&answer, age));
-        }
         metrics::counter!("tribune.wan.cache_misses").increment(1);
         match self.fetch_shared(datacenter, &forwarded, &question, JoinPolicy::Any).await {
             Ok(answer) if answer.is_unavailable() => Ok(self

@@ -5,6 +5,7 @@ use axum::extract::Request;
 use http::header::{AUTHORIZATION, LOCATION};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use tribune_api::query_parameters::may_name;
 use tribune_api::{QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
 
@@ -48,7 +49,7 @@ pub(super) fn restore_in_redirect(response: &mut axum::response::Response, param
 
 /// Takes the parameter out of a query, however it is escaped; the others stay as they are.
 fn take_parameter(uri: &mut Uri) -> Option<String> {
-    let query = uri.query().filter(|query| query.contains(PARAMETER) || query.contains('%'))?;
+    let query = uri.query().filter(|query| may_name(query, PARAMETER))?;
     let is_token = |part: &&str| {
         QueryParameters::parse(part).is_ok_and(|parameters| parameters.pairs().any(|(name, _)| name == PARAMETER))
     };
