@@ -260,6 +260,20 @@ impl TestCluster {
             && self.passing_nodes().is_ok_and(|passing| passing == names)
     }
 
+    /// Waits until a server votes under its present id, and the one that it was before losing its data is gone.
+    pub fn wait_voting(&self, server: usize, limit: Duration) -> Result<()> {
+        let votes = || {
+            let about = self.get(server, "/v1/agent/self")?.json()?;
+            let configuration = self.ask_leader("/v1/operator/raft/configuration")?;
+            let servers = configuration["Servers"].as_array().context("no list of servers")?;
+            let is_voter = |it: &Value| it["ID"] == about["Config"]["NodeID"] && it["Voter"] == true;
+            anyhow::Ok(servers.len() == self.servers().len() && servers.iter().any(is_voter))
+        };
+        // The leader may change during a request.
+        let voting = eventually("it votes and the one it was is gone", limit, || Ok(votes().unwrap_or(false)));
+        voting.map_err(|error| error.context(self.log_tails()))
+    }
+
     /// Names of the members that an agent holds for alive, sorted.
     pub fn alive_members(&self, number: usize) -> Result<Vec<String>> {
         /// `alive` in the answers of both programs.

@@ -6,6 +6,7 @@
 
 mod access;
 mod attacks;
+mod ceiling;
 mod chart;
 mod churn;
 mod dataset;

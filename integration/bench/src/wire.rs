@@ -64,8 +64,20 @@ impl Connection {
     pub(crate) async fn send(&mut self, request: &[u8]) -> Result<Response> {
         self.stream.write_all(request).await?;
         let head = self.head().await?;
-        let body = if head.chunked { self.chunks(head.length).await? } else { self.sized(&head).await? };
-        Ok(Response { status: head.status, index: head.index, body })
+        Ok(Response { status: head.status, index: head.index, body: self.body(&head).await? })
+    }
+
+    /// The same with all header fields of the answer, to send it again.
+    pub(crate) async fn record(&mut self, request: &[u8]) -> Result<hyper::Response<Bytes>> {
+        self.stream.write_all(request).await?;
+        let head = self.head().await?;
+        let fields = std::str::from_utf8(&self.buffer[..head.length])?.lines().filter_map(|line| line.split_once(": "));
+        let answer = fields.fold(hyper::Response::builder(), |answer, (name, value)| answer.header(name, value));
+        Ok(answer.status(head.status).body(self.body(&head).await?.into())?)
+    }
+
+    async fn body(&mut self, head: &Head) -> Result<Vec<u8>> {
+        if head.chunked { self.chunks(head.length).await } else { self.sized(head).await }
     }
 
     async fn head(&mut self) -> Result<Head> {

@@ -14,7 +14,6 @@ use tribune_integration::{
 };
 
 use crate::LIMIT;
-use crate::rejoin::wait_until_voting;
 
 /// Longer than servers wait for a leader to come back before they refuse a write (7 s).
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
@@ -311,7 +310,7 @@ pub(crate) fn restart_one_by_one(cluster: &mut TestCluster, order: &[usize], bet
             between(cluster.node_mut(server));
             cluster.node_mut(server).relaunch().unwrap();
             cluster.wait_formed().unwrap();
-            wait_until_voting(cluster, server);
+            cluster.wait_voting(server, LIMIT * 2).unwrap();
             // The next one may go when this one has what was written, as an operator would wait.
             let last = written.load(Ordering::Acquire);
             eventually("the server has caught up", LIMIT, || {

@@ -184,7 +184,7 @@ fn comes_back_without_data(extra: &[Value]) {
         watcher.join().unwrap()
     });
     assert_eq!(denials, 0, "without data it said that the servers' own service does not exist");
-    wait_until_voting(&cluster, lost);
+    cluster.wait_voting(lost, LIMIT * 2).unwrap();
     eventually("the catalog has it", LIMIT, || {
         let own = cluster.get(lost, "/v1/agent/self")?.json()?["Config"]["NodeID"].clone();
         let node = cluster.get(lost, &format!("/v1/catalog/node/{}", cluster.name(lost)))?;
@@ -196,23 +196,6 @@ fn comes_back_without_data(extra: &[Value]) {
     let other = cluster.followers().unwrap().into_iter().find(|server| *server != lost).unwrap();
     cluster.kill(other).unwrap();
     cluster.write("after", "yes").unwrap();
-}
-
-/// Waits until a server that came without data votes in the place of the one it was.
-pub(crate) fn wait_until_voting(cluster: &TestCluster, server: usize) {
-    eventually("it votes and the one it was is gone", LIMIT * 2, || {
-        let ask = |server, target| cluster.get(server, target).and_then(|answer| answer.json());
-        let Ok(about) = ask(server, "/v1/agent/self") else { return Ok(false) };
-        let own = &about["Config"]["NodeID"];
-        // The leader may change during the request.
-        let configuration = cluster.leader().and_then(|leader| ask(leader, "/v1/operator/raft/configuration"));
-        let Ok(servers) = configuration else { return Ok(false) };
-        let voters = servers["Servers"].as_array().map(|servers| servers.as_slice()).unwrap_or_default();
-        let votes = voters.iter().any(|server| &server["ID"] == own && server["Voter"] == true);
-        Ok(votes && voters.len() == 3)
-    })
-    .map_err(|error| error.context(cluster.log_tails()))
-    .unwrap();
 }
 
 /// Asks for the service that every datacenter has until it is over: how often that was denied. Refusals are counted as

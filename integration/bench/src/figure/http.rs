@@ -1,16 +1,18 @@
 //! HTTP: health of a service of ten instances, default and stale.
 
-use bytes::Bytes;
+use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
+use bytes::Bytes;
 
 use super::{LoadOptions, Readings};
+use crate::ceiling::BareHyper;
 use crate::dataset::{INSTANCES_PER_SERVICE, service_of};
 use crate::load::{self, LoadProfile};
 use crate::process;
 use crate::record::Measure;
 use crate::server::Server;
-use crate::wire::request;
+use crate::wire::{Connection, request};
 
 /// Connections that ask at once, each one request after the other.
 const CLIENTS: usize = 16;
@@ -29,22 +31,25 @@ const STALE: [Measure; 3] = [
     Measure::lower("HTTP health of 10, stale: processor time", "µs/request"),
     Measure::lower("HTTP health of 10, stale: p99 at fixed rate", "ms"),
 ];
+const OF_HYPER: Measure = Measure::higher("HTTP health of 10, default: of hyper alone with the same bytes", "%");
 
 pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
-    let mut readings = Readings::new();
-    for (measures, flag) in [(DEFAULT, ""), (STALE, "&stale")] {
-        readings.extend(one_mode(server, instances, options, measures, flag).await?);
-    }
-    Ok(readings)
+    let ceiling = rate_of_bare_hyper(server, instances, options).await?;
+    let default = one_mode(server, instances, options, "").await?;
+    let stale = one_mode(server, instances, options, "&stale").await?;
+    let of_hyper = (OF_HYPER, 100.0 * default[0] / ceiling);
+    Ok(DEFAULT.into_iter().zip(default).chain([of_hyper]).chain(STALE.into_iter().zip(stale)).collect())
 }
 
-async fn one_mode(
-    server: &Server,
-    instances: usize,
-    options: &LoadOptions,
-    measures: [Measure; 3],
-    flag: &str,
-) -> Result<Readings> {
+async fn rate_of_bare_hyper(server: &Server, instances: usize, options: &LoadOptions) -> Result<f64> {
+    let requests = requests(instances, "");
+    let bare = BareHyper::start(Connection::open(server.http()).await?.record(&requests[0]).await?)?;
+    let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
+    Ok(run(bare.address, profile, requests).await?.per_second())
+}
+
+/// Rate, processor time and latency.
+async fn one_mode(server: &Server, instances: usize, options: &LoadOptions, flag: &str) -> Result<[f64; 3]> {
     let requests = requests(instances, flag);
     let first = server.get(&format!("/v1/health/service/{}?passing{flag}", service_of(0))).await?;
     let found = serde_json::from_slice::<Vec<serde_json::Value>>(&first.body)?.len();
@@ -52,19 +57,18 @@ async fn one_mode(
 
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     let before = process::processor_time(server.pid())?;
-    let fast = run(server, profile, requests.clone()).await?;
+    let fast = run(server.http(), profile, requests.clone()).await?;
     let used = process::processor_time(server.pid())? - before;
-    let paced = run(server, LoadProfile { rate: Some(options.http_rate), ..profile }, requests).await?;
+    let paced = run(server.http(), LoadProfile { rate: Some(options.http_rate), ..profile }, requests).await?;
     let per_request = used.as_secs_f64() * 1e6 / fast.answers as f64;
-    Ok(vec![(measures[0], fast.per_second()), (measures[1], per_request), (measures[2], paced.p99_ms())])
+    Ok([fast.per_second(), per_request, paced.p99_ms()])
 }
 
-async fn run(server: &Server, profile: LoadProfile, requests: Vec<Bytes>) -> Result<load::LoadStats> {
+async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) -> Result<load::LoadStats> {
     let count = requests.len();
     let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % count].clone();
     let stats =
-        load::run(server.http(), profile, pick, |answer| answer.status == 200 && answer.body.len() >= BODY_BYTES_MIN)
-            .await?;
+        load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() >= BODY_BYTES_MIN).await?;
     ensure!(stats.wrong == 0, "{} of {} answers were wrong", stats.wrong, stats.answers);
     Ok(stats)
 }

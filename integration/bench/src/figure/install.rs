@@ -59,7 +59,7 @@ async fn wait_until_filled(cluster: &mut TestCluster, leader: SocketAddr, follow
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let took = started.elapsed();
-    tokio::task::block_in_place(|| cluster.wait_formed())?;
+    tokio::task::block_in_place(|| cluster.wait_formed().and_then(|_| cluster.wait_voting(follower, LIMIT)))?;
     Ok(took)
 }
 

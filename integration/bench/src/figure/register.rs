@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::{LoadOptions, Readings};
+use crate::ceiling::durable_appends_per_second;
 use crate::dataset::registration;
 use crate::load::{self, LoadProfile};
 use crate::record::Measure;
@@ -29,21 +30,20 @@ const CATALOG_RING: u64 = 16;
 const AGENT_RING: u64 = 2;
 
 const CATALOG_ONE: Measure = Measure::higher("catalog register, 1 client", "registrations/s");
+const OF_DISK: Measure = Measure::higher("catalog register, 1 client: of the disk's durable appends", "%");
 pub(crate) const CATALOG_MANY: Measure = Measure::higher("catalog register, 64 clients", "registrations/s");
 const AGENT_ONE: Measure = Measure::higher("agent register, 1 client", "registrations/s");
 const AGENT_MANY: Measure = Measure::higher("agent register, 64 clients", "registrations/s");
 
 pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Readings> {
     let salt = salt()?;
-    let mut readings = Readings::new();
-    for (measure, clients) in [(CATALOG_ONE, 1), (CATALOG_MANY, MANY)] {
-        let profile = LoadProfile { clients, duration: options.duration, rate: None };
-        let rate = run(server.http(), profile, move |client, turn| catalog(client, turn, salt)).await?;
-        readings.push((measure, rate));
-    }
+    let profile = |clients| LoadProfile { clients, duration: options.duration, rate: None };
+    let register = |clients| run(server.http(), profile(clients), move |client, turn| catalog(client, turn, salt));
+    let ceiling = tokio::task::block_in_place(|| durable_appends_per_second(options.duration))?;
+    let (one, many) = (register(1).await?, register(MANY).await?);
+    let mut readings = vec![(CATALOG_ONE, one), (OF_DISK, 100.0 * one / ceiling), (CATALOG_MANY, many)];
     for (measure, clients) in [(AGENT_ONE, 1), (AGENT_MANY, MANY)] {
-        let profile = LoadProfile { clients, duration: options.duration, rate: None };
-        let rate = run(server.http(), profile, move |client, turn| agent(client, turn, salt)).await?;
+        let rate = run(server.http(), profile(clients), move |client, turn| agent(client, turn, salt)).await?;
         readings.push((measure, rate));
     }
     Ok(readings)

@@ -41,6 +41,7 @@ pub(crate) enum Distance {
 struct Measures {
     plain: Measure,
     cached: Measure,
+    of_local: Measure,
     dns: Measure,
     change: Measure,
 }
@@ -48,12 +49,14 @@ struct Measures {
 const NEAR: Measures = Measures {
     plain: Measure::higher("?dc=, 64 clients, 0 ms", "requests/s"),
     cached: Measure::higher("?dc=&cached, 64 clients, 0 ms", "requests/s"),
+    of_local: Measure::higher("?dc=&cached, 64 clients, 0 ms: of local reads", "%"),
     dns: Measure::higher("DNS SRV of the other datacenter, 0 ms", "queries/s"),
     change: Measure::lower("change to watcher in the other datacenter, 0 ms", "ms"),
 };
 const FAR: Measures = Measures {
     plain: Measure::higher("?dc=, 64 clients, 80 ms", "requests/s"),
     cached: Measure::higher("?dc=&cached, 64 clients, 80 ms", "requests/s"),
+    of_local: Measure::higher("?dc=&cached, 64 clients, 80 ms: of local reads", "%"),
     dns: Measure::higher("DNS SRV of the other datacenter, 80 ms", "queries/s"),
     change: Measure::lower("change to watcher in the other datacenter, 80 ms", "ms"),
 };
@@ -85,13 +88,16 @@ impl Distance {
 pub(crate) async fn round(federation: &Federation, distance: Distance, options: &LoadOptions) -> Result<Readings> {
     let (here, there) = (federation.dc(0).http(0), federation.dc(1).http(0));
     let measures = if distance == Distance::Near { NEAR } else { FAR };
-    let mut readings = Readings::new();
-    for (measure, flag) in [(measures.plain, ""), (measures.cached, "&cached")] {
+    let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
-        let stats = ask(here, profile, format!("&dc={DATACENTER}{flag}")).await?;
-        ensure!(stats.wrong == 0, "{} of {} answers about {DATACENTER} were wrong", stats.wrong, stats.answers);
-        readings.push((measure, stats.per_second()));
-    }
+        let stats = ask(here, profile, more.clone()).await?;
+        ensure!(stats.wrong == 0, "{} of {} answers to ?passing{more} were wrong", stats.wrong, stats.answers);
+        Ok(stats.per_second())
+    };
+    let plain = rate(format!("&dc={DATACENTER}")).await?;
+    let cached = rate(format!("&dc={DATACENTER}&cached")).await?;
+    let of_local = 100.0 * cached / rate(String::new()).await?;
+    let mut readings = vec![(measures.plain, plain), (measures.cached, cached), (measures.of_local, of_local)];
     readings.push((measures.dns, dns_rate(federation, options).await?));
     readings.push((measures.change, change_to_watcher(here, there).await?));
     if distance == Distance::Far {
