@@ -146,8 +146,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Keeps an order unless another one came to the same place with no other unanswered calls: whatever can follow
-    /// this one can follow that one.
+    /// Keeps an order unless another one came to the same place with a subset of its unanswered calls:
+    /// whatever can follow this one can follow that one.
     fn add(&mut self, order: PartialOrder<M::State>) {
         let others = self.reached.entry((order.done.clone(), order.state.clone())).or_default();
         if others.iter().any(|other| other.iter().all(|call| order.assumed.contains(call))) {

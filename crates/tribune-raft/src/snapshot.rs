@@ -145,7 +145,7 @@ impl SnapshotStore {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return };
         let Ok(mut received) = self.lock_writing().await else { return };
         *received = None;
-        // It has no outcome.
+        // The thread holds the lock until the file is gone; what it cannot remove, the next snapshot overwrites.
         let _ = self.offload.run_blocking(move || (file::remove_unfinished(&directory), received)).await;
     }
 

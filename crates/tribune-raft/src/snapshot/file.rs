@@ -311,7 +311,7 @@ pub(crate) fn read_snapshot(path: &Path) -> Result<Snapshot, SnapshotReadError> 
     decode_verified([open()?, open()?], path.metadata()?.len(), |record| record)
 }
 
-/// Decodes one reader of a snapshot while another thread hashes a second one, which takes half as long as decoding.
+/// Decodes one reader of a snapshot while another thread hashes a second one: decoding is what a start waits for.
 fn decode_verified(
     [decoded, hashed]: [impl Read + Send; 2],
     length: u64,
@@ -415,7 +415,7 @@ fn read_exact(input: &mut impl Read, buffer: &mut [u8]) -> Result<(), SnapshotRe
     })
 }
 
-/// Hashes what is written, by ring: on processors without instructions for it that is nearly twice as fast as sha2.
+/// Hashes what is written, by ring: on processors without instructions for it that is faster than sha2.
 struct HashingWriter<W> {
     inner: W,
     hasher: Context,
