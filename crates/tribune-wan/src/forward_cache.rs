@@ -195,6 +195,11 @@ impl ForwardCache {
         Some(gone)
     }
 
+    /// Whether a task keeps an entry fresh.
+    pub(crate) fn has_refresher(&self, key: &str) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.has_refresher)
+    }
+
     /// Has the caller keep an entry fresh from now on; `false` when a task does already, or when it cannot be.
     pub(crate) fn claim_refresh(&mut self, key: &str) -> bool {
         match self.entries.get_mut(key) {

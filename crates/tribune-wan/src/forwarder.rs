@@ -20,6 +20,7 @@ use tribune_net::{
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, ForwardedRequest};
 use crate::outbound_tokens::OutboundTokens;
+use crate::repeated_reads::RequestFingerprint;
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 
 /// The part of the contact timeout that the direct way gets while there are relays.
@@ -58,11 +59,20 @@ impl Forwarder {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
-        match forwarded_request::from_client_request(request).await {
-            // The other datacenter does not know this one's nodes.
-            Ok(forwarded) => self.fetcher.answer_from_remote(datacenter, forwarded.resolve_near_agent(None)).await,
-            Err(failure) => failure.to_response(),
+        let fingerprint = RequestFingerprint::of(datacenter, &request);
+        if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
+            return response;
         }
+        // In a box, so that a repeated request has no room for it.
+        Box::pin(async move {
+            let forwarded = match forwarded_request::from_client_request(request).await {
+                // The other datacenter does not know this one's nodes.
+                Ok(forwarded) => forwarded.resolve_near_agent(None),
+                Err(failure) => return failure.to_response(),
+            };
+            self.fetcher.answer_from_remote(datacenter, forwarded, fingerprint).await
+        })
+        .await
     }
 
     /// The datacenters that are known, our own among them.

@@ -8,7 +8,7 @@
 //! ```text
 //!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer
 //!                              │                           directly, else by relay
-//!                            ForwardCache, SingleFlight, CacheRefresher
+//!                            ForwardCache, SingleFlight, CacheRefresher, RepeatedReads
 //! ```
 //!
 //! What is counted: `tribune.wan.attempts_failed` and `tribune.wan.answered` (by datacenter), `tribune.wan.hedged`,
@@ -27,6 +27,8 @@ mod single_flight;
 mod forward_cache;
 
 mod cache_refresher;
+
+mod repeated_reads;
 
 mod response_fetcher;
 

@@ -23,6 +23,7 @@ use crate::forward_cache::{ForwardCache, ForwardedResponse};
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
 use crate::remote_body;
+use crate::repeated_reads::{CachedRead, RepeatedReads, RequestFingerprint};
 use crate::single_flight::{JoinPolicy, SingleFlight};
 
 /// Longest answer that is shared or kept, in bytes; longer ones are streamed to each client.
@@ -128,6 +129,7 @@ pub(crate) struct ResponseFetcher {
     /// Room for answers that are being collected, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
     refresher: CacheRefresher,
+    repeated_reads: RepeatedReads,
     config: ForwardingConfig,
 }
 
@@ -135,6 +137,8 @@ pub(crate) struct ResponseFetcher {
 #[derive(Debug)]
 struct ShareableRequest {
     key: Arc<str>,
+    /// That of its token, which is a part of the key.
+    standing: u64,
     mode: FetchMode,
     /// Whether an answer may be given when no newer one can be had.
     allows_stale: bool,
@@ -153,16 +157,44 @@ impl ResponseFetcher {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
         let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);
         let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
-        Self { transport, cache, single_flight: SingleFlight::new(), memory_permits: room, refresher, config }
+        let (single_flight, repeated_reads) = (SingleFlight::new(), RepeatedReads::default());
+        Self { transport, cache, single_flight, memory_permits: room, refresher, repeated_reads, config }
     }
 
-    /// The answer for a client from its own datacenter.
+    /// The answer for a client from its own datacenter. With a fingerprint, the same request may be answered by
+    /// [`ResponseFetcher::answer_repeated`] from now on.
     pub(crate) async fn answer(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
+        fingerprint: Option<RequestFingerprint>,
     ) -> Response<RemoteBody> {
-        let answered = self.try_answer(datacenter, forwarded).await;
+        self.finish_response(self.try_answer(datacenter, forwarded, fingerprint).await)
+    }
+
+    /// The answer for a client from another datacenter.
+    pub(crate) async fn answer_from_remote(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        fingerprint: Option<RequestFingerprint>,
+    ) -> Response<RemoteBody> {
+        let forwarded = if self.config.translates_addresses { forwarded.with_wan_addresses() } else { forwarded };
+        self.answer(datacenter, forwarded, fingerprint).await
+    }
+
+    /// The answer to a request that was answered from the cache before, if nothing else is to be done for it: its token
+    /// stands as it did, and a task keeps the answer fresh.
+    pub(crate) fn answer_repeated(&self, fingerprint: &RequestFingerprint) -> Option<Response<RemoteBody>> {
+        let read = self.repeated_reads.get(fingerprint)?;
+        let CachedRead { datacenter, key, token, standing, control } = &*read;
+        if self.transport.token_standing(datacenter, token) != *standing || !self.cache.lock().has_refresher(key) {
+            return None;
+        }
+        Some(self.finish_response(Ok(self.fresh_answer(datacenter, key, control)?)))
+    }
+
+    fn finish_response(&self, answered: Result<Response<RemoteBody>, ForwardError>) -> Response<RemoteBody> {
         let mut response = answered.unwrap_or_else(|failure| failure.to_response());
         // The node that the client asked says it, not the one that answered.
         match self.config.translates_addresses {
@@ -172,20 +204,11 @@ impl ResponseFetcher {
         response
     }
 
-    /// The answer for a client from another datacenter.
-    pub(crate) async fn answer_from_remote(
-        &self,
-        datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
-    ) -> Response<RemoteBody> {
-        let forwarded = if self.config.translates_addresses { forwarded.with_wan_addresses() } else { forwarded };
-        self.answer(datacenter, forwarded).await
-    }
-
     async fn try_answer(
         &self,
         datacenter: &DatacenterName,
         mut forwarded: ForwardedRequest,
+        fingerprint: Option<RequestFingerprint>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // All that waits is in a box, so that an answer from the cache has no room for it.
         let Some(question) = self.classify_request(datacenter, &forwarded)? else {
@@ -196,10 +219,16 @@ impl ResponseFetcher {
             FetchMode::Cached(control) => {
                 // What the client accepts is decided here; the other side is asked for what it has.
                 forwarded.headers.remove(header::CACHE_CONTROL);
-                match self.fresh_answer(datacenter, &forwarded, &question.key, &control) {
-                    Some(response) => Ok(response),
-                    None => Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await,
+                let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
+                    return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
+                };
+                let ShareableRequest { key, standing, .. } = question;
+                self.refresher.start_refresh(datacenter, &forwarded, &key);
+                if let Some(fingerprint) = fingerprint {
+                    let (datacenter, token) = (datacenter.clone(), forwarded.token());
+                    self.repeated_reads.insert(fingerprint, CachedRead { datacenter, key, token, standing, control });
                 }
+                Ok(response)
             }
         }
     }
@@ -239,14 +268,12 @@ impl ResponseFetcher {
     fn fresh_answer(
         &self,
         datacenter: &DatacenterName,
-        forwarded: &ForwardedRequest,
-        key: &Arc<str>,
+        key: &str,
         control: &CacheControl,
     ) -> Option<Response<RemoteBody>> {
         let last_contact = self.transport.last_contact(datacenter);
         let (answer, age) = self.cache.lock().get_fresh(key, control, Instant::now(), last_contact)?;
         metrics::counter!("tribune.wan.cache_hits").increment(1);
-        self.refresher.start_refresh(datacenter, forwarded, key);
         Some(cache_hit(&answer, age))
     }
 
@@ -368,7 +395,7 @@ impl ResponseFetcher {
         let key = cache_key((datacenter, standing), forwarded, &query, matches!(manner, FetchMode::Cached(_)));
         let is_discovery =
             self.config.keeps_catalog_answers && may_be_cached && !waits && !query.has_flag("consistent");
-        Ok(Some(ShareableRequest { key, mode: manner, allows_stale: is_discovery }))
+        Ok(Some(ShareableRequest { key, standing, mode: manner, allows_stale: is_discovery }))
     }
 }
 

@@ -16,6 +16,7 @@ use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, ForwardedRequest};
 use crate::remote_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
+use crate::repeated_reads::RequestFingerprint;
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher, read_age};
 use crate::uplink_authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 
@@ -60,17 +61,21 @@ impl Uplink {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
+        let fingerprint = RequestFingerprint::of(&self.transport.own, &request);
+        if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
+            return response;
+        }
         let forwarded = match forwarded_request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
         let named = forwarded_request::named_datacenter(&forwarded.query);
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
-            None => self.fetcher.answer(&self.transport.own, forwarded).await,
+            None => self.fetcher.answer(&self.transport.own, forwarded, fingerprint).await,
             Some(Ok(datacenter)) if datacenter == self.transport.own => {
-                self.fetcher.answer(&datacenter, forwarded).await
+                self.fetcher.answer(&datacenter, forwarded, fingerprint).await
             }
-            Some(Ok(datacenter)) => self.fetcher.answer_from_remote(&datacenter, forwarded).await,
+            Some(Ok(datacenter)) => self.fetcher.answer_from_remote(&datacenter, forwarded, fingerprint).await,
             Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
         }
     }

@@ -138,6 +138,21 @@ async fn an_entry_that_nobody_uses_is_no_longer_asked_about() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_time() {
+    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    put_counting(&world, "a", shelf.clone());
+    let forwarder = world.forwarder_with("dc1", ForwardingConfig { idle_max: secs(60), ..ForwardingConfig::default() });
+    let instances = async || ask_with(&forwarder, "max-age=3600").await.2;
+    shelf.register("web", "n1");
+    assert_eq!([instances().await, instances().await, instances().await], ["1"; 3]);
+    tokio::time::sleep(secs(200)).await;
+    shelf.register("web", "n2");
+    assert_eq!(instances().await, "1");
+    tokio::time::sleep(secs(1)).await;
+    assert_eq!(instances().await, "2");
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_the_cache_in_the_configuration_nothing_is_kept() {
     let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
     put_counting(&world, "a", shelf);

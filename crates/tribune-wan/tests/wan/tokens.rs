@@ -119,16 +119,23 @@ async fn a_local_token_is_not_shown_elsewhere() {
 #[tokio::test(start_paused = true)]
 async fn what_is_kept_for_a_token_ends_with_it() {
     let (world, home) = (World::default(), Arc::new(Shelf::default()));
-    world.put_echo("dc2", "a", Duration::ZERO);
+    // With an index, so that it is kept fresh.
+    world.put("dc2", "a", |_| async {
+        let mut response = answer("");
+        response.headers_mut().insert("x-consul-index", 1.into());
+        response
+    });
     put_reader(&home, 1, "global", &[], false);
     let forwarder = forwarder(&world, &home);
-    let ask = async || {
-        let request = with_token("/v1/catalog/nodes?cached", "global");
+    let ask_with = async |secret| {
+        let request = with_token("/v1/catalog/nodes?cached", secret);
         read(forwarder.answer(&dc("dc2"), request).await).await.1["x-cache"].to_str().unwrap().to_owned()
     };
-    assert_eq!((ask().await, ask().await), ("MISS".to_owned(), "HIT".to_owned()));
+    let ask = async || ask_with("global").await;
+    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
+    assert_eq!(ask_with("another").await, "MISS");
     change(&home, Vec::new(), vec![AclKey::Policy(id(1))]);
-    assert_eq!((ask().await, ask().await), ("MISS".to_owned(), "HIT".to_owned()));
+    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
     change(&home, Vec::new(), vec![AclKey::Token(id(1))]);
     assert_eq!(ask().await, "MISS");
 }
