@@ -55,6 +55,8 @@ struct HistoryParts {
     progress: Arc<watch::Sender<HistoryCursor>>,
     /// Whether nobody shall wait any more.
     is_closing: watch::Sender<bool>,
+    /// Closed when the times of all checks are read.
+    opening: watch::Receiver<()>,
     writer: HistoryWriter,
 }
 
@@ -68,7 +70,8 @@ enum HistoryWriter {
 }
 
 impl History {
-    /// Opens the history, or begins one. `states` always holds the newest state. Blocks while files are read.
+    /// Opens the history, or begins one. `states` always holds the newest state. Blocks while files are read, except
+    /// those that [`History::wait_opened`] waits for.
     pub fn open(mut config: HistoryConfig, states: Arc<ArcSwap<State>>, now: Timestamp) -> io::Result<Self> {
         let (timeline, progress) = (Arc::<ArcSwap<Timeline>>::default(), Arc::new(watch::Sender::default()));
         let has_directory = config.directory.is_some();
@@ -76,17 +79,25 @@ impl History {
             config.bytes_max = config.bytes_max.min(MEMORY_BYTES_MAX);
         }
         let recorder = Recorder::open(config, states, now, timeline.clone(), progress.clone())?;
+        let (opened, opening) = watch::channel(());
         let writer = match has_directory {
             false => HistoryWriter::Caller(Box::new(Mutex::new(recorder))),
             true => {
                 let queue = Arc::new(BatchQueue::default());
                 let taken = queue.clone();
                 let thread = std::thread::Builder::new().name("history".to_owned());
-                let thread = thread.spawn(move || record_until_closed(recorder, &taken))?;
+                let thread = thread.spawn(move || record_until_closed(recorder, opened, &taken))?;
                 HistoryWriter::Thread { queue, thread: Mutex::new(Some(thread)) }
             }
         };
-        Ok(Self(Arc::new(HistoryParts { timeline, progress, is_closing: watch::Sender::new(false), writer })))
+        Ok(Self(Arc::new(HistoryParts { timeline, progress, is_closing: watch::Sender::new(false), opening, writer })))
+    }
+
+    /// Waits until [`History::since`] knows what it knew before a restart. What is handed over meanwhile is
+    /// queued.
+    pub async fn wait_opened(&self) {
+        // Nothing is ever sent.
+        let _closed = self.0.opening.clone().changed().await;
     }
 
     fn hand_over(&self, event: HistoryEvent) {
@@ -98,7 +109,10 @@ impl History {
 
     /// Records what a batch of the log has changed. Must be called for each batch in the order of the log, and never
     /// waits.
-    pub fn record(&self, batch: AppliedChanges) {
+    pub fn record(&self, mut batch: AppliedChanges) {
+        // After a restart the log brings much that is recorded already, and would fill the queue with it.
+        let end = self.end().index;
+        batch.entries.retain(|(index, _)| *index >= end);
         self.hand_over(HistoryEvent::Applied(batch));
     }
 
@@ -206,7 +220,9 @@ impl Drop for HistoryParts {
     }
 }
 
-fn record_until_closed(mut recorder: Recorder, queue: &BatchQueue) {
+fn record_until_closed(mut recorder: Recorder, opened: watch::Sender<()>, queue: &BatchQueue) {
+    recorder.read_status_times();
+    drop(opened);
     loop {
         let taken = queue.take_all();
         let is_done = taken.events.is_empty() && taken.is_closed;

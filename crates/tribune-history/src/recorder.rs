@@ -62,7 +62,8 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Opens what is there. Blocks while it reads the newest segments.
+    /// Opens what is there. Blocks while it reads the summaries and the newest segment. Nothing may be recorded in a
+    /// directory before [`Recorder::read_status_times`].
     pub(crate) fn open(
         config: HistoryConfig,
         states: Arc<ArcSwap<State>>,
@@ -86,7 +87,6 @@ impl Recorder {
         if let Some(directory) = recorder.config.directory.clone() {
             fs::create_dir_all(&directory)?;
             recorder.read_segments(&directory)?;
-            recorder.read_status_times(&directory);
         }
         recorder.publish();
         Ok(recorder)
@@ -126,7 +126,9 @@ impl Recorder {
         Ok(())
     }
 
-    fn read_status_times(&mut self, directory: &Path) {
+    /// Reads since when checks have their status: with a million of them that takes a second or more.
+    pub(crate) fn read_status_times(&mut self) {
+        let Some(directory) = &self.config.directory else { return };
         let written: Option<WrittenStatusTimes> = read_whole(&directory.join(STATUS_FILE));
         let known = written.map(|(at, times)| {
             self.timeline.status_times = times;
@@ -141,6 +143,7 @@ impl Recorder {
             }
         }
         self.follow_statuses(timeline.newest.iter().map(Arc::as_ref), known);
+        self.publish();
     }
 
     fn follow_statuses<'a>(&mut self, records: impl Iterator<Item = &'a HistoryRecord>, after: HistoryCursor) {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tribune_core::{
-    Authority, Change, Check, CheckId, Command, HealthStatus, Index, InstanceId, KvKey, Node, NodeName, Registration,
-    ServiceInstance, ServiceName, State, Timestamp, Versioned,
+    Authority, Change, Check, CheckId, Command, HealthStatus, Index, InstanceId, KeyChange, KvKey, KvValue, Node,
+    NodeName, Registration, ServiceInstance, ServiceName, State, Timestamp, Versioned,
 };
 use tribune_history::{
     AppliedChanges, History, HistoryConfig, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection,
@@ -30,6 +30,7 @@ impl Server {
     fn start(config: HistoryConfig) -> Self {
         let published = Arc::<ArcSwap<State>>::default();
         let history = History::open(config.clone(), published.clone(), Timestamp(HOUR)).unwrap();
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(history.wait_opened());
         Self { state: State::default(), published, history, config }
     }
 
@@ -171,6 +172,24 @@ fn what_is_applied_again_after_a_restart_is_not_told_again() {
     let mut whole = Server::start(HistoryConfig::default());
     whole.apply(1, &commands, 1);
     assert_same(&after, &whole.all_after(None, &everything()));
+}
+
+#[test]
+fn no_amount_of_what_is_applied_again_makes_a_gap() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut server = Server::in_directory(directory.path());
+    server.apply(1, &turning(100), 10);
+    let (before, mut server) = (server.all_after(None, &everything()), server.restart());
+    let (key, value) = (KvKey::new("large").unwrap(), Some((&KvValue::from(vec![7; 16 << 10])).into()));
+    let change = Change::Key { key, what: KeyChange::Written, session: None, flags: 0, value, previous: None };
+    let heavy = |index| {
+        let entries = vec![(Index(index), vec![change.clone(); 8192])];
+        AppliedChanges { through: Index(index), time: Timestamp(HOUR), entries }
+    };
+    let batches: Vec<_> = (1..20).map(heavy).collect();
+    batches.into_iter().for_each(|batch| server.history.record(batch));
+    server.apply(101, &turning(1), 1);
+    assert_same(&server.all_after(None, &everything())[..before.len()], &before);
 }
 
 #[test]

@@ -55,13 +55,16 @@ impl HistoryFeed {
         Ok(Self { history, is_replay, metrics: Arc::default() })
     }
 
-    /// Must be called once consensus runs and has applied what was on the disk, which led to `state`.
-    pub(crate) fn begin(&self, state: &State, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
+    /// Must be called once consensus runs and has applied what was on the disk, which led to `state`. Waits for the
+    /// files that the history has been reading meanwhile.
+    pub(crate) async fn begin(&self, state: &State, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
         // Called once.
         let _ = self.metrics.set(metrics);
         if self.is_replay.swap(false, Ordering::AcqRel) && state.index() > Index(0) {
             self.note_replaced_state(state.index());
         }
+        // Last, for consensus goes on meanwhile.
+        self.history.wait_opened().await;
     }
 
     /// Records what a batch has changed.

@@ -98,7 +98,7 @@ impl Replica {
         let raft = start_raft(id, consensus, network, &log, machine).await?;
         quorum_check.set_metrics(raft.metrics());
         // What was on the disk has been applied by now.
-        history.begin(&published.load(), raft.metrics());
+        history.begin(&published.load_full(), raft.metrics()).await;
         let is_readable = AtomicBool::new(*applied.borrow() > 0 && has_vote(&raft, id).await);
         let replica = Self(Arc::new(ReplicaInner {
             space,
