@@ -17,6 +17,9 @@ use crate::duration::{GoDuration, InvalidDuration};
 use crate::error::ApiError;
 use crate::record_size;
 
+/// Room for the keys of most objects, so that their list need not grow while one is read.
+const USUAL_KEYS: usize = 32;
+
 /// Why a body or a configuration value could not be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecodeError {
@@ -160,7 +163,7 @@ impl ObjectDecoder {
     /// Takes an object, or `null` for an empty one.
     pub fn new(value: Value) -> Result<Self, DecodeError> {
         match value {
-            Value::Object(map) => Ok(Self { left: map.into_iter().collect(), known: Vec::new() }),
+            Value::Object(map) => Ok(Self { left: map.into_iter().collect(), known: Vec::with_capacity(USUAL_KEYS) }),
             Value::Null => Ok(Self { left: Vec::new(), known: Vec::new() }),
             other => Err(DecodeError::wrong_type(&other, "object")),
         }
@@ -172,6 +175,10 @@ impl ObjectDecoder {
         self.known.extend(keys);
         let mut found = None;
         for key in keys {
+            // Most fields are absent.
+            if !self.left.iter().any(|(name, _)| name.len() == key.len()) {
+                continue;
+            }
             let (mut matching, mut is_ambiguous) = (None, false);
             self.left.retain_mut(|(name, value)| {
                 let matches = name.eq_ignore_ascii_case(key);

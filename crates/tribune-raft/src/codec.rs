@@ -76,8 +76,12 @@ struct ByteCounter(usize);
 
 impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0 += bytes.len();
-        Ok(bytes.len())
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -103,12 +107,17 @@ struct BoundedWriter<W> {
 
 impl<W: Write> Write for BoundedWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    /// Called for every marker and every text: without the loop of the default it comes down to a few instructions.
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         let Some(left) = self.left.checked_sub(bytes.len()) else {
             self.is_full = true;
             return Err(io::ErrorKind::WriteZero.into());
         };
         self.left = left;
-        self.inner.write_all(bytes).map(|()| bytes.len())
+        self.inner.write_all(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -51,6 +51,9 @@ struct LogStoreInner {
     disk: ArcSwapOption<LogDatabase>,
     writer: Mutex<Option<LogWriter>>,
     queue: UnboundedSender<LogWriteJob>,
+    /// The last committed log id, until it is queued with the next job. By itself it would wake the writer for nothing,
+    /// while a client waits.
+    unqueued_hint: Mutex<Option<LogId>>,
     offload: BlockingPool,
     failure: LogFailure,
     growth: LogGrowth,
@@ -102,6 +105,7 @@ impl LogStore {
             disk: ArcSwapOption::new(Some(disk)),
             writer: Mutex::new(Some(writer)),
             queue,
+            unqueued_hint: Mutex::default(),
             offload,
             failure,
             growth,
@@ -140,14 +144,18 @@ impl LogStore {
         let writer = self.0.writer.lock().take();
         if let Some(writer) = writer {
             // The writer ends at this job, or has ended already.
-            let _ = self.0.queue.send(LogWriteJob::Close);
+            let _ = self.queue_job(LogWriteJob::Close);
             writer.wait_ended().await;
         }
         self.0.disk.store(None);
     }
 
     fn queue_job(&self, job: LogWriteJob) -> Result<(), io::Error> {
-        self.0.queue.send(job).map_err(|_| self.0.failure.to_io_error())
+        let hint = self.0.unqueued_hint.lock().take().map(LogWriteJob::Committed);
+        hint.into_iter()
+            .chain([job])
+            .try_for_each(|job| self.0.queue.send(job))
+            .map_err(|_| self.0.failure.to_io_error())
     }
 
     /// Queues a job and waits until it is safe on the disk.
@@ -229,7 +237,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.0.tail.write().committed = committed;
-        committed.map_or(Ok(()), |committed| self.queue_job(LogWriteJob::Committed(committed)))
+        *self.0.unqueued_hint.lock() = committed;
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {

@@ -91,12 +91,10 @@ impl<'a> StateChange<'a> {
 
     /// Every reason to refuse a registration is checked here, before anything is changed.
     fn validate_registration(&self, registration: &Registration) -> Result<(), CommandRefusal> {
-        let node = self.state.nodes.get(&registration.node.name.folded());
         self.state.validate_node_name(registration)?;
         let new = registration.service.as_ref().map(|service| service.id.folded());
         for instance in registration.checks.iter().filter_map(|check| check.service_id.as_ref()) {
-            let key = instance.folded();
-            if new.as_ref() != Some(&key) && !node.is_some_and(|node| node.instances.contains_key(&key)) {
+            if new != Some(instance.folded()) && !self.state.has_instance(&registration.node.name, instance) {
                 let (node, instance) = (registration.node.name.clone(), instance.clone());
                 return Err(CommandRefusal::MissingInstance { node, instance });
             }
@@ -106,8 +104,14 @@ impl<'a> StateChange<'a> {
 
     fn put_node(&mut self, node: &Node) {
         let key = node.name.folded();
+        let old = self.state.nodes.get(&key);
+        let has_its_id = || node.id.is_empty() || self.state.node_ids.get(&FoldedName::new(&node.id)) == Some(&key);
+        // Every registration of an instance or a check repeats its node.
+        if old.is_some_and(|old| old.node.value == *node) && has_its_id() {
+            return;
+        }
         let mut node = node.clone();
-        if let Some(old) = self.state.nodes.get(&key)
+        if let Some(old) = old
             && node.id.is_empty()
         {
             node.id = old.node.value.id.clone();
@@ -405,10 +409,12 @@ impl State {
     /// A name may move to a node with another id only when its holder has no id or is not known to be alive.
     pub fn validate_node_name(&self, registration: &Registration) -> Result<(), CommandRefusal> {
         let Registration { node, skip_node_update, .. } = registration;
+        if *skip_node_update || node.id.is_empty() {
+            return Ok(());
+        }
         let Some(holder) = self.nodes.get(&node.name.folded()) else { return Ok(()) };
         let held = &holder.node.value;
-        let is_same = node.id.is_empty() || held.id.is_empty() || held.id == node.id;
-        if *skip_node_update || is_same || !self.is_alive(holder) {
+        if held.id.is_empty() || held.id == node.id || !self.is_alive(holder) {
             return Ok(());
         }
         Err(CommandRefusal::NodeNameTaken {

@@ -6,7 +6,7 @@
 //! their answers (cross-site request forgery); browsers say in `Origin` whose page it is, and in `Sec-Fetch-Site`
 //! whether what is fetched belongs to another site.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddrV4};
 
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN};
 use http::uri::{Authority, Scheme};
@@ -54,6 +54,7 @@ impl CrossSiteGuard {
         let asked = || requested_authority(request.uri(), request.headers());
         let is_local = client.is_some_and(|client| client.to_canonical().is_loopback());
         if is_local
+            && !names_ipv4_address(request)
             && let Some(asked) = asked()
             && let name = asked.host()
             && !self.is_own_host(name)
@@ -112,6 +113,12 @@ impl CrossSiteGuard {
 fn is_cross_site_fetch(headers: &HeaderMap) -> bool {
     let says = |name, value| headers.get(name).is_some_and(|it: &HeaderValue| it == value);
     says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
+}
+
+/// Whether a request is for `127.0.0.1:8500` or its like. Most are, and this is found out far sooner than a name.
+fn names_ipv4_address<B>(request: &Request<B>) -> bool {
+    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    request.uri().authority().is_none() && host.is_some_and(|host| host.parse::<SocketAddrV4>().is_ok())
 }
 
 /// Whether a request is addressed to an IP address rather than to a name.
