@@ -202,6 +202,8 @@ async fn scenario_of_a_leader_that_never_was() {
     let term = cluster.get(leader).cluster().term;
     let keep = |term| harness::change_sessions(SessionChange::KeepLeases { term });
     assert_eq!(propose(cluster.get(leader), keep(term)).await, CommandOutcome::Applied);
+    // A refusal has no entry, so no follower waits for the leader's log before it answers.
+    until("the follower has it too", || cluster.get(follower).state().lease_term() == term).await;
     for claimed in [term - 1, term + 1, u64::MAX] {
         for server in [leader, follower] {
             let outcome = propose(cluster.get(server), keep(claimed)).await;
