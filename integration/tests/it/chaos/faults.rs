@@ -120,11 +120,16 @@ impl<'a> FaultInjector<'a> {
     /// Waits until a server whose disk has room again takes part, or has ended and is started again: one that could
     /// not write its log ends, if not at once.
     fn recover_from_full_disk(&mut self, server: usize) {
-        let write = Request::new("PUT", "/v1/kv/room").body(rand::random::<u64>().to_string());
+        let value = rand::random::<u64>().to_string();
+        let write = Request::new("PUT", "/v1/kv/room").body(value.clone());
+        // One that is about to end still forwards writes, but none reaches its own state.
+        let read = Request::new("GET", "/v1/kv/room?stale&raw");
+        let has_it = |address| read.send_within(address, REQUEST_LIMIT).is_ok_and(|answer| answer.text() == value);
         let mut ended = false;
         eventually("a server whose disk has room again takes a write or has ended", LIMIT, || {
             ended = self.cluster.node_mut(server).has_ended()?;
-            Ok(ended || write.acknowledged(self.cluster.http(server), REQUEST_LIMIT))
+            let address = self.cluster.http(server);
+            Ok(ended || (write.acknowledged(address, REQUEST_LIMIT) && has_it(address)))
         })
         .map_err(|error| error.context(self.cluster.log_tails()))
         .unwrap();
