@@ -110,7 +110,7 @@ impl<W: Write> Write for BoundedWriter<W> {
         self.write_all(bytes).map(|()| bytes.len())
     }
 
-    /// Called for every marker and every text: without the loop of the default it comes down to a few instructions.
+    /// Called for every marker and every text, and needs none of the default's loop.
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         let Some(left) = self.left.checked_sub(bytes.len()) else {
             self.is_full = true;

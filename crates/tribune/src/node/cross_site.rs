@@ -115,7 +115,7 @@ fn is_cross_site_fetch(headers: &HeaderMap) -> bool {
     says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
 }
 
-/// Whether a request is for `127.0.0.1:8500` or its like. Most are, and this is found out far sooner than a name.
+/// Whether a request is for `127.0.0.1:8500` or its like. Such a one needs no parsing as a name.
 fn names_ipv4_address<B>(request: &Request<B>) -> bool {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     request.uri().authority().is_none() && host.is_some_and(|host| host.parse::<SocketAddrV4>().is_ok())
