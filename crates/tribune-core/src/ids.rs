@@ -4,6 +4,7 @@
 //! could not be sent back to them: empty names, names beyond [`NAME_BYTES_MAX`] and control characters.
 //! Names keep the case they were written in and are looked up without it: maps are keyed by [`FoldedName`].
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ pub enum InvalidName {
 }
 
 /// A name with its letter case folded: the form in which names are map keys.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FoldedName(SmolStr);
 
 impl FoldedName {
@@ -41,6 +42,31 @@ impl FoldedName {
     /// The folded text.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// The order of `str`, eight bytes at a time. A look-up compares a dozen short names, and `str` would call `memcmp` for
+/// each, which musl does byte by byte.
+impl Ord for FoldedName {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let (mut own, mut others) = (self.0.as_bytes(), other.0.as_bytes());
+        while let (Some((word, rest)), Some((other_word, other_rest))) =
+            (own.split_first_chunk(), others.split_first_chunk())
+        {
+            match u64::from_be_bytes(*word).cmp(&u64::from_be_bytes(*other_word)) {
+                Ordering::Equal => (own, others) = (rest, other_rest),
+                unequal => return unequal,
+            }
+        }
+        own.iter().cmp(others)
+    }
+}
+
+impl PartialOrd for FoldedName {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -144,6 +170,17 @@ mod tests {
         assert_eq!(name.as_str(), "Web-API");
         assert_eq!(name.folded(), FoldedName::new("wEB-api"));
         assert_eq!(FoldedName::new("ÄPFEL").as_str(), "äpfel");
+    }
+
+    /// Tables are ordered by the one and searched by the other.
+    #[test]
+    fn folded_names_have_the_order_of_their_texts() {
+        let stems = (0..=26).map(|length| &"abcdefghijklmnopqrstuvwxyz"[..length]);
+        let texts: Vec<_> =
+            stems.flat_map(|stem| ["", "\0", "az", "za", "ä"].map(|end| [stem, end].concat())).collect();
+        for (one, other) in texts.iter().flat_map(|one| texts.iter().map(move |other| (one, other))) {
+            assert_eq!(FoldedName::new(one).cmp(&FoldedName::new(other)), one.cmp(other), "{one:?}, {other:?}");
+        }
     }
 
     #[test]

@@ -72,10 +72,15 @@ impl<'a> StateChange<'a> {
         if !(registration.skip_node_update && self.state.nodes.contains_key(&key)) {
             self.put_node(node);
         }
+        let checks = last_of_each_id(&registration.checks);
         if let Some(service) = &registration.service {
+            if self.state.is_new_instance(&key, service, &checks) {
+                self.add_instance(&key, service, &checks);
+                return Ok(());
+            }
             self.put_instance(&key, service);
         }
-        for check in last_of_each_id(&registration.checks) {
+        for check in checks {
             self.put_check(&key, check);
         }
         Ok(())
@@ -154,6 +159,27 @@ impl<'a> StateChange<'a> {
             self.remove_node(&other);
             self.state.node_ids.insert(FoldedName::new(&node.id), key.clone());
         }
+    }
+
+    /// Does what [`Self::put_instance`] and [`Self::put_check`] would for an instance that is new with all its checks, but
+    /// stores it once.
+    fn add_instance(&mut self, node_key: &FoldedName, service: &ServiceInstance, checks: &[&Check]) {
+        let (created, modified) = (self.index, self.index);
+        let stored = Versioned { value: service.clone(), created, modified };
+        let mut checks_by_id: Vec<_> =
+            checks.iter().map(|&check| Arc::new(Versioned { value: check.clone(), created, modified })).collect();
+        checks_by_id.sort_by_key(|check| check.value.id.folded());
+        let instance = self.store_in_service(node_key, InstanceRow { service: stored, checks: checks_by_id.into() });
+        let Some(node) = self.state.nodes.get_mut(node_key).map(Arc::make_mut) else { return };
+        node.checks.extend(instance.checks.iter().map(|check| (check.value.id.folded(), Arc::clone(check))));
+        node.instances.insert(service.id.folded(), instance);
+        self.state.addresses.put_instance(&node.node.value, service);
+        self.recorder.record_put_instance(node, None, service);
+        for check in checks {
+            self.recorder.record_put_check(node, None, check);
+            self.touched.insert(Topic::Checks);
+        }
+        self.touched.insert(Topic::Node(node_key.clone()));
     }
 
     fn put_instance(&mut self, node_key: &FoldedName, service: &ServiceInstance) {
@@ -323,16 +349,22 @@ impl<'a> StateChange<'a> {
 
     /// Writes an instance into both tables that hold it.
     fn store_instance(&mut self, node_key: &FoldedName, instance: InstanceRow) {
+        let instance = self.store_in_service(node_key, instance);
+        self.edit_node(node_key, |node| {
+            node.instances.insert(instance.service.value.id.folded(), instance);
+        });
+    }
+
+    /// Writes an instance into the table of services; its node is left to the caller.
+    fn store_in_service(&mut self, node_key: &FoldedName, instance: InstanceRow) -> Arc<InstanceRow> {
         let id = instance.service.value.id.folded();
         let service_key = instance.service.value.name.folded();
         let instance = Arc::new(instance);
         self.remember_listing(&service_key);
         let service: &mut Arc<ServiceRow> = self.state.services.entry(service_key.clone()).or_default();
-        Arc::make_mut(service).insert_instance((node_key.clone(), id.clone()), instance.clone());
+        Arc::make_mut(service).insert_instance((node_key.clone(), id), instance.clone());
         self.touched.insert(Topic::Service(service_key));
-        self.edit_node(node_key, |node| {
-            node.instances.insert(id, instance);
-        });
+        instance
     }
 
     fn touch_all_services_on(&mut self, node_key: &FoldedName) {
@@ -357,6 +389,14 @@ fn last_of_each_id(checks: &[Check]) -> Vec<&Check> {
 impl State {
     fn service_listing(&self, key: &FoldedName) -> Option<ServiceListing> {
         self.services.get(key).map(|service| service.listing())
+    }
+
+    /// Whether the node has neither this instance nor any of these checks, and they are all the instance's.
+    fn is_new_instance(&self, node: &FoldedName, service: &ServiceInstance, checks: &[&Check]) -> bool {
+        let Some(node) = self.nodes.get(node) else { return false };
+        let is_own = |check: &Check| check.service_id.as_ref() == Some(&service.id);
+        !node.instances.contains_key(&service.id.folded())
+            && checks.iter().all(|check| is_own(check) && !node.checks.contains_key(&check.id.folded()))
     }
 
     /// Follows a change of an instance in the index of addresses.

@@ -1,6 +1,6 @@
 //! Laws of the state machine, tried on random logs over a few names, so that commands meet each other often.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -126,6 +126,25 @@ proptest! {
             other.apply(Index(at as u64 + 1), &rmp_serde::from_slice(&bytes).unwrap());
         }
         prop_assert_eq!(one, other);
+    }
+
+    #[test]
+    fn an_instance_with_its_checks_is_the_instance_and_then_its_checks(
+        log in log(), name in name(), service in service(), checks in vec(check(), 0..4),
+    ) {
+        let mut at_once = State::default();
+        replay::commands(&mut at_once, 1, &log);
+        let (mut in_turn, index) = (at_once.clone(), Index(log.len() as u64 + 1));
+        let checks = checks.into_iter().map(|check| Check { service_id: Some(service.id.clone()), ..check });
+        let node = Registration::new(Node::new(name, "1.1.1.1"));
+        let checks = Registration { checks: checks.collect(), ..node.clone() };
+        let both = at_once.apply(index, &Registration { service: Some(service.clone()), ..checks.clone() }.into());
+        let first = in_turn.apply(index, &Registration { service: Some(service), ..node }.into());
+        let second = in_turn.apply(index, &checks.into());
+        prop_assert_eq!(at_once, in_turn);
+        prop_assert_eq!(both.changes, [first.changes, second.changes].concat());
+        let touched = BTreeSet::from_iter([first.touched, second.touched].concat());
+        prop_assert_eq!(BTreeSet::from_iter(both.touched), touched);
     }
 
     #[test]
