@@ -1,18 +1,24 @@
 //! What this machine allows any server: answers that cost nothing to make, and appends to its disk. They are measured in
 //! the same round as the server, for the speed of a virtual machine changes by the minute.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
+use std::fs::File;
 use std::future::ready;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Response;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -21,20 +27,34 @@ use tokio::task::JoinSet;
 /// About what a registration takes in a log.
 const APPEND_BYTES: usize = 512;
 /// The appends go round a file of this length.
-const FILE_BYTES: usize = 1 << 20;
+const FILE_BYTES: u64 = 1 << 20;
 
-/// hyper alone, on threads of its own, with the same answer to every request. It ends when it is dropped.
+/// hyper alone, on threads of its own. It ends when it is dropped.
 pub(crate) struct BareHyper {
     pub(crate) address: SocketAddr,
     runtime: Option<Runtime>,
 }
 
 impl BareHyper {
-    pub(crate) fn start(answer: Response<Bytes>) -> Result<Self> {
+    /// Gives the answer that is stored for the path of a request, or an empty one.
+    pub(crate) fn answering(answers: HashMap<String, Response<Bytes>>) -> Result<Self> {
+        Self::start(move |request| Ok(answers.get(request.uri().path()).cloned().unwrap_or_default()))
+    }
+
+    /// Makes one append durable for each request, on the thread that has read it: no server that keeps what it is told
+    /// does less.
+    pub(crate) fn appending() -> Result<Self> {
+        let file = AppendFile::create()?;
+        Self::start(move |_| file.append_durably().map(|()| Response::new(Bytes::from_static(b"true"))))
+    }
+
+    fn start(
+        answer: impl Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync + 'static,
+    ) -> Result<Self> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let (address, runtime) = (listener.local_addr()?, Runtime::new()?);
-        runtime.spawn(serve(listener, answer.map(Full::new)));
+        runtime.spawn(serve(listener, Arc::new(answer)));
         Ok(Self { address, runtime: Some(runtime) })
     }
 }
@@ -47,28 +67,48 @@ impl Drop for BareHyper {
     }
 }
 
-async fn serve(listener: std::net::TcpListener, answer: Response<Full<Bytes>>) -> Result<Infallible> {
+type AnswerRequest = dyn Fn(&Request<Incoming>) -> io::Result<Response<Bytes>> + Send + Sync;
+
+async fn serve(listener: std::net::TcpListener, answer: Arc<AnswerRequest>) -> Result<Infallible> {
     let (listener, mut connections) = (TcpListener::from_std(listener)?, JoinSet::new());
     loop {
-        let ((stream, _), answer) = (listener.accept().await?, answer.clone());
+        let ((stream, _), answer) = (listener.accept().await?, Arc::clone(&answer));
         stream.set_nodelay(true)?;
-        let service = service_fn(move |_| ready(Ok::<_, Infallible>(answer.clone())));
-        connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        connections.spawn(async move {
+            let service = service_fn(|request| ready(answer(&request).map(|response| response.map(Full::new))));
+            // Names of headers as Consul and Tribune write them.
+            http1::Builder::new().title_case_headers(true).serve_connection(TokioIo::new(stream), service).await
+        });
     }
 }
 
 /// How many small appends the disk of the servers makes durable in a second, one after the other. Blocks.
 pub(crate) fn durable_appends_per_second(duration: Duration) -> Result<f64> {
-    let file = tempfile::tempfile()?;
-    let places = (0..FILE_BYTES as u64).step_by(APPEND_BYTES);
-    // Where something was written before, a sync need not change the file's metadata.
-    places.clone().try_for_each(|place| file.write_all_at(&[0; APPEND_BYTES], place))?;
-    file.sync_all()?;
-    let (started, mut appends) = (Instant::now(), 0);
-    for place in places.cycle().take_while(|_| started.elapsed() < duration) {
-        file.write_all_at(&[1; APPEND_BYTES], place)?;
-        file.sync_data()?;
-        appends += 1;
+    let (file, started) = (AppendFile::create()?, Instant::now());
+    while started.elapsed() < duration {
+        file.append_durably()?;
     }
-    Ok(f64::from(appends) / started.elapsed().as_secs_f64())
+    Ok(file.appends.into_inner() as f64 / started.elapsed().as_secs_f64())
+}
+
+/// A file that appends go round.
+struct AppendFile {
+    file: File,
+    appends: AtomicU64,
+}
+
+impl AppendFile {
+    fn create() -> io::Result<Self> {
+        let file = tempfile::tempfile()?;
+        // Where something was written before, a sync need not change the file's metadata.
+        (0..FILE_BYTES).step_by(APPEND_BYTES).try_for_each(|place| file.write_all_at(&[0; APPEND_BYTES], place))?;
+        file.sync_all()?;
+        Ok(Self { file, appends: AtomicU64::new(0) })
+    }
+
+    fn append_durably(&self) -> io::Result<()> {
+        let place = self.appends.fetch_add(1, Ordering::Relaxed) * APPEND_BYTES as u64 % FILE_BYTES;
+        self.file.write_all_at(&[1; APPEND_BYTES], place)?;
+        self.file.sync_data()
+    }
 }

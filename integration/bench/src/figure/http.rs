@@ -1,5 +1,6 @@
 //! HTTP: health of a service of ten instances, default and stale.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
@@ -42,8 +43,12 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
 }
 
 async fn rate_of_bare_hyper(server: &Server, instances: usize, options: &LoadOptions) -> Result<f64> {
-    let requests = requests(instances, "");
-    let bare = BareHyper::start(Connection::open(server.http()).await?.record(&requests[0]).await?)?;
+    let (requests, mut connection) = (requests(instances, ""), Connection::open(server.http()).await?);
+    let mut answers = HashMap::new();
+    for (path, request) in paths(instances).zip(&requests) {
+        answers.insert(path, connection.record(request).await?);
+    }
+    let bare = BareHyper::answering(answers)?;
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     Ok(run(bare.address, profile, requests).await?.per_second())
 }
@@ -74,11 +79,10 @@ async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) ->
 }
 
 fn requests(instances: usize, flag: &str) -> Vec<Bytes> {
+    paths(instances).map(|path| request("GET", &format!("{path}?passing{flag}"), "")).collect()
+}
+
+fn paths(instances: usize) -> impl Iterator<Item = String> {
     let services = (instances / INSTANCES_PER_SERVICE).min(SERVICES);
-    (0..services)
-        .map(|service| {
-            let name = service_of(service * INSTANCES_PER_SERVICE);
-            request("GET", &format!("/v1/health/service/{name}?passing{flag}"), "")
-        })
-        .collect()
+    (0..services).map(|service| format!("/v1/health/service/{}", service_of(service * INSTANCES_PER_SERVICE)))
 }

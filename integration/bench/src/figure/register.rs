@@ -9,9 +9,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use serde_json::json;
+use tokio::task::block_in_place;
 
 use super::{LoadOptions, Readings};
-use crate::ceiling::durable_appends_per_second;
+use crate::ceiling::{BareHyper, durable_appends_per_second};
 use crate::dataset::registration;
 use crate::load::{self, LoadProfile};
 use crate::record::Measure;
@@ -31,6 +32,8 @@ const AGENT_RING: u64 = 2;
 
 const CATALOG_ONE: Measure = Measure::higher("catalog register, 1 client", "registrations/s");
 const OF_DISK: Measure = Measure::higher("catalog register, 1 client: of the disk's durable appends", "%");
+const HYPER_ONE: Measure = Measure::higher("hyper alone with a durable append, 1 client", "requests/s");
+const HYPER_OF_DISK: Measure = Measure::higher("hyper alone with a durable append, 1 client: of the disk's", "%");
 pub(crate) const CATALOG_MANY: Measure = Measure::higher("catalog register, 64 clients", "registrations/s");
 const AGENT_ONE: Measure = Measure::higher("agent register, 1 client", "registrations/s");
 const AGENT_MANY: Measure = Measure::higher("agent register, 64 clients", "registrations/s");
@@ -38,10 +41,18 @@ const AGENT_MANY: Measure = Measure::higher("agent register, 64 clients", "regis
 pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Readings> {
     let salt = salt()?;
     let profile = |clients| LoadProfile { clients, duration: options.duration, rate: None };
-    let register = |clients| run(server.http(), profile(clients), move |client, turn| catalog(client, turn, salt));
-    let ceiling = tokio::task::block_in_place(|| durable_appends_per_second(options.duration))?;
-    let (one, many) = (register(1).await?, register(MANY).await?);
-    let mut readings = vec![(CATALOG_ONE, one), (OF_DISK, 100.0 * one / ceiling), (CATALOG_MANY, many)];
+    let register = |address, clients| run(address, profile(clients), move |client, turn| catalog(client, turn, salt));
+    let disk = block_in_place(|| durable_appends_per_second(options.duration))?;
+    let bare = block_in_place(BareHyper::appending)?;
+    let hyper = register(bare.address, 1).await?;
+    let (one, many) = (register(server.http(), 1).await?, register(server.http(), MANY).await?);
+    let mut readings = vec![
+        (CATALOG_ONE, one),
+        (OF_DISK, 100.0 * one / disk),
+        (HYPER_ONE, hyper),
+        (HYPER_OF_DISK, 100.0 * hyper / disk),
+        (CATALOG_MANY, many),
+    ];
     for (measure, clients) in [(AGENT_ONE, 1), (AGENT_MANY, MANY)] {
         let rate = run(server.http(), profile(clients), move |client, turn| agent(client, turn, salt)).await?;
         readings.push((measure, rate));
