@@ -284,7 +284,8 @@ impl NetworkClient {
             let source = opened.clone();
             let read = offload.run_blocking(move || source.read_chunk(offset)).await.flatten();
             let (bytes, last) = read.map_err(|error| NetworkError::from_string(error.to_string()))?;
-            let piece = SnapshotChunkCall { vote: (&vote).into(), position, offset, bytes, last };
+            let total_bytes = opened.total_bytes();
+            let piece = SnapshotChunkCall { vote: (&vote).into(), position, offset, bytes, last, total_bytes };
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = if last { left } else { left.min(CHUNK_TIMEOUT) };
             let taken: SnapshotChunkReply = self.call_server(RaftMethod::SnapshotChunk, piece, timeout).await?;

@@ -284,7 +284,10 @@ impl Replica {
                 tracing::warn!(%error, "consensus did not end cleanly");
             }
             self.0.hashes.wait_finished().await;
-            self.0.snapshots.abandon_writing().await;
+            // In this order: a snapshot that is being received holds its file until it is dropped.
+            let abandoned = self.0.snapshots.abandon_writing();
+            self.0.incoming.clear();
+            abandoned.await;
             let history = self.history().clone();
             if let Err(error) = self.0.offload.run_blocking(move || history.close()).await {
                 tracing::warn!(%error, "the history did not end cleanly");

@@ -6,6 +6,7 @@
 pub(crate) mod file;
 pub(crate) mod incoming;
 pub(crate) mod outgoing;
+pub(crate) mod reception;
 
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use openraft::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
@@ -24,7 +24,8 @@ use crate::blocking_pool::BlockingPool;
 use crate::log::LogGrowth;
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
-use file::SnapshotReadError;
+use file::Chunks;
+use reception::ReceptionOutcome;
 
 /// Keeps the newest snapshot, in memory and on the disk.
 #[derive(Debug)]
@@ -34,9 +35,12 @@ pub(crate) struct SnapshotStore {
     interval: Duration,
     growth: LogGrowth,
     newest: Mutex<NewestSnapshot>,
-    /// One file is written at a time. Held by the thread that does, which may outlive whoever asked for it. It says which
-    /// received snapshot is on the disk and waits to be installed, if one does.
-    writing: Arc<tokio::sync::Mutex<Option<SnapshotMeta>>>,
+    /// One snapshot is stored at a time. Held by the thread that does, which may outlive whoever asked for it.
+    writing: Arc<tokio::sync::Mutex<()>>,
+    /// One is received at a time, beside that: it takes as long as its sender likes. Held until it is installed.
+    receiving: Arc<tokio::sync::Mutex<()>>,
+    /// Which received snapshot is on the disk and waits to be installed, if one does. Only threads that may block lock it.
+    received: Arc<Mutex<Option<SnapshotMeta>>>,
     is_abandoned: Arc<AtomicBool>,
 }
 
@@ -72,6 +76,16 @@ impl SnapshotLocation {
     }
 }
 
+/// A snapshot that a leader has sent.
+#[derive(Debug)]
+pub(crate) struct ReceivedSnapshot {
+    pub(crate) snapshot: Snapshot,
+    /// Otherwise it takes space on the disk when it is stored.
+    pub(crate) is_written: bool,
+    /// Keeps the next one from taking its file.
+    pub(crate) turn: OwnedMutexGuard<()>,
+}
+
 #[derive(Debug)]
 struct NewestSnapshot {
     snapshot: Option<Snapshot>,
@@ -95,6 +109,8 @@ impl SnapshotStore {
             growth,
             newest: Mutex::new(NewestSnapshot { snapshot, begun: None }),
             writing: Arc::default(),
+            receiving: Arc::default(),
+            received: Arc::default(),
             is_abandoned: Arc::default(),
         }
     }
@@ -116,49 +132,59 @@ impl SnapshotStore {
         self.newest.lock().snapshot.clone()
     }
 
-    /// Decodes and verifies a snapshot that a leader has sent, and writes its bytes to the disk meanwhile, so that
-    /// [`Self::store_newest`] need not encode it again. [`Self::discard_received`] must follow.
-    pub(crate) async fn receive(&self, chunks: Vec<Bytes>) -> Result<Result<Snapshot, SnapshotReadError>, io::Error> {
-        let SnapshotLocation::Directory(directory) = self.location.clone() else {
-            return self.offload.run_blocking(move || file::decode_chunks(chunks)).await;
-        };
-        let (mut received, is_abandoned) = (self.lock_writing().await?, self.is_abandoned.clone());
+    /// Decodes and verifies a snapshot that a leader sends, and writes its bytes to the disk meanwhile, so that
+    /// [`Self::store_newest`] need not encode it again.
+    async fn receive(&self, [decoded, hashed, written]: [Chunks; 3]) -> ReceptionOutcome {
+        let turn = self.take_turn(&self.receiving).await?;
+        let (place, received, is_abandoned) = (self.location.clone(), self.received.clone(), self.is_abandoned.clone());
         let receive = move || {
-            *received = None;
+            let decode = || file::decode_arriving_chunks([decoded, hashed]);
+            let SnapshotLocation::Directory(directory) = place else {
+                return decode().map(|snapshot| ReceivedSnapshot { snapshot, is_written: false, turn });
+            };
+            *received.lock() = None;
             let (decoded, is_written) = thread::scope(|scope| {
-                let (chunks, written) =
-                    (chunks.clone(), scope.spawn(|| file::write_chunks(&directory, chunks, &is_abandoned)));
+                let written = scope.spawn(|| file::write_received(&directory, written, &is_abandoned));
                 // What keeps it from being written is reported when it is stored.
-                (file::decode_chunks(chunks), matches!(written.join(), Ok(Ok(()))))
+                (decode(), matches!(written.join(), Ok(Ok(()))))
             });
             match &decoded {
-                Ok(snapshot) if is_written => *received = Some(snapshot.meta.clone()),
-                _ => file::remove_unfinished(&directory),
+                Ok(snapshot) if is_written => *received.lock() = Some(snapshot.meta.clone()),
+                _ => file::remove_received(&directory),
             }
-            decoded
+            decoded.map(|snapshot| ReceivedSnapshot { snapshot, is_written, turn })
         };
         self.offload.run_blocking(receive).await
     }
 
-    /// Frees the space of a snapshot that was received and not stored, also before the last start.
+    /// Frees the space of a snapshot that was received and not stored, also before the last start. One that is still being
+    /// received or installed stays.
     pub(crate) async fn discard_received(&self) {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return };
-        let Ok(mut received) = self.lock_writing().await else { return };
-        *received = None;
-        // The thread holds the lock until the file is gone; what it cannot remove, the next snapshot overwrites.
-        let _ = self.offload.run_blocking(move || (file::remove_unfinished(&directory), received)).await;
+        let Ok(turn) = self.receiving.clone().try_lock_owned() else { return };
+        if self.is_abandoned.load(Ordering::Relaxed) {
+            return;
+        }
+        let received = self.received.clone();
+        let discard = move || {
+            *received.lock() = None;
+            file::remove_received(&directory);
+            drop(turn);
+        };
+        // It has no way to panic.
+        let _ = self.offload.run_blocking(discard).await;
     }
 
     /// Fails once writing is abandoned: the directory may belong to another replica by then.
-    async fn lock_writing(&self) -> Result<OwnedMutexGuard<Option<SnapshotMeta>>, io::Error> {
-        let writing = self.writing.clone().lock_owned().await;
-        if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(writing) }
+    async fn take_turn(&self, lock: &Arc<tokio::sync::Mutex<()>>) -> Result<OwnedMutexGuard<()>, io::Error> {
+        let turn = lock.clone().lock_owned().await;
+        if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(turn) }
     }
 
     /// Makes this the newest snapshot, on the disk first. One that is older than the newest is ignored.
     pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: State) -> Result<(), io::Error> {
         let asked = Instant::now();
-        let mut writing = self.lock_writing().await?;
+        let writing = self.take_turn(&self.writing).await?;
         self.newest.lock().begun = Some(Instant::now());
         if self.newest_snapshot().is_some_and(|newest| newest.meta.last_log_id >= meta.last_log_id) {
             return Ok(());
@@ -167,13 +193,16 @@ impl SnapshotStore {
         let (place, written) = (self.location.clone(), (meta.clone(), state.clone()));
         metrics::histogram!("raft.snapshot.create").record(asked.elapsed().as_secs_f64() * 1e3);
         let begun = Instant::now();
-        let is_abandoned = self.is_abandoned.clone();
-        let is_received = writing.take().is_some_and(|received| received == meta);
-        let write = move || match &place {
-            SnapshotLocation::Directory(directory) if is_received => {
-                (file::finish_snapshot(directory, &written.0), writing)
+        let (received, is_abandoned) = (self.received.clone(), self.is_abandoned.clone());
+        let write = move || {
+            let mut received = received.lock();
+            if let SnapshotLocation::Directory(directory) = &place
+                && received.take_if(|received| *received == written.0).is_some()
+            {
+                return (file::finish_received(directory, &written.0), writing);
             }
-            _ => (place.write_snapshot(&written.0, &written.1, &is_abandoned), writing),
+            drop(received);
+            (place.write_snapshot(&written.0, &written.1, &is_abandoned), writing)
         };
         let (outcome, _one_at_a_time) = self.offload.run_in_background(write).await?;
         outcome?;
@@ -185,10 +214,11 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Has a file that is being written given up, and waits for that: another replica may begin in the same directory.
-    pub(crate) async fn abandon_writing(&self) {
+    /// Has a file that is being written given up, and no other begun from now on. The future waits for that: another
+    /// replica may begin in the same directory.
+    pub(crate) fn abandon_writing(&self) -> impl Future<Output = ()> {
         self.is_abandoned.store(true, Ordering::Relaxed);
-        drop(self.writing.lock().await);
+        async { drop((self.receiving.lock().await, self.writing.lock().await)) }
     }
 }
 
@@ -221,8 +251,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use std::path::Path;
 
+    use bytes::Bytes;
     use tribune_core::Index;
 
+    use super::reception::SnapshotReception;
     use super::*;
     use crate::types::log_id;
 
@@ -240,9 +272,16 @@ mod tests {
         assert_eq!(growth.next_snapshot_bytes_max(), SINCE);
     }
 
-    fn store_in(directory: &Path) -> SnapshotStore {
+    fn store_in(directory: &Path) -> Arc<SnapshotStore> {
         let place = SnapshotLocation::Directory(directory.to_owned());
-        SnapshotStore::new(place, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None)
+        Arc::new(SnapshotStore::new(place, BlockingPool::Threads, Duration::ZERO, LogGrowth::default(), None))
+    }
+
+    /// Byte by byte, so that a chunk ends in every place.
+    async fn receive(snapshots: &Arc<SnapshotStore>, chunks: Vec<Bytes>) -> ReceptionOutcome {
+        let reception = SnapshotReception::begin(snapshots.clone());
+        chunks.concat().into_iter().for_each(|byte| reception.add_chunk(&vec![byte].into()));
+        reception.finish().await
     }
 
     /// A snapshot whose state tells its position, and the chunks in which it is sent.
@@ -266,7 +305,7 @@ mod tests {
     async fn a_received_snapshot_counts_when_it_is_stored_and_is_not_encoded_again() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
-        let received = snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        let received = receive(&snapshots, sent(5).1).await.unwrap().unwrap().snapshot;
         assert!(file::list_snapshots(directory.path()).unwrap().is_empty());
         snapshots.store_newest(received.meta, State::default()).await.unwrap();
         snapshots.discard_received().await;
@@ -277,20 +316,40 @@ mod tests {
     async fn a_received_snapshot_that_is_damaged_or_not_stored_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
-        assert!(snapshots.receive(vec![sent(5).1[0].slice(1..)]).await.unwrap().is_err());
+        assert!(receive(&snapshots, vec![sent(5).1[0].slice(1..)]).await.unwrap().is_err());
         assert_eq!(stored(directory.path()), [0; 0]);
-        snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        receive(&snapshots, sent(5).1).await.unwrap().unwrap();
         snapshots.discard_received().await;
         assert_eq!(stored(directory.path()), [0; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_whose_last_chunk_never_comes_is_begun_holds_up_no_other_and_leaves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = store_in(directory.path());
+        let (reception, own) = (SnapshotReception::begin(snapshots.clone()), sent(3).0);
+        reception.add_chunk(&sent(5).1[0].slice(..20));
+        let store_beside = async {
+            while std::fs::read_dir(directory.path()).unwrap().count() == 0 {
+                tokio::task::yield_now().await;
+            }
+            snapshots.discard_received().await;
+            snapshots.store_newest(own.meta, own.snapshot).await.unwrap();
+        };
+        tokio::time::timeout(Duration::from_secs(60), store_beside).await.unwrap();
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
+        drop(reception);
+        snapshots.abandon_writing().await;
+        assert_eq!(stored(directory.path()), [3]);
     }
 
     #[tokio::test]
     async fn what_an_earlier_replica_left_is_discarded_and_that_one_touches_nothing_any_more() {
         let directory = tempfile::tempdir().unwrap();
         let earlier = store_in(directory.path());
-        earlier.receive(sent(5).1).await.unwrap().unwrap();
+        receive(&earlier, sent(5).1).await.unwrap().unwrap();
         earlier.abandon_writing().await;
-        assert!(earlier.receive(sent(7).1).await.is_err());
+        assert!(receive(&earlier, sent(7).1).await.is_err());
         earlier.discard_received().await;
         assert_eq!(stored(directory.path()), [5]);
         store_in(directory.path()).discard_received().await;
@@ -302,12 +361,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = store_in(directory.path());
         let store = async |Snapshot { meta, snapshot }| snapshots.store_newest(meta, snapshot).await.unwrap();
-        let received = snapshots.receive(sent(5).1).await.unwrap().unwrap();
+        let received = receive(&snapshots, sent(5).1).await.unwrap().unwrap().snapshot;
         store(sent(3).0).await;
         store(received).await;
         assert_eq!(stored(directory.path()), [3, 5]);
-        let received = snapshots.receive(sent(7).1).await.unwrap().unwrap();
-        assert!(snapshots.receive(vec![Bytes::from("damaged")]).await.unwrap().is_err());
+        let received = receive(&snapshots, sent(7).1).await.unwrap().unwrap().snapshot;
+        assert!(receive(&snapshots, vec![Bytes::from("damaged")]).await.unwrap().is_err());
         store(received).await;
         assert_eq!(stored(directory.path()), [5, 7]);
     }

@@ -86,6 +86,9 @@ pub(crate) struct SnapshotChunkCall {
     pub(crate) offset: u64,
     pub(crate) bytes: Bytes,
     pub(crate) last: bool,
+    /// Bytes of all chunks; 0 from versions that do not tell.
+    #[serde(default)]
+    pub(crate) total_bytes: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -18,7 +18,9 @@ use super::read::ReadIndexOutcome;
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord};
 use crate::disk_space::DiskSpace;
 use crate::error::Error;
+use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::incoming::ChunkOutcome;
+use crate::snapshot::reception::SnapshotReception;
 use crate::state_hashes::HASH_FORMAT;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod};
 use crate::types::{Entry, TypeConfig, Vote};
@@ -208,36 +210,42 @@ impl Replica {
         if !matches!(vote.partial_cmp(&known), Some(Ordering::Greater | Ordering::Equal)) {
             return Ok(SnapshotChunkReply::HigherVote((&known).into()));
         }
+        if self.0.incoming.is_new(&from, &piece) {
+            // An attempt that its sender gave up may have left one, and the space would be needed twice.
+            self.0.incoming.clear();
+            self.0.snapshots.discard_received().await;
+            self.require_disk_space(|space| space.check_for_log(piece.total_bytes))?;
+        }
         let position = piece.position;
-        match self.0.incoming.take_chunk(&from, piece) {
+        match self.0.incoming.take_chunk(&from, piece, &self.0.snapshots) {
             ChunkOutcome::Continue(length) => Ok(SnapshotChunkReply::Continue(length)),
             ChunkOutcome::TooLong => Ok(SnapshotChunkReply::Damaged("it is longer than a snapshot may be".to_owned())),
-            ChunkOutcome::Complete(pieces) => {
-                // An attempt that its sender gave up may have left one, and the space would be needed twice.
-                self.0.snapshots.discard_received().await;
-                let installed = self.install_snapshot(vote, position, pieces).await;
+            ChunkOutcome::Complete(reception, bytes) => {
+                let installed = self.install_snapshot(vote, position, reception, bytes).await;
                 self.0.snapshots.discard_received().await;
                 installed
             }
         }
     }
 
-    /// Decodes a snapshot outside of the async runtime and installs it.
+    /// Installs a snapshot of so many bytes when it is decoded.
     async fn install_snapshot(
         &self,
         vote: Vote,
         position: Option<LogIdRecord>,
-        pieces: Vec<Bytes>,
+        reception: SnapshotReception,
+        bytes: u64,
     ) -> Result<SnapshotChunkReply, ServeError> {
-        let bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
-        self.require_disk_space(|space| space.check_for_log(bytes))?;
-        let decoded = self.0.snapshots.receive(pieces).await;
-        let snapshot = match decoded.map_err(|error| self.stopped_serve_error(&error))? {
+        let decoded = reception.finish().await.map_err(|error| self.stopped_serve_error(&error))?;
+        let ReceivedSnapshot { snapshot, is_written, turn: _turn } = match decoded {
             Ok(decoded) => decoded,
             Err(error) => return Ok(SnapshotChunkReply::Damaged(error.to_string())),
         };
         if snapshot.meta.last_log_id.as_ref().map(LogIdRecord::from) != position {
             return Ok(SnapshotChunkReply::Damaged("its position in the log is not the announced one".to_owned()));
+        }
+        if !is_written {
+            self.require_disk_space(|space| space.check_for_log(bytes))?;
         }
         let begun = Instant::now();
         let installed = self.0.raft.install_full_snapshot(vote, snapshot).await;

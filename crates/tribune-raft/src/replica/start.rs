@@ -260,6 +260,7 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
     let log = LogStore::start(disk, tail, offload).map_err(consensus_error)?;
     let place = SnapshotLocation::Directory(directory.snapshots_path());
     let snapshots = SnapshotStore::new(place, offload, interval, log.growth(), snapshot);
+    snapshots.discard_received().await;
     let space = Some(DiskSpace::new(directory.path().to_owned(), log.growth()));
     Ok(ReplicaParts {
         log,

@@ -9,7 +9,6 @@
 //! detects a file that was cut. A file is written under another name and renamed when it is durable: under its own name
 //! it is complete, or it was damaged later.
 
-use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -38,6 +37,8 @@ const SNAPSHOTS_KEPT: usize = 2;
 const EXTENSION: &str = "snapshot";
 /// The one that is being written; always the same name, so that an interrupted one is overwritten.
 const UNFINISHED: &str = "unfinished";
+/// The one that a leader sends, until it is installed.
+const RECEIVED: &str = "received";
 /// Bytes written at once; before each write the free disk space is checked.
 const WRITE_BYTES: usize = 64 << 10;
 /// Bytes that are written or freed between two syncs. The log waits while the disk works on them: for hundreds of megabytes
@@ -45,6 +46,8 @@ const WRITE_BYTES: usize = 64 << 10;
 const SYNC_BYTES: u64 = 4 << 20;
 /// Bytes read at once.
 const READ_BYTES: usize = 1 << 20;
+/// Bytes hashed at once.
+const HASH_BYTES: u64 = 64 << 10;
 /// No record comes near this; a length beyond it is damage.
 const RECORD_BYTES_MAX: u32 = 64 << 20;
 /// Records are decoded in batches of this many, so many batches ahead of the state that is built of them.
@@ -52,6 +55,9 @@ const BATCH_RECORDS: usize = 1024;
 const BATCHES_AHEAD: usize = 4;
 /// Length of a chunk of a snapshot that is sent to another server.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
+
+/// The chunks of a snapshot in their order. The next one may have to be waited for.
+pub(crate) type Chunks = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// Why a snapshot file could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -86,41 +92,47 @@ pub(crate) fn write_snapshot(
     state: &State,
     is_abandoned: &AtomicBool,
 ) -> Result<(), io::Error> {
-    write_unfinished(directory, is_abandoned, |out| encode_snapshot(out, meta, state.records()).map(drop))?;
-    finish_snapshot(directory, meta)
+    write_file(directory, UNFINISHED, is_abandoned, |out| encode_snapshot(out, meta, state.records()).map(drop))?;
+    finish_file(directory, UNFINISHED, meta)
 }
 
-/// Writes a snapshot that came in chunks durably, as it is. It counts for nothing before [`finish_snapshot`]. Blocks.
-pub(crate) fn write_chunks(directory: &Path, chunks: Vec<Bytes>, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
-    write_unfinished(directory, is_abandoned, |out| chunks.into_iter().try_for_each(|chunk| out.write_all(&chunk)))
+/// Writes a snapshot that comes in chunks durably, as it is. It counts for nothing before [`finish_received`]. Blocks.
+pub(crate) fn write_received(directory: &Path, mut chunks: Chunks, is_abandoned: &AtomicBool) -> io::Result<()> {
+    write_file(directory, RECEIVED, is_abandoned, |out| chunks.try_for_each(|chunk| out.write_all(&chunk)))
 }
 
-fn write_unfinished(
+/// Makes the snapshot that was received one of those that are kept. Blocks.
+pub(crate) fn finish_received(directory: &Path, meta: &SnapshotMeta) -> Result<(), io::Error> {
+    finish_file(directory, RECEIVED, meta)
+}
+
+/// Removes the snapshot that was received, if there is one. Blocks.
+pub(crate) fn remove_received(directory: &Path) {
+    // The next one overwrites what stays.
+    let _ = remove_snapshot(&directory.join(RECEIVED));
+}
+
+fn write_file(
     directory: &Path,
+    name: &str,
     is_abandoned: &AtomicBool,
     write: impl FnOnce(&mut BufWriter<SnapshotFile<'_>>) -> Result<(), io::Error>,
 ) -> Result<(), io::Error> {
-    let written = File::create(directory.join(UNFINISHED)).and_then(|file| {
+    let written = File::create(directory.join(name)).and_then(|file| {
         let file = SnapshotFile { file, directory, is_abandoned, unsynced_bytes: 0 };
         let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
         write(&mut out)?;
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()
     });
     // The incomplete file would only take space, and lack of space may be why it failed.
-    written.inspect_err(|_| remove_unfinished(directory))
+    written.inspect_err(|_| drop(remove_snapshot(&directory.join(name))))
 }
 
-/// Gives the snapshot that was written last its name, and removes those that are no longer kept. Blocks.
-pub(crate) fn finish_snapshot(directory: &Path, meta: &SnapshotMeta) -> Result<(), io::Error> {
-    std::fs::rename(directory.join(UNFINISHED), snapshot_path(directory, meta))?;
+/// Gives a snapshot that is written its lasting name, and removes those that are no longer kept.
+fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta) -> Result<(), io::Error> {
+    std::fs::rename(directory.join(name), snapshot_path(directory, meta))?;
     File::open(directory)?.sync_all()?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
-}
-
-/// Removes a snapshot that will not be finished. Blocks.
-pub(crate) fn remove_unfinished(directory: &Path) {
-    // The next one overwrites what stays.
-    let _ = remove_snapshot(&directory.join(UNFINISHED));
 }
 
 /// Removes a snapshot, and frees its space in steps where that is possible. Blocks.
@@ -244,27 +256,37 @@ impl Write for ChunkWriter {
 }
 
 /// Reads chunks one after the other.
-#[derive(Debug)]
-struct ChunkReader(VecDeque<Bytes>);
+struct ChunkReader {
+    current: Bytes,
+    later: Chunks,
+}
+
+impl ChunkReader {
+    fn new(chunks: Chunks) -> Self {
+        Self { current: Bytes::new(), later: chunks }
+    }
+}
 
 impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while let Some(front) = self.0.front_mut() {
-            if front.is_empty() {
-                self.0.pop_front();
-                continue;
-            }
-            let taken = buffer.len().min(front.len());
-            buffer[..taken].copy_from_slice(&front.split_to(taken));
-            return Ok(taken);
+        while self.current.is_empty() {
+            let Some(next) = self.later.next() else { return Ok(0) };
+            self.current = next;
         }
-        Ok(0)
+        let taken = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..taken]);
+        Ok(taken)
     }
 }
 
 /// Reads and verifies a snapshot that came in chunks. Blocks.
 pub(crate) fn decode_chunks(pieces: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
     decode_changed_chunks(pieces, |record| record)
+}
+
+/// The same while they come, each of them twice. Blocks.
+pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, SnapshotReadError> {
+    decode_verified(twice.map(ChunkReader::new), |record| record)
 }
 
 /// Reads and verifies records that came in chunks, to replace the state at `index`. Blocks.
@@ -280,8 +302,7 @@ fn decode_changed_chunks(
     pieces: Vec<Bytes>,
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
 ) -> Result<Snapshot, SnapshotReadError> {
-    let length = pieces.iter().map(|piece| piece.len() as u64).sum();
-    decode_verified([pieces.clone(), pieces].map(|pieces| ChunkReader(pieces.into())), length, change)
+    decode_verified([pieces.clone(), pieces].map(|pieces| ChunkReader::new(Box::new(pieces.into_iter()))), change)
 }
 
 fn write_record<T: Serialize>(out: &mut impl Write, record: &T) -> Result<(), io::Error> {
@@ -308,17 +329,16 @@ pub(crate) fn list_snapshots(directory: &Path) -> Result<Vec<PathBuf>, io::Error
 /// Reads and verifies a snapshot. Blocks.
 pub(crate) fn read_snapshot(path: &Path) -> Result<Snapshot, SnapshotReadError> {
     let open = || File::open(path).map(|file| BufReader::with_capacity(READ_BYTES, file));
-    decode_verified([open()?, open()?], path.metadata()?.len(), |record| record)
+    decode_verified([open()?, open()?], |record| record)
 }
 
 /// Decodes one reader of a snapshot while another thread hashes a second one: decoding is what a start waits for.
 fn decode_verified(
     [decoded, hashed]: [impl Read + Send; 2],
-    length: u64,
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
 ) -> Result<Snapshot, SnapshotReadError> {
     thread::scope(|scope| {
-        let hashing = scope.spawn(|| verify_hash(hashed, length));
+        let hashing = scope.spawn(|| verify_hash(hashed));
         let snapshot = decode_snapshot(decoded, change)?;
         hashing.join().unwrap_or_else(|panic| resume_unwind(panic)).map(|()| snapshot)
     })
@@ -397,12 +417,15 @@ fn verify_end(mut input: impl Read) -> Result<(), SnapshotReadError> {
     Ok(())
 }
 
-fn verify_hash(mut input: impl Read, length: u64) -> Result<(), SnapshotReadError> {
-    let mut content = HashingWriter::new(io::sink());
-    io::copy(&mut input.by_ref().take(length.saturating_sub(SHA256_OUTPUT_LEN as u64)), &mut content)?;
-    let mut stored = [0; SHA256_OUTPUT_LEN];
-    read_exact(&mut input, &mut stored)?;
-    if stored != content.hasher.finish().as_ref() {
+/// What may be the hash at the end is held back until more follows.
+fn verify_hash(mut input: impl Read) -> Result<(), SnapshotReadError> {
+    let (mut hasher, mut unhashed) = (Context::new(&SHA256), Vec::new());
+    while input.by_ref().take(HASH_BYTES).read_to_end(&mut unhashed)? > 0 {
+        let content = unhashed.len().saturating_sub(SHA256_OUTPUT_LEN);
+        hasher.update(&unhashed[..content]);
+        unhashed.drain(..content);
+    }
+    if unhashed != hasher.finish().as_ref() {
         return Err(SnapshotReadError::Damaged("its hash does not match its content".into()));
     }
     Ok(())

@@ -1,11 +1,13 @@
 //! Receives a snapshot in chunks: one at a time, up to a limit. One that stalls is dropped.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::SnapshotStore;
+use super::reception::SnapshotReception;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::wire::SnapshotChunkCall;
 
@@ -24,7 +26,7 @@ struct PartialSnapshot {
     from: String,
     vote: VoteRecord,
     position: Option<LogIdRecord>,
-    pieces: Vec<Bytes>,
+    reception: SnapshotReception,
     length: u64,
     touched: Instant,
 }
@@ -34,23 +36,33 @@ struct PartialSnapshot {
 pub(crate) enum ChunkOutcome {
     /// This many bytes are here; the next chunk must begin behind them.
     Continue(u64),
-    /// The snapshot is complete.
-    Complete(Vec<Bytes>),
+    /// The snapshot is complete with this many bytes.
+    Complete(SnapshotReception, u64),
     /// Longer than a snapshot may be.
     TooLong,
 }
 
 impl IncomingSnapshot {
+    /// Whether this chunk is the first of another snapshot than the one that is being received.
+    pub(crate) fn is_new(&self, from: &str, piece: &SnapshotChunkCall) -> bool {
+        piece.offset == 0 && !self.0.lock().as_ref().is_some_and(|held| held.has_part(from, piece))
+    }
+
     /// Takes a chunk that `from` sent.
-    pub(crate) fn take_chunk(&self, from: &str, piece: SnapshotChunkCall) -> ChunkOutcome {
-        let SnapshotChunkCall { vote, position, offset, bytes, last } = piece;
+    pub(crate) fn take_chunk(&self, from: &str, piece: SnapshotChunkCall, store: &Arc<SnapshotStore>) -> ChunkOutcome {
         let mut place = self.0.lock();
-        let is_same = |held: &PartialSnapshot| held.from == from && held.vote == vote && held.position == position;
-        let mut held = place.take().filter(is_same).unwrap_or_else(|| PartialSnapshot {
+        let held = place.take_if(|held| held.has_part(from, &piece));
+        // It may be a late one of a snapshot that is complete, and disturbs no other.
+        if held.is_none() && piece.offset > 0 {
+            return ChunkOutcome::Continue(0);
+        }
+        *place = None;
+        let SnapshotChunkCall { vote, position, offset, bytes, last, .. } = piece;
+        let mut held = held.unwrap_or_else(|| PartialSnapshot {
             from: from.to_owned(),
             vote,
             position,
-            pieces: Vec::new(),
+            reception: SnapshotReception::begin(store.clone()),
             length: 0,
             touched: Instant::now(),
         });
@@ -60,9 +72,9 @@ impl IncomingSnapshot {
             if held.length > SNAPSHOT_BYTES_MAX {
                 return ChunkOutcome::TooLong;
             }
-            held.pieces.push(bytes);
+            held.reception.add_chunk(&bytes);
             if last {
-                return ChunkOutcome::Complete(held.pieces);
+                return ChunkOutcome::Complete(held.reception, held.length);
             }
         }
         let length = held.length;
@@ -74,35 +86,61 @@ impl IncomingSnapshot {
     pub(crate) fn drop_stalled(&self) {
         self.0.lock().take_if(|held| held.touched.elapsed() > CHUNK_WAIT_MAX);
     }
+
+    /// Drops whatever is being received.
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+impl PartialSnapshot {
+    fn has_part(&self, from: &str, piece: &SnapshotChunkCall) -> bool {
+        self.from == from && self.vote == piece.vote && self.position == piece.position
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tribune_core::State;
+
     use super::*;
+    use crate::blocking_pool::BlockingPool;
+    use crate::log::LogGrowth;
+    use crate::snapshot::{SnapshotLocation, file};
+    use crate::types::SnapshotMeta;
 
-    fn piece(offset: u64, text: &'static str, last: bool) -> SnapshotChunkCall {
-        let vote = VoteRecord { term: 1, server: 1, committed: true };
-        SnapshotChunkCall { vote, position: None, offset, bytes: Bytes::from_static(text.as_bytes()), last }
+    const PART_BYTES: usize = 20;
+
+    /// Each step is a sender, which of the three parts of a snapshot it sends, and how many parts are there afterwards.
+    async fn check(steps: &[(&str, usize, usize)]) {
+        let whole = file::encode_chunks(&SnapshotMeta::default(), State::default().records()).unwrap().remove(0);
+        let (place, offload) = (SnapshotLocation::Nowhere, BlockingPool::Threads);
+        let store = Arc::new(SnapshotStore::new(place, offload, Duration::ZERO, LogGrowth::default(), None));
+        let (incoming, vote) = (IncomingSnapshot::default(), VoteRecord { term: 1, server: 1, committed: true });
+        for &(from, part, parts) in steps {
+            let (offset, last) = (part * PART_BYTES, part == 2);
+            let bytes = whole.slice(offset..if last { whole.len() } else { offset + PART_BYTES });
+            let piece = SnapshotChunkCall { vote, position: None, offset: offset as u64, bytes, last, total_bytes: 0 };
+            match incoming.take_chunk(from, piece, &store) {
+                ChunkOutcome::Continue(length) => assert_eq!(length as usize, parts * PART_BYTES),
+                ChunkOutcome::Complete(reception, _) if parts == 3 => drop(reception.finish().await.unwrap().unwrap()),
+                other => panic!("{other:?}"),
+            }
+        }
     }
 
-    #[test]
-    fn pieces_are_gathered_in_order_and_a_repeated_one_counts_once() {
-        let incoming = IncomingSnapshot::default();
-        assert!(matches!(incoming.take_chunk("a", piece(0, "one", false)), ChunkOutcome::Continue(3)));
-        assert!(matches!(incoming.take_chunk("a", piece(0, "one", false)), ChunkOutcome::Continue(3)));
-        assert!(matches!(incoming.take_chunk("a", piece(6, "three", true)), ChunkOutcome::Continue(3)));
-        assert!(
-            matches!(incoming.take_chunk("a", piece(3, "two", true)), ChunkOutcome::Complete(pieces) if pieces.len() == 2)
-        );
+    #[tokio::test]
+    async fn pieces_are_gathered_in_order_and_a_repeated_one_counts_once() {
+        check(&[("a", 0, 1), ("a", 0, 1), ("a", 2, 1), ("a", 1, 2), ("a", 2, 3)]).await;
     }
 
-    #[test]
-    fn another_sender_begins_anew() {
-        let incoming = IncomingSnapshot::default();
-        incoming.take_chunk("a", piece(0, "one", false));
-        assert!(matches!(incoming.take_chunk("b", piece(3, "two", true)), ChunkOutcome::Continue(0)));
-        assert!(
-            matches!(incoming.take_chunk("b", piece(0, "one", true)), ChunkOutcome::Complete(pieces) if pieces.len() == 1)
-        );
+    #[tokio::test]
+    async fn another_sender_begins_anew() {
+        check(&[("a", 0, 1), ("b", 1, 0), ("b", 0, 1), ("b", 1, 2), ("b", 2, 3)]).await;
+    }
+
+    #[tokio::test]
+    async fn a_stray_chunk_ends_nothing() {
+        check(&[("a", 0, 1), ("b", 1, 0), ("a", 1, 2), ("a", 2, 3)]).await;
     }
 }

@@ -34,6 +34,14 @@ impl OutgoingSnapshot {
         file::encode_chunks(meta, state.records()).map(Self::Chunks)
     }
 
+    /// Bytes of all chunks.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        match self {
+            Self::File { length, .. } => *length,
+            Self::Chunks(pieces) => pieces.iter().map(|piece| piece.len() as u64).sum(),
+        }
+    }
+
     /// The chunk that begins at `offset`, and whether it is the last. Blocks.
     pub(crate) fn read_chunk(&self, offset: u64) -> Result<(Bytes, bool), io::Error> {
         match self {
@@ -88,6 +96,7 @@ mod tests {
         let from_file = OutgoingSnapshot::open(&place, &meta, &state).unwrap();
         assert!(matches!(from_file, OutgoingSnapshot::File { .. }));
         assert_eq!(all(&from_file), all(&OutgoingSnapshot::from_state(&meta, &state).unwrap()));
+        assert_eq!(from_file.total_bytes(), all(&from_file).len() as u64);
         assert!(from_file.read_chunk(1 << 40).is_err());
     }
 }
