@@ -41,8 +41,7 @@ impl BareHyper {
         Self::start(move |request| Ok(answers.get(request.uri().path()).cloned().unwrap_or_default()))
     }
 
-    /// Makes one append durable for each request, on the thread that has read it: no server that keeps what it is told
-    /// does less.
+    /// Makes one append durable for each request, on the thread that has read it.
     pub(crate) fn appending() -> Result<Self> {
         let file = AppendFile::create()?;
         Self::start(move |_| file.append_durably().map(|()| Response::new(Bytes::from_static(b"true"))))

@@ -284,7 +284,7 @@ pub(crate) fn decode_chunks(pieces: Vec<Bytes>) -> Result<Snapshot, SnapshotRead
     decode_changed_chunks(pieces, |record| record)
 }
 
-/// The same while they come, each of them twice. Blocks.
+/// The same while the chunks come. It takes two copies of them: one is decoded, the other hashed. Blocks.
 pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, SnapshotReadError> {
     decode_verified(twice.map(ChunkReader::new), |record| record)
 }
