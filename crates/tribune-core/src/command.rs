@@ -73,7 +73,7 @@ impl Command {
     }
 }
 
-/// What to register in the catalog; all of it or nothing is applied.
+/// What to register in the catalog; all of it or nothing is applied. Logs hold its fields by their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
     /// The node. An empty id keeps the one that is known.

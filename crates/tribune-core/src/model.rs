@@ -2,6 +2,9 @@
 //!
 //! Values that hardly ever have entries (tags, metadata, tagged addresses) are boxed slices: a datacenter holds
 //! a hundred thousand of them, and an empty map costs more than a full slice.
+//!
+//! Logs and snapshots hold [`Versioned`] records of nodes, instances (with their weights) and checks without the names of
+//! their fields, so the order of these stays.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
 //! How entries, votes and snapshot records are written: a version byte, a checksum, then MessagePack with named
-//! fields of our own types.
+//! fields of our own types. Only what there are millions of goes without the names: see [`positional`].
 //!
 //! Fields may be added in both directions: a field that is not known is skipped, one that is missing takes its
 //! default. An unknown version byte or kind of command is an error: skipping it would let servers diverge.
+
+mod positional;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -10,11 +12,13 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use tribune_core::Command;
 
 use crate::restore::RestoreStep;
 use crate::types::{Entry, LogId, LogProposal, Membership, ServerNode, StoredMembership, Vote, log_id};
+
+pub(crate) use positional::Positional;
 
 /// The version of the format in which everything is written today.
 const VERSION: u8 = 1;
@@ -159,9 +163,13 @@ pub(crate) struct EntryRecord {
 #[derive(Debug, Serialize, Deserialize)]
 enum PayloadRecord {
     Blank,
-    Command(Arc<Command>),
+    Command(#[serde(serialize_with = "write_command")] Arc<Command>),
     Members(MembershipRecord),
     Restore(Arc<RestoreStep>),
+}
+
+fn write_command<S: Serializer>(command: &Command, out: S) -> Result<S::Ok, S::Error> {
+    Positional(command).serialize(out)
 }
 
 impl From<&Entry> for EntryRecord {

@@ -126,6 +126,12 @@ pub(crate) fn check_log_reserve(directory: &Path) -> io::Result<()> {
     if available < reserve / 2 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
+/// Whether so many bytes fit several times, besides the reserve.
+pub(crate) fn has_room_to_spare(directory: &Path, bytes: u64) -> bool {
+    let DiskUsage { available, reserve, .. } = read_disk_usage(directory);
+    available.saturating_sub(reserve) / WRITE_FACTOR >= bytes
+}
+
 /// If the free space cannot be read, the disk counts as empty: the write itself will fail if it is full.
 fn read_disk_usage(directory: &Path) -> DiskUsage {
     let (available, total) = match statvfs(directory) {

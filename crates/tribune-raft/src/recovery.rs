@@ -71,7 +71,7 @@ pub fn recover_membership(
         }
     };
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) };
-    file::write_snapshot(&opened.snapshots_path(), &meta, &state, &AtomicBool::new(false))
+    file::write_snapshot(&opened.snapshots_path(), &meta, state.records(), &AtomicBool::new(false))
         .map_err(|error| io_error("write", directory, error))?;
     disk.clear_up_to(last).map_err(|error| ReplicaStartError::Consensus(error.to_string()))?;
     opened.mark_used(&new)?;

@@ -6,6 +6,7 @@
 pub(crate) mod file;
 pub(crate) mod incoming;
 pub(crate) mod outgoing;
+mod pace;
 pub(crate) mod reception;
 
 use std::io;
@@ -25,6 +26,7 @@ use crate::log::LogGrowth;
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
 use file::Chunks;
+use pace::SnapshotPace;
 use reception::ReceptionOutcome;
 
 /// Keeps the newest snapshot, in memory and on the disk.
@@ -56,10 +58,19 @@ pub(crate) enum SnapshotLocation {
 
 impl SnapshotLocation {
     /// Writes a snapshot durably. Blocks.
-    fn write_snapshot(&self, meta: &SnapshotMeta, state: &State, is_abandoned: &AtomicBool) -> Result<(), io::Error> {
+    fn write_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        state: &State,
+        growth: LogGrowth,
+        is_abandoned: &AtomicBool,
+    ) -> Result<(), io::Error> {
         match self {
             Self::Nowhere => Ok(()),
-            Self::Directory(directory) => file::write_snapshot(directory, meta, state, is_abandoned),
+            Self::Directory(directory) => {
+                let records = SnapshotPace::new(growth, directory).slow_down(state.records());
+                file::write_snapshot(directory, meta, records, is_abandoned)
+            }
             #[cfg(feature = "testing")]
             Self::Simulated(disk) => disk.store_snapshot(file::encode_chunks(meta, state.records())?),
         }
@@ -194,6 +205,7 @@ impl SnapshotStore {
         metrics::histogram!("raft.snapshot.create").record(asked.elapsed().as_secs_f64() * 1e3);
         let begun = Instant::now();
         let (received, is_abandoned) = (self.received.clone(), self.is_abandoned.clone());
+        let growth = self.growth.clone();
         let write = move || {
             let mut received = received.lock();
             if let SnapshotLocation::Directory(directory) = &place
@@ -202,7 +214,7 @@ impl SnapshotStore {
                 return (file::finish_received(directory, &written.0), writing);
             }
             drop(received);
-            (place.write_snapshot(&written.0, &written.1, &is_abandoned), writing)
+            (place.write_snapshot(&written.0, &written.1, growth, &is_abandoned), writing)
         };
         let (outcome, _one_at_a_time) = self.offload.run_in_background(write).await?;
         outcome?;

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio::task::JoinHandle;
 use tribune_core::State;
 
 use crate::blocking_pool::BlockingPool;
-use crate::codec;
+use crate::codec::{self, Positional};
 
 /// Hashes that are kept; enough for servers that lag a little.
 const HASHES_KEPT: usize = 64;
@@ -24,7 +24,7 @@ const SIZE_PER_INTERVAL: usize = 4096;
 
 /// Hashes are only compared between servers with the same hash format: another version may encode records differently,
 /// and which part of a state is hashed may change within one.
-pub(crate) const HASH_FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "-present");
+pub(crate) const HASH_FORMAT: &str = concat!(env!("CARGO_PKG_VERSION"), "-positional");
 
 /// The hashes of this server's states.
 #[derive(Debug)]
@@ -133,14 +133,14 @@ fn compare_at_index(index: u64, hashes: &[(usize, &str)]) -> Option<StateDiverge
 
 /// A hash that is the same for equal states.
 pub(crate) fn hash_state(state: &State) -> String {
-    let mut hasher = Sha256::new();
+    let mut hasher = Context::new(&SHA256);
     for record in state.records_without_tombstones() {
-        match codec::encode(&record) {
+        match codec::encode(&Positional(&record)) {
             Ok(bytes) => hasher.update(&bytes),
             Err(error) => hasher.update(error.to_string().as_bytes()),
         }
     }
-    hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -55,13 +55,12 @@ impl State {
                 }
             },
             Topic::Nodes => {
-                records.extend(self.nodes.values().map(|entry| SnapshotRecord::Node(entry.node.clone())));
+                records.extend(self.nodes.values().map(|entry| entry.record()));
             }
             Topic::Services => {
                 for entry in self.nodes.values() {
-                    records.push(SnapshotRecord::Node(entry.node.clone()));
-                    let instances = entry.instances.values();
-                    records.extend(instances.map(|held| SnapshotRecord::Instance(held.service.clone())));
+                    records.push(entry.record());
+                    records.extend(entry.instances.values().map(|held| held.record()));
                 }
             }
             Topic::Checks | Topic::Catalog => records.extend(self.nodes.values().flat_map(|entry| entry.records())),
@@ -104,11 +103,11 @@ impl State {
                 records.append(&mut instance_checks);
                 let Some(entry) = self.nodes.get(node) else { continue };
                 last = Some(node);
-                records.push(SnapshotRecord::Node(entry.node.clone()));
-                records.extend(entry.own_checks.values().map(|check| SnapshotRecord::Check((**check).clone())));
+                records.push(entry.record());
+                records.extend(entry.own_checks.values().cloned().map(SnapshotRecord::Check));
             }
-            records.push(SnapshotRecord::Instance(instance.service.clone()));
-            instance_checks.extend(instance.checks.iter().map(|check| SnapshotRecord::Check((**check).clone())));
+            records.push(instance.record());
+            instance_checks.extend(instance.checks.iter().cloned().map(SnapshotRecord::Check));
         }
         records.append(&mut instance_checks);
     }

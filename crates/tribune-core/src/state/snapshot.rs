@@ -21,7 +21,7 @@ use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::session::{Session, SessionId};
 
-/// One record of a snapshot.
+/// One record of a snapshot. What is large is behind a pointer: a record is moved many times while it is decoded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SnapshotRecord {
     /// Always first.
@@ -38,11 +38,11 @@ pub enum SnapshotRecord {
     /// What the last restore left behind; left out where there was none.
     Restored(RestoreMark),
     /// Starts a node; what follows is on it.
-    Node(Versioned<Node>),
+    Node(Box<Versioned<Node>>),
     /// An instance on the last node.
-    Instance(Versioned<ServiceInstance>),
+    Instance(Box<Versioned<ServiceInstance>>),
     /// A check on the last node; its instance came earlier.
-    Check(Versioned<Check>),
+    Check(Arc<Versioned<Check>>),
     /// The autopilot configuration.
     Autopilot(Versioned<autopilot::Config>),
     /// The network coordinate of a node.
@@ -65,7 +65,7 @@ pub enum SnapshotRecord {
     /// A key.
     Kv(Versioned<KvEntry>),
     /// A session.
-    Session(Versioned<Session>),
+    Session(Box<Versioned<Session>>),
     /// A key that nobody may lock yet.
     LockDelay(KvKey, LeaseSpan),
     /// An object of access control.
@@ -111,16 +111,16 @@ impl SnapshotRecord {
     pub fn rebased_to(self, index: Index) -> Self {
         match self {
             Self::Header { .. } => Self::Header { index, node_floor: index, service_floor: index },
-            Self::Node(node) => Self::Node(clamp_indexes(node, index)),
-            Self::Instance(service) => Self::Instance(clamp_indexes(service, index)),
-            Self::Check(check) => Self::Check(clamp_indexes(check, index)),
+            Self::Node(node) => Self::Node(clamp_indexes(*node, index).into()),
+            Self::Instance(service) => Self::Instance(clamp_indexes(*service, index).into()),
+            Self::Check(check) => Self::Check(clamp_indexes(Arc::unwrap_or_clone(check), index).into()),
             Self::Autopilot(config) => Self::Autopilot(clamp_indexes(config, index)),
             Self::Query(query) => Self::Query(Box::new(clamp_indexes(*query, index))),
             Self::Acl(object) => Self::Acl(Box::new(clamp_indexes(*object, index))),
             Self::AclBootstrapped(done) => Self::AclBootstrapped(done.min(index)),
             Self::Topic(topic, _) => Self::Topic(topic, index),
             Self::Kv(entry) => Self::Kv(mark_modified(entry, index)),
-            Self::Session(session) => Self::Session(mark_modified(session, index)),
+            Self::Session(session) => Self::Session(mark_modified(*session, index).into()),
             Self::FeatureLevel(_)
             | Self::Restored(_)
             | Self::CutLink(_)
@@ -223,7 +223,7 @@ impl State {
         let is_unused = self.keys == KvTable::default() && self.sessions == SessionTable::default();
         let marks = (!is_unused).then_some(marks);
         let keys = self.keys.entries.values().map(|entry| SnapshotRecord::Kv((**entry).clone()));
-        let sessions = self.sessions.by_id.values().map(|session| SnapshotRecord::Session((**session).clone()));
+        let sessions = self.sessions.by_id.values().map(|session| SnapshotRecord::Session((**session).clone().into()));
         let delays = self.leases().filter_map(|(lease, span)| match lease {
             Lease::LockDelay(key) => Some(SnapshotRecord::LockDelay(key.clone(), *span)),
             Lease::Session(_) => None,
@@ -300,12 +300,12 @@ impl State {
                 SnapshotRecord::FeatureLevel(level) => state.feature_level = level,
                 SnapshotRecord::Restored(mark) => state.restored = mark,
                 SnapshotRecord::Node(node) => {
-                    state.insert_node(current.replace(NodeRow::new(node)));
+                    state.insert_node(current.replace(NodeRow::new(*node)));
                 }
                 SnapshotRecord::Instance(service) => {
                     let entry = current.as_mut().ok_or(SnapshotError::OutsideNode)?;
                     let key = service.value.id.folded();
-                    entry.instances.insert(key, Arc::new(InstanceRow { service, checks: Box::default() }));
+                    entry.instances.insert(key, Arc::new(InstanceRow { service: *service, checks: Box::default() }));
                 }
                 SnapshotRecord::Check(check) => {
                     current.as_mut().ok_or(SnapshotError::OutsideNode)?.restore_check(check)?;
@@ -329,7 +329,7 @@ impl State {
                     state.sessions.set_key_holder(&entry.value.key, None, entry.value.session.as_ref());
                     state.keys.insert_entry(entry);
                 }
-                SnapshotRecord::Session(session) => state.sessions.insert_session(session),
+                SnapshotRecord::Session(session) => state.sessions.insert_session(*session),
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),
                 SnapshotRecord::AclBootstrapped(index) => state.acl.bootstrapped = index,
                 SnapshotRecord::CutLink(datacenter) => drop(state.cut_links.insert(datacenter)),
@@ -359,16 +359,28 @@ impl State {
     }
 }
 
+impl InstanceRow {
+    /// The instance without its checks.
+    pub(super) fn record(&self) -> SnapshotRecord {
+        SnapshotRecord::Instance(Box::new(self.service.clone()))
+    }
+}
+
 impl NodeRow {
     /// The node, its instances and its checks.
     pub(super) fn records(&self) -> impl Iterator<Item = SnapshotRecord> {
-        let instances = self.instances.values().map(|held| SnapshotRecord::Instance(held.service.clone()));
-        let checks = self.checks.values().map(|check| SnapshotRecord::Check((**check).clone()));
-        std::iter::once(SnapshotRecord::Node(self.node.clone())).chain(instances).chain(checks)
+        let instances = self.instances.values().map(|held| held.record());
+        let checks = self.checks.values().cloned().map(SnapshotRecord::Check);
+        std::iter::once(self.record()).chain(instances).chain(checks)
     }
 
-    fn restore_check(&mut self, check: Versioned<Check>) -> Result<(), SnapshotError> {
-        let (id, check) = (check.value.id.folded(), Arc::new(check));
+    /// The node alone.
+    pub(super) fn record(&self) -> SnapshotRecord {
+        SnapshotRecord::Node(Box::new(self.node.clone()))
+    }
+
+    fn restore_check(&mut self, check: Arc<Versioned<Check>>) -> Result<(), SnapshotError> {
+        let id = check.value.id.folded();
         match &check.value.service_id {
             None => {
                 self.own_checks.insert(id.clone(), check.clone());

@@ -71,7 +71,10 @@ impl InstanceRow {
         let mut checks = std::mem::take(&mut self.checks).into_vec();
         match checks.binary_search_by_key(&key, |held| held.value.id.folded()) {
             Ok(at) => checks[at] = check,
-            Err(at) => checks.insert(at, check),
+            Err(at) => {
+                checks.reserve_exact(1);
+                checks.insert(at, check);
+            }
         }
         self.checks = checks.into_boxed_slice();
     }
@@ -127,12 +130,13 @@ impl ServiceRow {
         if before == after {
             return;
         }
-        let before: BTreeSet<&SmolStr> = before.iter().collect();
-        let after: BTreeSet<&SmolStr> = after.iter().collect();
-        for tag in after.difference(&before) {
-            *self.tag_counts.entry((*tag).clone()).or_default() += 1;
+        for tag in distinct_tags(after) {
+            match self.tag_counts.get_mut(tag.as_str()) {
+                Some(count) => *count += 1,
+                None => drop(self.tag_counts.insert(tag.clone(), 1)),
+            }
         }
-        for tag in before.difference(&after) {
+        for tag in distinct_tags(before) {
             match self.tag_counts.get_mut(tag.as_str()) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => {
@@ -141,6 +145,14 @@ impl ServiceRow {
             }
         }
     }
+}
+
+/// An instance may carry a tag twice, and counts once.
+fn distinct_tags(tags: &[SmolStr]) -> Vec<&SmolStr> {
+    let mut distinct: Vec<_> = tags.iter().collect();
+    distinct.sort_unstable();
+    distinct.dedup();
+    distinct
 }
 
 /// The name and tags of a service, as the list of services shows them.

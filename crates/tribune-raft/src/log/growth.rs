@@ -11,6 +11,9 @@ use tokio::sync::Notify;
 /// The part of the last snapshot by which the log grows at least before the next one, unless it is a small one.
 const WORTH_DIVISOR: u64 = 4;
 const SMALL_BYTES: u64 = 4 << 20;
+/// The part of the last snapshot below which the log counts as short. What a snapshot's pauses add to it, the next start
+/// may have to apply.
+const SHORT_DIVISOR: u64 = 2;
 
 /// Clones share their counters. Until [`LogGrowth::start_tracking`] no snapshot is due.
 #[derive(Debug, Clone, Default)]
@@ -41,24 +44,34 @@ impl LogGrowth {
     }
 
     /// Counts bytes that were written to the log.
-    pub(super) fn add_written(&self, bytes: u64) {
+    pub(crate) fn add_written(&self, bytes: u64) {
         self.0.since.fetch_add(bytes, Ordering::Relaxed);
         if self.is_exceeded() {
             self.0.exceeded.notify_one();
         }
     }
 
+    /// Bytes written to the log since the last snapshot was begun.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.0.since.load(Ordering::Relaxed)
+    }
+
+    /// Whether that is little beside the last snapshot, so that the one under way may take its time. Never during the first.
+    pub(crate) fn is_short(&self) -> bool {
+        self.written_bytes() < self.0.snapshot.load(Ordering::Relaxed) / SHORT_DIVISOR
+    }
+
     /// Whether a snapshot is due.
     pub(crate) fn is_exceeded(&self) -> bool {
         let (budget, snapshot) = (self.budget(), self.0.snapshot.load(Ordering::Relaxed));
-        budget > 0 && self.0.since.load(Ordering::Relaxed) >= snapshot.max(budget)
+        budget > 0 && self.written_bytes() >= snapshot.max(budget)
     }
 
     /// Whether the log has grown by a good part of what the last snapshot takes. A large state is not written because of a
     /// few writes; the rest of the log costs the next start less than the snapshot does.
     pub(crate) fn is_worth_snapshot(&self) -> bool {
         let snapshot = self.0.snapshot.load(Ordering::Relaxed);
-        snapshot <= SMALL_BYTES || self.0.since.load(Ordering::Relaxed) >= snapshot / WORTH_DIVISOR
+        snapshot <= SMALL_BYTES || self.written_bytes() >= snapshot / WORTH_DIVISOR
     }
 
     /// Waits until one may be due.
@@ -79,7 +92,7 @@ impl LogGrowth {
 
     /// Bytes that the next snapshot takes at most.
     pub(crate) fn next_snapshot_bytes_max(&self) -> u64 {
-        self.0.snapshot.load(Ordering::Relaxed) + self.0.since.load(Ordering::Relaxed)
+        self.0.snapshot.load(Ordering::Relaxed) + self.written_bytes()
     }
 }
 

@@ -296,7 +296,8 @@ fn superseded_result() -> ApplyResult {
     ApplyResult::Outcome(CommandOutcome::Refused(CommandRefusal::Session(SessionRefusal::Superseded)))
 }
 
-/// How long the proposal is when encoded. An entry that is too long for a call would block replication for ever.
+/// How long the proposal is when encoded with all names, as an older leader would send it. An entry that is too long for a
+/// call would block replication for ever.
 fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
     codec::length_within(proposal, PROPOSAL_BYTES_MAX).map_err(|error| match error {
         CodecError::TooLong(bytes_max) => Error::TooLong(bytes_max),

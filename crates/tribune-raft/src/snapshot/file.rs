@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Index, State};
 
-use crate::codec::{self, CodecError, LogIdRecord, StoredMembershipRecord};
+use crate::codec::{self, CodecError, LogIdRecord, Positional, StoredMembershipRecord};
 use crate::disk_space::check_log_reserve;
 use crate::faults::Fault;
 use crate::types::{Snapshot, SnapshotMeta};
@@ -89,10 +89,10 @@ struct SnapshotMetaRecord {
 pub(crate) fn write_snapshot(
     directory: &Path,
     meta: &SnapshotMeta,
-    state: &State,
+    records: impl Iterator<Item = SnapshotRecord>,
     is_abandoned: &AtomicBool,
 ) -> Result<(), io::Error> {
-    write_file(directory, UNFINISHED, is_abandoned, |out| encode_snapshot(out, meta, state.records()).map(drop))?;
+    write_file(directory, UNFINISHED, is_abandoned, |out| encode_snapshot(out, meta, records).map(drop))?;
     finish_file(directory, UNFINISHED, meta)
 }
 
@@ -116,13 +116,12 @@ fn write_file(
     directory: &Path,
     name: &str,
     is_abandoned: &AtomicBool,
-    write: impl FnOnce(&mut BufWriter<SnapshotFile<'_>>) -> Result<(), io::Error>,
+    write: impl FnOnce(&mut SnapshotFile<'_>) -> Result<(), io::Error>,
 ) -> Result<(), io::Error> {
     let written = File::create(directory.join(name)).and_then(|file| {
-        let file = SnapshotFile { file, directory, is_abandoned, unsynced_bytes: 0 };
-        let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
+        let mut out = SnapshotFile { file, directory, is_abandoned, unsynced_bytes: 0 };
         write(&mut out)?;
-        out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()
+        out.file.sync_all()
     });
     // The incomplete file would only take space, and lack of space may be why it failed.
     written.inspect_err(|_| drop(remove_snapshot(&directory.join(name))))
@@ -202,16 +201,16 @@ fn encode_snapshot<W: Write>(
     meta: &SnapshotMeta,
     records: impl Iterator<Item = SnapshotRecord>,
 ) -> Result<W, io::Error> {
-    let mut out = HashingWriter::new(out);
+    let mut out = BufWriter::with_capacity(WRITE_BYTES, HashingWriter::new(out));
     out.write_all(MAGIC)?;
     out.write_all(&[FORM])?;
     let position = meta.last_log_id.as_ref().map(Into::into);
     write_record(&mut out, &SnapshotMetaRecord { position, members: (&meta.last_membership).into() })?;
     for record in records {
-        write_record(&mut out, &record)?;
+        write_record(&mut out, &Positional(&record))?;
     }
     out.write_all(&0u32.to_le_bytes())?;
-    let HashingWriter { mut inner, hasher } = out;
+    let HashingWriter { mut inner, hasher } = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     inner.write_all(hasher.finish().as_ref())?;
     Ok(inner)
 }

@@ -91,7 +91,7 @@ mod tests {
     fn the_file_and_the_state_give_the_same_bytes() {
         let directory = tempfile::tempdir().unwrap();
         let (meta, state) = (SnapshotMeta::default(), State::default());
-        file::write_snapshot(directory.path(), &meta, &state, &AtomicBool::new(false)).unwrap();
+        file::write_snapshot(directory.path(), &meta, state.records(), &AtomicBool::new(false)).unwrap();
         let place = SnapshotLocation::Directory(directory.path().to_owned());
         let from_file = OutgoingSnapshot::open(&place, &meta, &state).unwrap();
         assert!(matches!(from_file, OutgoingSnapshot::File { .. }));
