@@ -1,5 +1,5 @@
 //! Nodes, instances and checks as lists of their fields, without the names: there are millions of them in a log and a
-//! snapshot, and the names were more than half of their bytes.
+//! snapshot, and the names were half of their bytes.
 //!
 //! Reading needs nothing of its own: serde takes a list for any struct, so every version reads both forms. But a list that
 //! is longer than its struct is refused, where an unknown name is skipped. So these lists never change. A new field goes

@@ -13,7 +13,7 @@ use crate::log::LogGrowth;
 const CLOCK_RECORDS: usize = 64;
 /// Work between two pauses: long enough that sleeping costs little beside it.
 const WORK_TIME: Duration = Duration::from_millis(10);
-/// A pause is so many times as long as the work before it. So clients feel a quarter of what they would without.
+/// A pause is so many times as long as the work before it. What that gives and costs is in MEASURED.md.
 const PAUSE_FACTOR: u32 = 3;
 /// Longest pause: a server that stops waits for it.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
