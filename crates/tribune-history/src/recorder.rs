@@ -28,9 +28,11 @@ const SEGMENTS: u64 = 256;
 /// A segment is at least this large, however small the history shall be.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 
-/// Segments after which the times of all checks are written. At a start they are completed from the segments since, so
-/// that a history of fewer segments has them written each time.
-const SEGMENTS_PER_STATUS_FILE: u64 = 16;
+/// Segments after which the times of all checks are written, unless there are many. At a start they are completed from the
+/// segments since.
+const SEGMENTS_PER_STATUS_FILE: usize = 16;
+/// Many checks wait for one segment for so many of them, so that their times cost no more to write than the changes did.
+const CHECKS_PER_SEGMENT: usize = 16_384;
 
 const STATUS_FILE: &str = "status-times";
 const SEGMENT_SUFFIX: &str = "changes";
@@ -59,6 +61,8 @@ pub(crate) struct Recorder {
     next_number: u64,
     /// Whether batches were lost since the last one.
     has_lost: bool,
+    /// Where the history ended when the times of all checks were last written.
+    status_file_end: HistoryCursor,
 }
 
 impl Recorder {
@@ -83,6 +87,7 @@ impl Recorder {
             is_file_behind: false,
             next_number: 0,
             has_lost: false,
+            status_file_end: HistoryCursor::default(),
         };
         if let Some(directory) = recorder.config.directory.clone() {
             fs::create_dir_all(&directory)?;
@@ -135,6 +140,7 @@ impl Recorder {
             at
         });
         let known = known.unwrap_or_default();
+        self.status_file_end = known;
         let timeline = self.timeline.clone();
         for segment in timeline.closed.iter().filter(|segment| segment.summary.end > known) {
             match segment.records() {
@@ -296,15 +302,18 @@ impl Recorder {
         // What the file lacks is gone from now on.
         self.timeline.floor = self.timeline.floor.max(summary.last_gap.unwrap_or_default());
         self.timeline.closed.push_back(Arc::new(ClosedSegment { summary, content, bytes }));
-        let is_short = self.timeline.closed.len() < SEGMENTS_PER_STATUS_FILE as usize;
-        if is_short || self.next_number.is_multiple_of(SEGMENTS_PER_STATUS_FILE) {
+        let since = self.timeline.closed.iter().rev().take_while(|segment| segment.summary.end > self.status_file_end);
+        if since.count() >= SEGMENTS_PER_STATUS_FILE.max(self.timeline.status_times.check_count() / CHECKS_PER_SEGMENT)
+        {
             self.write_status_times();
         }
         self.remove_surplus();
     }
 
-    fn write_status_times(&self) {
+    fn write_status_times(&mut self) {
         let Some(directory) = &self.config.directory else { return };
+        // Also when it fails: a full disk is not tried again with every segment.
+        self.status_file_end = self.timeline.end;
         let times = (self.timeline.end, &self.timeline.status_times);
         if let Err(error) = write_whole(&directory.join(STATUS_FILE), &times) {
             warn!(%error, "cannot write since when checks have their status");
@@ -330,6 +339,9 @@ impl Recorder {
 
     fn remove_oldest(&mut self) -> Option<Arc<ClosedSegment>> {
         let oldest = self.timeline.closed.pop_front()?;
+        if oldest.summary.end > self.status_file_end {
+            self.write_status_times();
+        }
         self.timeline.floor = self.timeline.floor.max(oldest.summary.end);
         // Nobody shall be sent to a file that is gone.
         self.published.store(Arc::new(self.timeline.clone()));

@@ -55,6 +55,10 @@ impl StatusTimes {
         Self { times: imbl::OrdMap::new(), known_since }
     }
 
+    pub(crate) fn check_count(&self) -> usize {
+        self.times.len()
+    }
+
     /// Takes a change into account.
     pub(crate) fn follow(&mut self, change: &Change, time: Timestamp) {
         match change {

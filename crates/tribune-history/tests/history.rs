@@ -338,6 +338,39 @@ fn since_when_a_check_is_critical_is_known_when_the_change_is_long_gone() {
     assert_eq!(since(&server), StatusSince::Before(Timestamp(5 * HOUR)), "the new state does not have it");
 }
 
+#[test]
+fn the_times_of_checks_are_not_written_with_every_segment_and_outlive_a_crash() {
+    let directory = tempfile::tempdir().unwrap();
+    let config =
+        HistoryConfig { directory: Some(directory.path().to_owned()), bytes_max: 32 << 10, ..HistoryConfig::default() };
+    let mut server = Server::start(config.clone());
+    let ill = instance("ill", "web", HealthStatus::Critical);
+    let Command::Register(registration) = &ill else { panic!("a registration") };
+    let check = Versioned { value: registration.checks[0].clone(), created: Index(1), modified: Index(1) };
+    let mut next = 1;
+    let mut apply = |commands: &[Command]| {
+        server.apply(next, commands, 10);
+        // No file is touched any more when an entry behind them is recorded that changes nothing.
+        server.apply(next + commands.len() as u64, std::slice::from_ref(&ill), 1);
+        next += commands.len() as u64 + 1;
+    };
+    apply(std::slice::from_ref(&ill));
+    let first = segment_files(directory.path()).remove(0);
+    let mut commands = turning(2000).into_iter();
+    while segment_files(directory.path()).len() < 3 {
+        apply(&[commands.next().unwrap()]);
+    }
+    assert!(!directory.path().join("status-times").exists());
+    while first.exists() {
+        apply(&[commands.next().unwrap()]);
+    }
+    let crashed = Server::start(config);
+    assert_eq!(
+        crashed.history.since(&registration.node.name, &check, Timestamp(0)),
+        StatusSince::At(Timestamp(HOUR + 1))
+    );
+}
+
 /// What a state machine hands over is recorded within moments, and it waits for nothing.
 #[test]
 fn sixty_thousand_changes_a_second_pass_through() {
