@@ -4,7 +4,6 @@
 //! answers the proposers, and then notifies the watches of what changed. Whoever is answered or notified therefore
 //! finds the change already published.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
@@ -186,7 +185,8 @@ impl StateMachine {
 /// What a batch has changed.
 #[derive(Debug, Default)]
 struct BatchEffects {
-    topics: BTreeSet<Topic>,
+    /// As often as they were touched.
+    topics: Vec<Topic>,
     /// The whole state was replaced.
     all_topics: bool,
     /// What became of what, by entry.

@@ -52,20 +52,20 @@ impl TopicWatches {
         TopicSubscription { watches: self.clone(), topic: topic.clone(), receiver: Some(receiver) }
     }
 
-    /// Wakes the watchers of these topics, and of all prefixes of these keys.
-    pub(crate) fn notify_topics(&self, touched: &BTreeSet<Topic>) {
-        touched.iter().for_each(|topic| self.notify_topic(topic));
+    /// Wakes the watchers of these topics, and of all prefixes of these keys: once, however often a topic is named. No lock
+    /// is held while they are woken.
+    pub(crate) fn notify_topics(&self, touched: &[Topic]) {
         let keys = touched.iter().filter_map(|topic| if let Topic::Key(key) = topic { Some(key) } else { None });
         let prefixes = self.prefixes.lock().matching_any(keys);
-        prefixes.into_iter().for_each(|prefix| self.notify_topic(&Topic::Prefix(prefix)));
-    }
-
-    /// Wakes the watchers of `topic`. The lock is not held while they are woken.
-    fn notify_topic(&self, topic: &Topic) {
-        let sender = self.shard(topic).lock().get(topic).cloned();
-        if let Some(sender) = sender {
-            sender.send_replace(());
+        let prefixes: Vec<_> = prefixes.into_iter().map(Topic::Prefix).collect();
+        // Most topics are not watched, so only those that are get sorted.
+        let mut watched = BTreeMap::new();
+        for topic in touched.iter().chain(&prefixes) {
+            if let Some(sender) = self.shard(topic).lock().get(topic) {
+                watched.entry(topic).or_insert_with(|| sender.clone());
+            }
         }
+        watched.values().for_each(|sender| sender.send_replace(()));
     }
 
     /// Wakes all watchers: after a snapshot was installed any topic may have changed.
@@ -189,7 +189,7 @@ mod tests {
         let mut second = watches.subscribe(&Topic::Nodes);
         assert_eq!(topics(&watches), 1);
         drop(first);
-        watches.notify_topics(&BTreeSet::from([Topic::Nodes]));
+        watches.notify_topics(&[Topic::Nodes]);
         second.notified().await;
         drop(second);
         assert_eq!(topics(&watches), 0);
@@ -221,7 +221,7 @@ mod tests {
         let watches = Arc::new(TopicWatches::default());
         let mut waiter = watches.subscribe(&Topic::Prefix("a/".into()));
         let mut other = watches.subscribe(&Topic::Prefix("b/".into()));
-        watches.notify_topics(&BTreeSet::from([Topic::Key(KvKey::new("a/1").unwrap())]));
+        watches.notify_topics(&[Topic::Key(KvKey::new("a/1").unwrap())]);
         waiter.notified().await;
         assert!(futures::poll!(std::pin::pin!(other.notified())).is_pending());
         drop((waiter, other));

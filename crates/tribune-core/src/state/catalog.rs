@@ -28,7 +28,7 @@ pub(super) struct StateChange<'a> {
     /// Who reads on the way: for them, what they may not see is not there. What is in the log is read by nobody.
     pub(super) reader: &'a Authority,
     pub(super) touched: BTreeSet<Topic>,
-    /// The listings of the touched services before the first edit.
+    /// The listings of services before the first edit that may have changed them.
     listings: BTreeMap<FoldedName, Option<ServiceListing>>,
     /// Keys that did not exist before.
     pub(super) new_keys: Vec<KvKey>,
@@ -357,12 +357,17 @@ impl<'a> StateChange<'a> {
 
     /// Writes an instance into the table of services; its node is left to the caller.
     fn store_in_service(&mut self, node_key: &FoldedName, instance: InstanceRow) -> Arc<InstanceRow> {
-        let id = instance.service.value.id.folded();
+        let key = (node_key.clone(), instance.service.value.id.folded());
         let service_key = instance.service.value.name.folded();
         let instance = Arc::new(instance);
-        self.remember_listing(&service_key);
-        let service: &mut Arc<ServiceRow> = self.state.services.entry(service_key.clone()).or_default();
-        Arc::make_mut(service).insert_instance((node_key.clone(), id), instance.clone());
+        let service: &mut Arc<ServiceRow> = match self.state.services.get_mut(&service_key) {
+            Some(service) if service.keeps_listing(&key, &instance.service.value) => service,
+            _ => {
+                self.remember_listing(&service_key);
+                self.state.services.entry(service_key.clone()).or_default()
+            }
+        };
+        Arc::make_mut(service).insert_instance(key, instance.clone());
         self.touched.insert(Topic::Service(service_key));
         instance
     }

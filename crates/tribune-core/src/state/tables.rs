@@ -114,6 +114,15 @@ impl ServiceRow {
         ServiceListing { name: self.name().cloned(), tags: self.tag_counts.clone() }
     }
 
+    /// Whether the listing certainly stays as it is when this instance is inserted.
+    pub(super) fn keeps_listing(&self, key: &(FoldedName, FoldedName), instance: &ServiceInstance) -> bool {
+        let keeps_tags = || match self.instances.get(key) {
+            Some(old) => old.service.value.tags == instance.tags,
+            None => instance.tags.iter().all(|tag| self.tag_counts.contains_key(tag)),
+        };
+        self.name() == Some(&instance.name) && keeps_tags()
+    }
+
     pub(super) fn insert_instance(&mut self, key: (FoldedName, FoldedName), instance: Arc<InstanceRow>) {
         let old = self.instances.insert(key, instance.clone());
         let before = old.as_ref().map(|old| &*old.service.value.tags);
