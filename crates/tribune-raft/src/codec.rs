@@ -131,6 +131,11 @@ impl<W: Write> Write for BoundedWriter<W> {
 
 /// Checks version and checksum, and decodes the value.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    rmp_serde::from_slice(verify(bytes)?).map_err(|error| CodecError::Content(error.to_string()))
+}
+
+/// Checks version and checksum, and gives what is behind them.
+pub(crate) fn verify(bytes: &[u8]) -> Result<&[u8], CodecError> {
     let Some((header, content)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(CodecError::Truncated(bytes.len()));
     };
@@ -141,7 +146,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     if version != VERSION {
         return Err(CodecError::Version(version));
     }
-    rmp_serde::from_slice(content).map_err(|error| CodecError::Content(error.to_string()))
+    Ok(content)
 }
 
 /// Covers the version byte and the content.

@@ -60,8 +60,8 @@ struct LogStoreInner {
     leads: Arc<AtomicBool>,
 }
 
-/// Bytes read from the disk for one call to another server: about what fits into it.
-const READ_BYTES_MAX: u64 = 4 << 20;
+/// Bytes read from the disk for one call to another server: a little less than fits into it, so that all are sent.
+const READ_BYTES_MAX: u64 = 2_000_000;
 
 /// Why nothing can be written any more, once that is so. After a write or sync that failed it is unknown what is on the
 /// disk; trying again could report an entry as durable that is not.

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{
-    Builder, Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition,
-    WriteTransaction,
+    Builder, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, Table,
+    TableDefinition, WriteTransaction,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,9 @@ enum TablesForm {
 /// Entries that one commit removes from the front. Whoever writes waits for that: seventy thousand took more than a tenth of
 /// a second.
 pub(super) const PURGED_ENTRIES_MAX: u64 = 1024;
+
+/// An entry that raises the feature level is no longer than this, whatever its numbers.
+const LEVEL_ENTRY_BYTES_MAX: usize = 80;
 
 /// Memory for pages of the log. It is written once and hardly ever read, and purged logs stay small.
 const CACHE_BYTES: usize = 32 << 20;
@@ -184,46 +187,34 @@ impl LogDatabase {
         }
     }
 
-    /// Reads and verifies the whole log; keeps up to `keep` of the newest entries, as far as memory has room for them.
+    /// Reads and verifies the whole log; keeps the last entry, and up to `keep` as far as memory has room for them.
     pub(crate) fn recover_log(&self, keep: usize) -> Result<LogTail, LogDatabaseError> {
         let read = self.database.read().begin_read()?;
         let marks = read.open_table(MARKS)?;
         let vote = read_mark::<VoteRecord>(&marks, VOTE)?.map(Into::into);
         let committed = read_mark::<LogIdRecord>(&marks, COMMITTED)?.map(Into::into);
         let purged: Option<LogId> = read_mark::<LogIdRecord>(&marks, PURGED)?.map(Into::into);
-        let mut last = purged;
-        let (mut entries, mut sizes) = (VecDeque::new(), EntrySizes::default());
-        let mut held = 0;
+        let first = purged.map_or(0, |id| id.index + 1);
+        let (mut sizes, mut end) = (EntrySizes::default(), first);
         for row in read.open_table(ENTRIES)?.iter()? {
             let (index, bytes) = row?;
-            let entry = decode_row(index.value(), bytes.value())?;
-            let expected = last.map_or(0, |last: LogId| last.index + 1);
-            if entry.log_id.index != expected {
-                return Err(LogDatabaseError::Damaged(format!("entry {expected} of the log is missing")));
+            verify_row(index.value(), bytes.value())?;
+            if index.value() != end {
+                return Err(LogDatabaseError::Damaged(format!("entry {end} of the log is missing")));
             }
-            last = Some(entry.log_id);
-            sizes.push(expected, bytes.value().len());
-            held += bytes.value().len() as u64;
-            entries.push_back(entry);
-            while entries.len() > keep || held > tail::BYTES_MAX {
-                let oldest = expected + 1 - entries.len() as u64;
-                held -= sizes.sum_bytes(oldest..oldest + 1);
-                entries.pop_front();
-            }
+            sizes.push(end, bytes.value().len());
+            end += 1;
         }
-        let first = purged.map_or(0, |id| id.index + 1);
+        let fits = |oldest: &u64| sizes.sum_bytes(*oldest..end) <= tail::BYTES_MAX;
+        let kept = (first..end).rev().take(keep).take_while(fits).count().max(1);
+        let entries = VecDeque::from(read_rows(&read, end.saturating_sub(kept as u64)..end)?);
+        let last = entries.back().map(|entry| entry.log_id).or(purged);
         Ok(LogTail { vote, committed, purged, last, first, sizes, entries })
     }
 
     /// The entries of a range, as far as the tables have them.
     pub(crate) fn read_entries(&self, range: Range<u64>) -> Result<Vec<Entry>, LogDatabaseError> {
-        let entries = self.database.read().begin_read()?.open_table(ENTRIES)?;
-        let rows = entries.range(range)?;
-        rows.map(|row| {
-            let (index, bytes) = row?;
-            decode_row(index.value(), bytes.value())
-        })
-        .collect()
+        read_rows(&self.database.read().begin_read()?, range)
     }
 
     /// Removes all entries up to `last`, which is the last one, and marks them as committed. Nothing can follow.
@@ -388,12 +379,73 @@ fn read_mark<T: DeserializeOwned>(
     codec::decode(bytes.value()).map(Some).map_err(|error| LogDatabaseError::from_codec(name, error))
 }
 
+fn read_rows(read: &ReadTransaction, range: Range<u64>) -> Result<Vec<Entry>, LogDatabaseError> {
+    let entries = read.open_table(ENTRIES)?;
+    let rows = entries.range(range)?;
+    rows.map(|row| {
+        let (index, bytes) = row?;
+        decode_row(index.value(), bytes.value())
+    })
+    .collect()
+}
+
+/// Whether an entry is whole and of a version that is understood. Decoding all would take as long as a start's reading them
+/// to apply them, and is not needed: what only a newer version understands follows an entry that raises the feature level.
+fn verify_row(index: u64, bytes: &[u8]) -> Result<(), LogDatabaseError> {
+    match bytes.len() <= LEVEL_ENTRY_BYTES_MAX {
+        true => decode_row(index, bytes).map(drop),
+        false => codec::verify(bytes).map(drop).map_err(|error| entry_error(index, error)),
+    }
+}
+
+fn entry_error(index: u64, error: CodecError) -> LogDatabaseError {
+    LogDatabaseError::from_codec(&format!("entry {index} of the log"), error)
+}
+
 fn decode_row(index: u64, bytes: &[u8]) -> Result<Entry, LogDatabaseError> {
-    let what = || format!("entry {index} of the log");
     let entry = codec::decode::<EntryRecord>(bytes).and_then(EntryRecord::into_entry);
-    let entry = entry.map_err(|error| LogDatabaseError::from_codec(&what(), error))?;
+    let entry = entry.map_err(|error| entry_error(index, error))?;
     if entry.log_id.index != index {
-        return Err(LogDatabaseError::Damaged(format!("{} says it is entry {}", what(), entry.log_id.index)));
+        return Err(LogDatabaseError::Damaged(format!(
+            "entry {index} of the log says it is entry {}",
+            entry.log_id.index
+        )));
     }
     Ok(entry)
+}
+
+#[cfg(test)]
+mod tests {
+    use redb::backends::InMemoryBackend;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn encoded(index: u64, payload: &Value) -> Vec<u8> {
+        codec::encode(&json!({"term": u64::MAX, "index": index, "payload": payload})).unwrap()
+    }
+
+    /// Recovers a log of two entries, of which only the second is kept in memory.
+    fn recover_behind(oldest: Vec<u8>) -> Result<LogTail, LogDatabaseError> {
+        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
+        let write = disk.database.read().begin_write().unwrap();
+        store_entries(&write, &[(0, oldest.into()), (1, encoded(1, &json!("Blank")).into())]).unwrap();
+        write.commit().unwrap();
+        disk.recover_log(1)
+    }
+
+    #[test]
+    fn a_newer_feature_level_is_noticed_anywhere_in_the_log() {
+        let raise = |level: u32| json!({"Command": {"RaiseFeatureLevel": level}});
+        assert_eq!(recover_behind(encoded(0, &raise(2))).unwrap().entries.len(), 1);
+        assert!(matches!(recover_behind(encoded(0, &raise(u32::MAX))), Err(LogDatabaseError::Version(_))));
+        assert!(encoded(u64::MAX, &raise(u32::MAX)).len() <= LEVEL_ENTRY_BYTES_MAX);
+    }
+
+    #[test]
+    fn damage_is_noticed_in_entries_that_are_not_decoded() {
+        let mut long = encoded(0, &json!("x".repeat(LEVEL_ENTRY_BYTES_MAX)));
+        long[LEVEL_ENTRY_BYTES_MAX] ^= 1;
+        assert!(matches!(recover_behind(long), Err(LogDatabaseError::Damaged(_))));
+    }
 }
