@@ -31,7 +31,7 @@ const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 /// Segments after which the times of all checks are written, unless there are many. At a start they are completed from the
 /// segments since.
 const SEGMENTS_PER_STATUS_FILE: usize = 16;
-/// Many checks wait for one segment for so many of them, so that their times cost no more to write than the changes did.
+/// With many checks there is one segment for so many, whose times take about as many bytes as a segment of the usual size.
 const CHECKS_PER_SEGMENT: usize = 16_384;
 
 const STATUS_FILE: &str = "status-times";
@@ -302,9 +302,11 @@ impl Recorder {
         // What the file lacks is gone from now on.
         self.timeline.floor = self.timeline.floor.max(summary.last_gap.unwrap_or_default());
         self.timeline.closed.push_back(Arc::new(ClosedSegment { summary, content, bytes }));
-        let since = self.timeline.closed.iter().rev().take_while(|segment| segment.summary.end > self.status_file_end);
-        if since.count() >= SEGMENTS_PER_STATUS_FILE.max(self.timeline.status_times.check_count() / CHECKS_PER_SEGMENT)
-        {
+        let is_newer = |segment: &&Arc<ClosedSegment>| segment.summary.end > self.status_file_end;
+        let since = self.timeline.closed.iter().rev().take_while(is_newer).count();
+        let interval = SEGMENTS_PER_STATUS_FILE.max(self.timeline.status_times.check_count() / CHECKS_PER_SEGMENT);
+        // What has failed is tried again after another interval.
+        if since > 0 && since.is_multiple_of(interval) {
             self.write_status_times();
         }
         self.remove_surplus();
@@ -312,11 +314,10 @@ impl Recorder {
 
     fn write_status_times(&mut self) {
         let Some(directory) = &self.config.directory else { return };
-        // Also when it fails: a full disk is not tried again with every segment.
-        self.status_file_end = self.timeline.end;
         let times = (self.timeline.end, &self.timeline.status_times);
-        if let Err(error) = write_whole(&directory.join(STATUS_FILE), &times) {
-            warn!(%error, "cannot write since when checks have their status");
+        match write_whole(&directory.join(STATUS_FILE), &times) {
+            Ok(()) => self.status_file_end = self.timeline.end,
+            Err(error) => warn!(%error, "cannot write since when checks have their status"),
         }
     }
 

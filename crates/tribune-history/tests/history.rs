@@ -362,6 +362,7 @@ fn the_times_of_checks_are_not_written_with_every_segment_and_outlive_a_crash() 
     }
     assert!(!directory.path().join("status-times").exists());
     while first.exists() {
+        assert!(segment_files(directory.path()).len() < 16, "the times would be written for their number");
         apply(&[commands.next().unwrap()]);
     }
     let crashed = Server::start(config);
