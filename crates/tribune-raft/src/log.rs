@@ -60,7 +60,7 @@ struct LogStoreInner {
     leads: Arc<AtomicBool>,
 }
 
-/// Bytes read from the disk for one call to another server: a little less than fits into it, so that all are sent.
+/// Bytes read from the disk at once, by a start or for one call to another server: a little less than fits into that.
 const READ_BYTES_MAX: u64 = 2_000_000;
 
 /// Why nothing can be written any more, once that is so. After a write or sync that failed it is unknown what is on the

@@ -203,16 +203,15 @@ impl NetworkClient {
         called.map_err(|error| to_rpc_error(method, error))
     }
 
-    /// Sends as many of the entries as fit into one call, and gives how many that were. The call gets `patience` plus
-    /// the time that its bytes may need.
+    /// Sends as many of the entries as fit into one call and are not refused, and gives how many that were. A call gets
+    /// `timeout` plus the time that its bytes may need.
     async fn send_entries(
         &self,
         mut question: AppendEntriesCall,
-        mut timeout: Duration,
+        timeout: Duration,
     ) -> RpcResult<(usize, AppendEntriesReply)> {
         let server = self.server_info()?;
         let caller = &self.factory.client;
-        let begun = Instant::now();
         let appended = async {
             loop {
                 let count = question.entries.len();
@@ -224,9 +223,12 @@ impl NetworkClient {
                     }
                     encoded => encoded.map_err(|error| caller.unsent_error(&server, self.append_method, &error))?,
                 };
-                timeout += Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
-                let sent = caller.send_call(&server, self.append_method, body, begun + timeout).await?;
-                return Ok((count, sent));
+                let transfer = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
+                match caller.send_call(&server, self.append_method, body, Instant::now() + timeout + transfer).await {
+                    // Its disk may have room for fewer.
+                    Err(CallError::Refused(_)) if count > 1 => question.entries.truncate(count / 2),
+                    sent => return Ok((count, sent?)),
+                }
             }
         };
         appended.await.map_err(|error| to_rpc_error(self.append_method, error))

@@ -52,7 +52,7 @@ enum TablesForm {
 /// a second.
 pub(super) const PURGED_ENTRIES_MAX: u64 = 1024;
 
-/// An entry that raises the feature level is no longer than this, whatever its numbers.
+/// An entry that raises the feature level is no longer than this, whatever its numbers. Later versions must keep to it.
 const LEVEL_ENTRY_BYTES_MAX: usize = 80;
 
 /// Memory for pages of the log. It is written once and hardly ever read, and purged logs stay small.
@@ -416,10 +416,13 @@ fn decode_row(index: u64, bytes: &[u8]) -> Result<Entry, LogDatabaseError> {
 
 #[cfg(test)]
 mod tests {
+    use openraft::EntryPayload;
     use redb::backends::InMemoryBackend;
     use serde_json::{Value, json};
+    use tribune_core::{Command, FeatureLevel};
 
     use super::*;
+    use crate::types::{LogProposal, log_id};
 
     fn encoded(index: u64, payload: &Value) -> Vec<u8> {
         codec::encode(&json!({"term": u64::MAX, "index": index, "payload": payload})).unwrap()
@@ -439,12 +442,19 @@ mod tests {
         let raise = |level: u32| json!({"Command": {"RaiseFeatureLevel": level}});
         assert_eq!(recover_behind(encoded(0, &raise(2))).unwrap().entries.len(), 1);
         assert!(matches!(recover_behind(encoded(0, &raise(u32::MAX))), Err(LogDatabaseError::Version(_))));
-        assert!(encoded(u64::MAX, &raise(u32::MAX)).len() <= LEVEL_ENTRY_BYTES_MAX);
+    }
+
+    #[test]
+    fn an_entry_that_raises_the_feature_level_is_short_enough_to_be_decoded() {
+        let raise = LogProposal::Command(Command::RaiseFeatureLevel(FeatureLevel::CURRENT).into());
+        let entry = Entry { log_id: log_id(u64::MAX, u64::MAX), payload: EntryPayload::Normal(raise) };
+        assert!(codec::encode(&EntryRecord::from(&entry)).unwrap().len() <= LEVEL_ENTRY_BYTES_MAX);
     }
 
     #[test]
     fn damage_is_noticed_in_entries_that_are_not_decoded() {
         let mut long = encoded(0, &json!("x".repeat(LEVEL_ENTRY_BYTES_MAX)));
+        assert!(recover_behind(long.clone()).is_ok(), "it would be refused if it were decoded");
         long[LEVEL_ENTRY_BYTES_MAX] ^= 1;
         assert!(matches!(recover_behind(long), Err(LogDatabaseError::Damaged(_))));
     }

@@ -31,7 +31,7 @@ use crate::disk_space::DiskSpace;
 use crate::error::ReplicaStartError;
 use crate::history_feed::{self, HistoryFeed};
 use crate::leader_contact::LeaderContact;
-use crate::log::{LogDatabase, LogStore};
+use crate::log::{LogDatabase, LogStore, tail};
 use crate::lost_logs::ServersWithLostLog;
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::quorum_check::QuorumCheck;
@@ -45,9 +45,9 @@ use crate::telemetry::raft_calls::AnsweredCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
 use crate::types::{LogId, Raft, ServerNode, consensus_id};
 
-/// Entries sent to another server in one append. One that catches up waits for a round trip and a sync with each append, and
-/// finds two of them in the tail of its log when it applies them.
-const ENTRIES_PER_PAYLOAD: u64 = 2048;
+/// Entries sent to another server in one append. One that catches up waits for a round trip and a sync with each; it applies
+/// one while the next comes, and both are in the tail of its log.
+const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
 /// Entries purged in one commit; fewer when fewer are kept anyway.
 const PURGE_BATCH: u64 = 4096;
 /// How many times more entries than usual are kept for a server that lags; beyond that it gets a snapshot.

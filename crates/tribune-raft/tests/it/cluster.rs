@@ -1,13 +1,16 @@
 //! Several servers: who leads, what is acknowledged, and what readers see, while servers die and links are cut.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness;
 use crate::harness::cluster::{Cluster, id, try_propose, until};
 use crate::harness::{propose, register};
+use async_trait::async_trait;
+use bytes::Bytes;
 use tokio::time::Instant;
-use tribune_core::{Authority, CommandOutcome, FoldedName, NodeName, ReadConsistency, Topic};
-use tribune_raft::{Error, RaftMethod, Replica};
+use tribune_core::{Authority, CallError, CommandOutcome, FoldedName, NodeName, ReadConsistency, Topic};
+use tribune_raft::{Config, Error, RaftMethod, RaftTransport, Replica, ServerInfo};
 
 fn holds(replica: &Replica, number: u32) -> bool {
     replica.state().has_instance(&node(number), &harness::instance_id("web"))
@@ -470,5 +473,34 @@ async fn a_server_that_lacks_many_large_values_gets_them() {
         returned.state().view(&Authority::unrestricted()).keys_under("large/").count() == count
     })
     .await;
+    cluster.end().await;
+}
+
+/// Refuses long calls, as a server does whose disk is nearly full.
+#[derive(Debug)]
+struct TightTransport(Arc<dyn RaftTransport>);
+
+#[async_trait]
+impl RaftTransport for TightTransport {
+    async fn call(&self, to: &ServerInfo, method: RaftMethod, body: Bytes, until: Instant) -> Result<Bytes, CallError> {
+        match body.len() > 4 << 10 {
+            true => Err(CallError::Refused("no room".to_owned())),
+            false => self.0.call(to, method, body, until).await,
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_without_room_for_a_long_append_gets_shorter_ones() {
+    let tight = |config: Config| Config { transport: Arc::new(TightTransport(config.transport.clone())), ..config };
+    let mut cluster = Cluster::bootstrap_with(3, tight).await;
+    let away = cluster.follower().await;
+    cluster.kill(away).await;
+    let leader = cluster.leader().await;
+    for number in 0..100 {
+        assert_eq!(propose(cluster.get(leader), register(number, "web")).await, CommandOutcome::Applied);
+    }
+    cluster.start(away).await;
+    until("the last instance on the server that was away", || holds(cluster.get(away), 99)).await;
     cluster.end().await;
 }
