@@ -5,6 +5,7 @@
 //! [`journal`] beside it.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
@@ -51,6 +52,9 @@ enum TablesForm {
 /// Entries that one commit removes from the front. Whoever writes waits for that: seventy thousand took more than a tenth of
 /// a second.
 pub(super) const PURGED_ENTRIES_MAX: u64 = 1024;
+
+/// Entries of the journal that are put into the tables together. Fewer do not pay for opening the table.
+const STAGED_ENTRIES_MIN: usize = 16;
 
 /// An entry that raises the feature level is no longer than this, whatever its numbers. Later versions must keep to it.
 const LEVEL_ENTRY_BYTES_MAX: usize = 80;
@@ -113,10 +117,36 @@ from_redb!(DatabaseError, TransactionError, TableError, StorageError, CommitErro
 /// The log's database.
 #[derive(Debug)]
 pub(crate) struct LogDatabase {
+    /// The next commit, if it is begun. Dropped first, so that the database is closed at once.
+    staged: Mutex<Option<StagedCommit>>,
     /// Locked exclusively while it is compacted.
     database: RwLock<Database>,
     /// None where a sync costs nothing, or where the disk has no room for it.
     journal: Mutex<Option<Journal>>,
+}
+
+/// A commit of the tables that is filled while the journal is, so that writers wait only for its end. A crash loses nothing
+/// with it.
+struct StagedCommit {
+    write: WriteTransaction,
+    /// How many of the journal's entries it has.
+    entries: usize,
+}
+
+impl StagedCommit {
+    /// Adds those of the journal's entries that it lacks.
+    fn catch_up(&mut self, journal: &Journal) -> Result<(), LogDatabaseError> {
+        let entries = &journal.unstored().entries;
+        store_entries(&self.write, &entries[self.entries..])?;
+        self.entries = entries.len();
+        Ok(())
+    }
+}
+
+impl fmt::Debug for StagedCommit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StagedCommit").field("entries", &self.entries).finish_non_exhaustive()
+    }
 }
 
 impl LogDatabase {
@@ -168,14 +198,14 @@ impl LogDatabase {
         write.open_table(ENTRIES)?;
         store_form(&write, TablesForm::Whole(TABLES_FORM))?;
         write.commit()?;
-        Ok(Self { database: RwLock::new(database), journal: Mutex::default() })
+        Ok(Self { staged: Mutex::default(), database: RwLock::new(database), journal: Mutex::default() })
     }
 
     fn check_tables(database: Database) -> Result<Self, LogDatabaseError> {
         if Self::read_form(&database)?.is_none() {
             return Err(LogDatabaseError::NoLog);
         }
-        Ok(Self { database: RwLock::new(database), journal: Mutex::default() })
+        Ok(Self { staged: Mutex::default(), database: RwLock::new(database), journal: Mutex::default() })
     }
 
     /// `None` if there are no tables.
@@ -247,13 +277,15 @@ impl LogDatabase {
         {
             return Ok(LogCommit { appended, purging: None, is_stored: false });
         }
-        let mut write = self.database.read().begin_write()?;
+        let mut staged = self.take_staged()?;
+        if let Some(journal) = &*journal {
+            staged.catch_up(journal)?;
+            let closes = jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
+            store_journal_marks(&staged.write, journal, closes)?;
+        }
+        let mut write = staged.write;
         let durability = if Fault::SyncLeftOut.is_planted() { Durability::None } else { Durability::Immediate };
         write.set_durability(durability)?;
-        if let Some(journal) = &*journal {
-            let closes = jobs.iter().any(|job| matches!(job, LogWriteJob::Close));
-            store_journal(&write, journal, closes)?;
-        }
         store_jobs(&write, jobs, &entries)?;
         store_committed(&write, committed)?;
         let purging = purge.map(|upto| purge_entries(&write, upto, purged_max)).transpose()?.flatten();
@@ -262,6 +294,26 @@ impl LogDatabase {
             journal.start_next_filling();
         }
         Ok(LogCommit { appended, purging, is_stored: true })
+    }
+
+    /// Puts the newest entries of the journal into the next commit, if there are enough of them.
+    pub(super) fn stage_journal(&self) -> Result<(), LogDatabaseError> {
+        let journal = self.journal.lock();
+        let staged_entries = self.staged.lock().as_ref().map_or(0, |staged| staged.entries);
+        if let Some(journal) = &*journal
+            && journal.unstored().entries.len() >= staged_entries + STAGED_ENTRIES_MIN
+        {
+            let mut staged = self.take_staged()?;
+            staged.catch_up(journal)?;
+            *self.staged.lock() = Some(staged);
+        }
+        Ok(())
+    }
+
+    /// The commit that is begun, or a new one.
+    fn take_staged(&self) -> Result<StagedCommit, LogDatabaseError> {
+        let begin = || Ok(StagedCommit { write: self.database.read().begin_write()?, entries: 0 });
+        self.staged.lock().take().map_or_else(begin, Ok)
     }
 }
 
@@ -288,9 +340,8 @@ fn encode_entries(jobs: &[LogWriteJob]) -> Result<EncodedEntries, LogDatabaseErr
     encoded.collect()
 }
 
-/// Takes over what the journal holds; `closes` when nothing will be added to it any more.
-fn store_journal(write: &WriteTransaction, journal: &Journal, closes: bool) -> Result<(), LogDatabaseError> {
-    store_entries(write, &journal.unstored().entries)?;
+/// Marks the journal as taken over; `closes` when nothing will be added to it any more.
+fn store_journal_marks(write: &WriteTransaction, journal: &Journal, closes: bool) -> Result<(), LogDatabaseError> {
     store_committed(write, journal.unstored().committed)?;
     let form = match closes {
         true => TablesForm::Whole(TABLES_FORM),
@@ -417,8 +468,10 @@ fn decode_row(index: u64, bytes: &[u8]) -> Result<Entry, LogDatabaseError> {
 #[cfg(test)]
 mod tests {
     use openraft::EntryPayload;
+    use openraft::storage::IOFlushed;
     use redb::backends::InMemoryBackend;
     use serde_json::{Value, json};
+    use tokio::sync::oneshot;
     use tribune_core::{Command, FeatureLevel};
 
     use super::*;
@@ -435,6 +488,26 @@ mod tests {
         store_entries(&write, &[(0, oldest.into()), (1, encoded(1, &json!("Blank")).into())]).unwrap();
         write.commit().unwrap();
         disk.recover_log(1)
+    }
+
+    #[test]
+    fn the_next_commit_has_staged_and_other_entries_in_the_order_of_their_jobs() {
+        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
+        let disk = disk.with_journal(InMemoryBackend::new(), JOURNAL_BYTES).unwrap();
+        let append = |term, indexes: Range<u64>| {
+            let entry = |index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank };
+            LogWriteJob::Append(indexes.map(entry).collect(), IOFlushed::noop())
+        };
+        let commit = |jobs: &[LogWriteJob]| {
+            disk.commit_jobs(jobs, None, None, 1).unwrap();
+            disk.stage_journal().unwrap();
+            disk.staged.lock().as_ref().map(|staged| staged.entries)
+        };
+        let staged = [0..1, 1..21, 21..41, 41..42].map(|indexes| commit(&[append(1, indexes)]));
+        assert_eq!(staged, [None, Some(20), Some(40), Some(40)]);
+        assert_eq!(commit(&[LogWriteJob::Truncate(30, oneshot::channel().0), append(2, 30..32)]), None);
+        let stored: Vec<_> = disk.read_entries(0..99).unwrap().iter().map(|entry| entry.log_id).collect();
+        assert_eq!(stored, Vec::from_iter((0..32).map(|index| log_id(if index < 30 { 1 } else { 2 }, index))));
     }
 
     #[test]

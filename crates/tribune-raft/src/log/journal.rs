@@ -27,7 +27,7 @@ use crate::runtime::random_number;
 /// The name of the file, beside that of the tables.
 pub(super) const FILE_NAME: &str = "log.journal";
 
-/// Length of the file in bytes, for some two thousand registrations. Writers wait while the tables take them over.
+/// Length of the file in bytes, for some two thousand registrations. Writers wait while the tables commit them.
 pub(crate) const JOURNAL_BYTES: usize = 512 << 10;
 
 /// Records begin at multiples of what a disk writes as a whole or not at all.

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use super::LogFailure;
-use super::database::{LogCommit, LogDatabase, PURGED_ENTRIES_MAX};
+use super::database::{LogCommit, LogDatabase, LogDatabaseError, PURGED_ENTRIES_MAX};
 use super::growth::LogGrowth;
 use super::tail::LogTail;
 use crate::blocking_pool::BlockingPool;
@@ -153,10 +153,7 @@ impl LogWriterLoop {
                     self.purging = done.purging;
                     self.advance_written(&jobs, &done);
                 }
-                Err(error) => {
-                    tracing::error!(%error, "the log cannot be written, nothing more is written until a restart");
-                    self.failure.set(format!("the log cannot be written: {error}"));
-                }
+                Err(error) => self.fail(&error),
             }
             self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), begun.elapsed());
         }
@@ -169,6 +166,16 @@ impl LogWriterLoop {
                 Err(error) => tracing::warn!(%error, "the log file cannot be compacted now"),
             }
         }
+        if self.failure.reason().is_none()
+            && let Err(error) = self.disk.stage_journal()
+        {
+            self.fail(&error);
+        }
+    }
+
+    fn fail(&self, error: &LogDatabaseError) {
+        tracing::error!(%error, "the log cannot be written, nothing more is written until a restart");
+        self.failure.set(format!("the log cannot be written: {error}"));
     }
 
     /// Updates what is known to be on the disk.

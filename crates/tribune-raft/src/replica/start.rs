@@ -382,17 +382,39 @@ mod tests {
         Command::from(Registration::new(node))
     }
 
-    #[tokio::test]
-    async fn a_disk_that_fails_ends_writing_with_its_reason_and_reading_goes_on() {
-        let disk = Filling::default();
+    async fn start_on(log: LogDatabase) -> Replica {
         let name = NodeName::new("server").unwrap();
         let server = ServerInfo { id: "server".into(), name, address: ([127, 0, 0, 1], 8300).into() };
         let config = Config { bootstrap: true, ..Config::new(ReplicaStorage::Memory, server) };
         let offload = BlockingPool::Threads;
-        let log = LogStore::open(LogDatabase::open_backend(disk.clone()).unwrap(), offload).unwrap();
-        let parts = ReplicaParts::in_memory(log, offload, Duration::ZERO);
+        let parts = ReplicaParts::in_memory(LogStore::open(log, offload).unwrap(), offload, Duration::ZERO);
         let consensus = Arc::new(consensus_config(&config).unwrap());
-        let replica = Replica::assemble(config, consensus, parts).await.unwrap();
+        Replica::assemble(config, consensus, parts).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn tables_that_fail_lose_nothing_that_the_journal_has_acknowledged() {
+        let (tables, journal) = (Filling::default(), Filling::default());
+        let open = || LogDatabase::open_backend(tables.clone())?.with_journal(journal.clone(), 32 << 10);
+        let (replica, anyone) = (start_on(open().unwrap()).await, Authority::unrestricted());
+        tables.full.store(true, Ordering::SeqCst);
+        let mut acknowledged = 0;
+        while replica.propose(&anyone, put(&format!("node-{acknowledged}"))).await.is_ok() {
+            acknowledged += 1;
+        }
+        assert!(acknowledged > 32, "{acknowledged} are too few to be staged");
+        replica.shutdown().await;
+
+        tables.full.store(false, Ordering::SeqCst);
+        let entries = open().unwrap().recover_log(usize::MAX).unwrap().entries;
+        let commands = entries.iter().filter(|entry| matches!(entry.payload, openraft::EntryPayload::Normal(_)));
+        assert!(commands.count() >= acknowledged);
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_fails_ends_writing_with_its_reason_and_reading_goes_on() {
+        let disk = Filling::default();
+        let replica = start_on(LogDatabase::open_backend(disk.clone()).unwrap()).await;
         let anyone = Authority::unrestricted();
         assert_eq!(replica.propose(&anyone, put("before")).await, Ok(CommandOutcome::Applied));
         let before = replica.state();
