@@ -330,7 +330,7 @@ fn unreachable_error(reason: String) -> RPCError<TypeConfig> {
 }
 
 impl RaftNetworkV2<TypeConfig> for NetworkClient {
-    type SnapshotData = State;
+    type SnapshotData = Arc<State>;
 
     async fn append_entries(
         &mut self,

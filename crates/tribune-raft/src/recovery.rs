@@ -91,7 +91,8 @@ fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartEr
 
 /// The state at the end of the log.
 fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option<LogId>, State), ReplicaStartError> {
-    let (mut last, mut state) = snapshot.map(|known| (known.meta.last_log_id, known.snapshot)).unwrap_or_default();
+    let (mut last, mut state) =
+        snapshot.map(|known| (known.meta.last_log_id, State::clone(&known.snapshot))).unwrap_or_default();
     let mut staging = RestoreStaging::default();
     for entry in entries {
         if Some(entry.log_id) <= last {

@@ -193,7 +193,7 @@ impl SnapshotStore {
     }
 
     /// Makes this the newest snapshot, on the disk first. One that is older than the newest is ignored.
-    pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: State) -> Result<(), io::Error> {
+    pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: Arc<State>) -> Result<(), io::Error> {
         let asked = Instant::now();
         let writing = self.take_turn(&self.writing).await?;
         self.newest.lock().begun = Some(Instant::now());
@@ -239,11 +239,11 @@ impl SnapshotStore {
 pub(crate) struct SnapshotBuilder {
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) meta: SnapshotMeta,
-    pub(crate) state: State,
+    pub(crate) state: Arc<State>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    type SnapshotData = State;
+    type SnapshotData = Arc<State>;
 
     /// A snapshot that cannot be written, for want of space perhaps, is no reason to stop: the log is kept, the
     /// snapshot before stays the newest, and the next attempt comes after the snapshot interval.
@@ -254,7 +254,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             metrics::counter!("raft.snapshot.failed").increment(1);
         }
         metrics::histogram!("raft.snapshot.takeSnapshot").record(begun.elapsed().as_secs_f64() * 1e3);
-        let nothing = || Snapshot { meta: SnapshotMeta::default(), snapshot: State::default() };
+        let nothing = || Snapshot { meta: SnapshotMeta::default(), snapshot: Arc::default() };
         Ok(self.snapshots.newest_snapshot().unwrap_or_else(nothing))
     }
 }
@@ -277,10 +277,10 @@ mod tests {
         let growth = LogGrowth::default();
         growth.start_tracking(100, 0, SINCE);
         let meta = SnapshotMeta { last_log_id: Some(log_id(1, 5)), ..SnapshotMeta::default() };
-        let newest = Snapshot { meta: meta.clone(), snapshot: State::default() };
+        let newest = Snapshot { meta: meta.clone(), snapshot: Arc::default() };
         let (place, offload) = (SnapshotLocation::Nowhere, BlockingPool::Inline);
         let snapshots = SnapshotStore::new(place, offload, Duration::ZERO, growth.clone(), Some(newest));
-        snapshots.store_newest(meta, State::default()).await.unwrap();
+        snapshots.store_newest(meta, Arc::default()).await.unwrap();
         assert_eq!(growth.next_snapshot_bytes_max(), SINCE);
     }
 
@@ -302,7 +302,7 @@ mod tests {
         let mut state = State::default();
         state.advance_index(Index(position));
         let chunks = file::encode_chunks(&meta, state.records()).unwrap();
-        (Snapshot { meta, snapshot: state }, chunks)
+        (Snapshot { meta, snapshot: state.into() }, chunks)
     }
 
     /// The indexes of the states in all files, rising.
@@ -319,7 +319,7 @@ mod tests {
         let snapshots = store_in(directory.path());
         let received = receive(&snapshots, sent(5).1).await.unwrap().unwrap().snapshot;
         assert!(file::list_snapshots(directory.path()).unwrap().is_empty());
-        snapshots.store_newest(received.meta, State::default()).await.unwrap();
+        snapshots.store_newest(received.meta, Arc::default()).await.unwrap();
         snapshots.discard_received().await;
         assert_eq!(stored(directory.path()), [5]);
     }

@@ -178,7 +178,7 @@ impl StateMachine {
             history.history.note_snapshot();
         }
         metrics::histogram!("raft.fsm.snapshot").record(begun.elapsed().as_secs_f64() * 1e3);
-        SnapshotBuilder { snapshots: self.snapshots.clone(), meta, state }
+        SnapshotBuilder { snapshots: self.snapshots.clone(), meta, state: state.into() }
     }
 }
 
@@ -202,7 +202,7 @@ impl BatchEffects {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = State;
+    type SnapshotData = Arc<State>;
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
@@ -250,10 +250,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.snapshot_builder()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: State) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Arc<State>) -> Result<(), io::Error> {
         let begun = Instant::now();
         self.snapshots.store_newest(meta.clone(), snapshot.clone()).await?;
-        self.state = snapshot;
+        self.state = State::clone(&snapshot);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.staging = RestoreStaging::default();

@@ -73,8 +73,9 @@ pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, ServerNode>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot in memory: a state that costs nothing to hold.
-pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, State>;
+/// A snapshot in memory: a state that costs nothing to hold. Behind a pointer, for each of openraft's commands is as large
+/// as this, and every write moves several of them.
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Arc<State>>;
 pub(crate) type CommittedLeaderId = alias::CommittedLeaderIdOf<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 

@@ -294,7 +294,7 @@ pub(crate) fn decode_rebased_chunks(pieces: Vec<Bytes>, index: Index) -> Result<
         true => record,
         false => record.rebased_to(index),
     };
-    decode_changed_chunks(pieces, rebase).map(|decoded| decoded.snapshot)
+    decode_changed_chunks(pieces, rebase).map(|decoded| State::clone(&decoded.snapshot))
 }
 
 fn decode_changed_chunks(
@@ -369,7 +369,10 @@ fn decode_snapshot(
     let state = state.map_err(|error| SnapshotReadError::Damaged(error.to_string()))?;
     verify_end(input)?;
     let last_log_id = meta.position.map(Into::into);
-    Ok(Snapshot { meta: SnapshotMeta { last_log_id, last_membership: meta.members.try_into()? }, snapshot: state })
+    Ok(Snapshot {
+        meta: SnapshotMeta { last_log_id, last_membership: meta.members.try_into()? },
+        snapshot: state.into(),
+    })
 }
 
 /// Decodes all records, until nobody takes them any more: then one of them was wrong.
