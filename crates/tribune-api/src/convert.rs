@@ -15,7 +15,7 @@ use tribune_core::duration::GoDuration;
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
     HealthStatus, InstanceId, InvalidName, NamedPort, Node, NodeName, Registration, ServiceAddress, ServiceInstance,
-    ServiceName, ServiceWeights, SessionId, SmallMap,
+    ServiceName, ServiceWeights, SessionId, SmallMap, shared_text,
 };
 
 use crate::agent::{AgentCheckDefinition, ServiceDefinition};
@@ -142,7 +142,7 @@ fn service_checks(
 fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId>) -> Result<CheckSpec, ApiError> {
     let id = CheckId::new(&id).map_err(|why| invalid_name("check ID", &id, why))?;
     let spec = CheckSpec {
-        notes: body.notes.into(),
+        notes: shared_text(&body.notes),
         service_id: service,
         status: status_from_text(&body.status).unwrap_or(HealthStatus::Critical),
         success_before_passing: body.success_before_passing,
@@ -264,8 +264,8 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         timeout: GoDuration::text_of(definition.as_ref().and_then(|definition| definition.timeout)),
         name: body.name.into(),
         status,
-        notes: body.notes.into(),
-        output: truncate_output(&body.output, RECORD_BYTES_MAX).into(),
+        notes: shared_text(&body.notes),
+        output: shared_text(&truncate_output(&body.output, RECORD_BYTES_MAX)),
         service_id,
         kind,
         definition: definition.map(Arc::new),

@@ -47,19 +47,24 @@ impl FoldedName {
 
 /// The order of `str`, eight bytes at a time. A look-up compares a dozen short names, and `str` would call `memcmp` for
 /// each, which musl does byte by byte.
+#[inline]
+pub(crate) fn compare_names(name: &str, other: &str) -> Ordering {
+    let (mut own, mut others) = (name.as_bytes(), other.as_bytes());
+    while let (Some((word, rest)), Some((other_word, other_rest))) =
+        (own.split_first_chunk(), others.split_first_chunk())
+    {
+        match u64::from_be_bytes(*word).cmp(&u64::from_be_bytes(*other_word)) {
+            Ordering::Equal => (own, others) = (rest, other_rest),
+            unequal => return unequal,
+        }
+    }
+    own.iter().cmp(others)
+}
+
 impl Ord for FoldedName {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        let (mut own, mut others) = (self.0.as_bytes(), other.0.as_bytes());
-        while let (Some((word, rest)), Some((other_word, other_rest))) =
-            (own.split_first_chunk(), others.split_first_chunk())
-        {
-            match u64::from_be_bytes(*word).cmp(&u64::from_be_bytes(*other_word)) {
-                Ordering::Equal => (own, others) = (rest, other_rest),
-                unequal => return unequal,
-            }
-        }
-        own.iter().cmp(others)
+        compare_names(&self.0, &other.0)
     }
 }
 

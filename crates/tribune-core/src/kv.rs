@@ -1,12 +1,13 @@
 //! The key/value store as plain data: keys, values, entries and changes.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::ids::Index;
+use crate::ids::{Index, compare_names};
 use crate::session::SessionId;
 
 /// Longest key in bytes. Keys are paths that people read, far below this; the limit bounds what one key costs in the
@@ -25,7 +26,7 @@ pub enum InvalidKvKey {
 }
 
 /// A key, exactly as it was written: never folded, cut or cleaned. Keys are ordered byte by byte.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr")]
 pub struct KvKey(SmolStr);
 
@@ -48,6 +49,20 @@ impl KvKey {
     /// The lower bound of the keys with this prefix, which need not be a valid key.
     pub(crate) fn range_start(prefix: &str) -> Self {
         Self(prefix.into())
+    }
+}
+
+impl Ord for KvKey {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare_names(&self.0, &other.0)
+    }
+}
+
+impl PartialOrd for KvKey {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 

@@ -72,7 +72,7 @@ pub use kv::{InvalidKvKey, KV_KEY_BYTES_MAX, KvChange, KvEntry, KvKey, KvPut, Kv
 pub use log_throttle::LogThrottle;
 pub use model::{
     CONNECT_PROXY, Check, CheckDefinition, HealthStatus, MeshRole, NamedPort, Node, ServiceAddress, ServiceInstance,
-    ServiceWeights, SmallMap, Versioned,
+    ServiceWeights, SmallMap, Versioned, shared_text,
 };
 pub use name_pattern::NamePattern;
 pub use secret::{MASK, SecretHeaders, SecretUrl};

@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
 
 use crate::ids::{CheckId, FoldedName, Index, InstanceId, NodeName, ServiceName};
@@ -241,6 +241,15 @@ impl fmt::Display for HealthStatus {
     }
 }
 
+/// A text as a check holds it. An empty one, as most notes are, takes no memory of its own.
+pub fn shared_text(text: &str) -> Arc<str> {
+    if text.is_empty() { Arc::default() } else { text.into() }
+}
+
+fn deserialize_shared_text<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> {
+    Ok(shared_text(&String::deserialize(input)?))
+}
+
 /// The result of a check as the catalog shows it. Name and tags of its service are not stored here: they are
 /// those of the instance it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,8 +261,10 @@ pub struct Check {
     /// Its current status.
     pub status: HealthStatus,
     /// For people, written by whoever defined the check.
+    #[serde(deserialize_with = "deserialize_shared_text")]
     pub notes: Arc<str>,
     /// The output of the last probe.
+    #[serde(deserialize_with = "deserialize_shared_text")]
     pub output: Arc<str>,
     /// The instance it belongs to; `None` for a check of the node itself.
     pub service_id: Option<InstanceId>,

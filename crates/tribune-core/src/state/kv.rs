@@ -141,7 +141,10 @@ impl StateChange<'_> {
         }
         let before = old.as_ref().and_then(|old| old.value.session.as_ref());
         self.state.sessions.set_key_holder(&entry.key, before, entry.session.as_ref());
-        self.touch_key(&entry.key);
+        let is_first_change = self.touched.insert(Topic::Key(entry.key.clone()));
+        if is_first_change && old.is_none() {
+            self.new_keys.push(entry.key.clone());
+        }
         self.recorder.record_key(old.as_ref().map(|old| &old.value), Some(&entry));
         let created = old.map_or(self.index, |old| old.created);
         let key = entry.key.clone();
@@ -150,17 +153,10 @@ impl StateChange<'_> {
 
     pub(super) fn remove_key(&mut self, key: &KvKey) {
         let Some(old) = self.state.keys.entries.get(key).cloned() else { return };
-        self.touch_key(key);
+        self.touched.insert(Topic::Key(key.clone()));
         self.recorder.record_key(Some(&old.value), None);
         self.state.sessions.set_key_holder(key, old.value.session.as_ref(), None);
         self.state.keys.entries.remove(key);
-    }
-
-    fn touch_key(&mut self, key: &KvKey) {
-        let is_first = self.touched.insert(Topic::Key(key.clone()));
-        if is_first && !self.state.keys.entries.contains_key(key) {
-            self.new_keys.push(key.clone());
-        }
     }
 
     /// A key that was created and removed by the same command was never visible.
