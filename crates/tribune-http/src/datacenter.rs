@@ -155,7 +155,7 @@ impl DatacenterContext {
     ) -> Result<CachedAnswer, Error> {
         let key = std::mem::take(&mut query.key);
         let entry = self.cache_entry(query, key, read_options.authority.clone()).await?;
-        self.answer_from(entry, query, read_options, state, render).await
+        self.answer_from(entry, query, read_options, state, &render).await
     }
 
     /// The same for a query whose cache entry is known.
@@ -165,11 +165,11 @@ impl DatacenterContext {
         query: &mut CacheableQuery,
         read_options: &EffectiveReadOptions,
         state: Arc<State>,
-        render: Renderer,
+        render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
         query.topics.hide_from(&read_options.authority);
         let state_index = state.index();
-        let (mut answer, is_cache_hit) = self.find_or_render(&entry, query, read_options, state, &render).await?;
+        let (mut answer, is_cache_hit) = self.find_or_render(&entry, query, read_options, state, render).await?;
         if is_cache_hit {
             query.topics.note_shared_list(&read_options.authority);
         }
@@ -178,7 +178,7 @@ impl DatacenterContext {
             // A client with a higher index than this server's state has not seen this answer.
             let seen = (read_options.index <= state_index).then(|| Arc::clone(&answer.json));
             let _waiting = self.count_waiting();
-            (entry, answer) = Box::pin(self.wait_for_news(entry, query, read_options, (answer, seen), &render)).await?;
+            (entry, answer) = Box::pin(self.wait_for_news(entry, query, read_options, (answer, seen), render)).await?;
         }
         Ok(CachedAnswer { entry, answer, is_cache_hit })
     }

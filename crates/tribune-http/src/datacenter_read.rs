@@ -185,7 +185,10 @@ impl DatacenterRead {
         mut query: CacheableQuery,
         render: Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let client = query.topics.service().and_then(|service| self.client.note_request(&self.dc, service));
+        let client = query
+            .topics
+            .service()
+            .and_then(|service| self.client.note_request(|now| self.dc.replica.asked_service(service, now)));
         let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);
         self.dc.answer_query(&mut query, &self.options, state, render).await
     }

@@ -1,12 +1,13 @@
 //! What a read amounts to: all that its handler found out of the URL, so that the same request can be answered again
 //! without it.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
-use tribune_core::{Authority, Index, ReadConsistency};
+use tribune_core::{Authority, FoldedName, Index, ReadConsistency, Timestamp};
+use tribune_raft::AskedService;
 
 use crate::cacheable_query::CacheableQuery;
 use crate::datacenter::{CachedAnswer, DatacenterContext, Renderer};
@@ -29,6 +30,8 @@ struct ReadPlanInner {
     finish: fn(&mut Response),
     /// Where the answer is, for as long as the response cache keeps it.
     entry: Weak<ResponseCacheEntry>,
+    /// Where its requests are counted, if it is about a service.
+    asked: OnceLock<Weak<AskedService>>,
     consistency: ReadConsistency,
     max_stale: Option<Duration>,
     cached: bool,
@@ -52,6 +55,7 @@ impl ReadPlan {
             render,
             finish,
             entry: Arc::downgrade(&answer.entry),
+            asked: OnceLock::new(),
             consistency: options.consistency,
             max_stale: options.max_stale,
             cached: options.cached,
@@ -90,6 +94,17 @@ impl ReadPlan {
     }
 }
 
+impl ReadPlanInner {
+    /// Looked up only now and then: threads that do so for each request get in each other's way.
+    fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
+        self.asked.get().and_then(Weak::upgrade).filter(|asked| asked.is_current(now)).or_else(|| {
+            let asked = self.dc.replica.asked_service(service, now)?;
+            self.asked.get_or_init(|| Arc::downgrade(&asked));
+            Some(asked)
+        })
+    }
+}
+
 /// A request whose plan was known.
 pub(crate) struct RepeatedRead {
     plan: ReadPlan,
@@ -106,10 +121,9 @@ impl RepeatedRead {
         plan.query.check_caller(&options.authority)?;
         let state = plan.dc.read_state(&options).await?;
         if let Some(service) = plan.query.topics.service() {
-            client.note_request(&plan.dc, service);
+            client.note_request(|now| plan.asked_service(service, now));
         }
-        let (mut query, render) = (plan.query.clone(), Arc::clone(&plan.render));
-        let answer = plan.dc.answer_from(entry, &mut query, &options, state, render).await?;
+        let answer = plan.dc.answer_from(entry, &mut plan.query.clone(), &options, state, &plan.render).await?;
         let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;
         (plan.finish)(&mut response);
         Ok(response)

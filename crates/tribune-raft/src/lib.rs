@@ -57,7 +57,7 @@ pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use recovery::{RecoveryReport, recover_membership};
 pub use replica::{LeaderService, Replica, ServeError};
-pub use service_clients::{ServiceClient, ServiceClients, WaitingServiceClient};
+pub use service_clients::{AskedService, ServiceClient, ServiceClients, WaitingServiceClient};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 

@@ -10,7 +10,6 @@ mod read;
 mod serve;
 mod start;
 
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -40,7 +39,7 @@ use crate::log::LogStore;
 use crate::lost_logs::ServersWithLostLog;
 use crate::network::RaftClient;
 use crate::read_index_batcher::ReadIndexBatcher;
-use crate::service_clients::{ServiceClient, ServiceClients};
+use crate::service_clients::{AskedService, ServiceClients};
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::state_hashes::StateHashes;
@@ -220,16 +219,10 @@ impl Replica {
         &self.0.service_clients
     }
 
-    /// Notes that a client has asked so many times for a service; gives the client if there is such a service.
-    pub fn note_service_client(
-        &self,
-        service: &FoldedName,
-        client: (IpAddr, &str),
-        count: u32,
-        now: Timestamp,
-    ) -> Option<Arc<ServiceClient>> {
+    /// Where requests for a service are noted, if there is such a service.
+    pub fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
         let exists = || self.state().view(&Authority::Unrestricted).service(service.as_str()).is_some();
-        self.0.service_clients.note_requests(service, client, count, now, exists)
+        self.0.service_clients.asked(service, now, exists)
     }
 
     /// Changes the membership, saves and restores the state.

@@ -21,6 +21,8 @@ const CLIENTS_MAX: usize = 32;
 const PROGRAM_BYTES_MAX: usize = 48;
 /// Over how long a rate is a mean, roughly.
 const RATE_SPAN: Duration = Duration::from_secs(30);
+/// How long a service may be counted without being looked up: the cache forgets those that nobody looks up.
+const LOOK_UP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clients of all services, as far as they ask this server.
 #[derive(Debug)]
@@ -28,10 +30,12 @@ pub struct ServiceClients(Cache<FoldedName, Arc<AskedService>>);
 
 /// The clients of one service.
 #[derive(Debug, Default)]
-struct AskedService {
+pub struct AskedService {
     clients: ArcSwap<Vec<Arc<ServiceClient>>>,
     /// Held while one is added.
     adding: Mutex<()>,
+    /// Milliseconds since 1970.
+    last_looked_up: AtomicU64,
 }
 
 /// A program on a host that asks for a service.
@@ -101,24 +105,17 @@ impl Default for ServiceClients {
 }
 
 impl ServiceClients {
-    /// Notes that a client has asked so many times for a service, and gives the client. `exists` tells whether there is
-    /// such a service; it is asked only when nobody has asked for it before.
-    pub(crate) fn note_requests(
+    /// Where requests for a service are noted. `exists` tells whether there is such a service; it is asked only when
+    /// nobody has asked for it before.
+    pub(crate) fn asked(
         &self,
         service: &FoldedName,
-        (address, program): (IpAddr, &str),
-        count: u32,
         now: Timestamp,
         exists: impl FnOnce() -> bool,
-    ) -> Option<Arc<ServiceClient>> {
-        let asked = match self.0.get(service) {
-            Some(asked) => asked,
-            None if exists() => self.0.get_with(service.clone(), Arc::default),
-            None => return None,
-        };
-        let client = asked.client(address, &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)])?;
-        client.note_requests(count, now);
-        Some(client)
+    ) -> Option<Arc<AskedService>> {
+        let asked = self.0.get(service).or_else(|| exists().then(|| self.0.get_with(service.clone(), Arc::default)))?;
+        asked.last_looked_up.store(now.0, Ordering::Relaxed);
+        Some(asked)
     }
 
     /// The clients of a service.
@@ -133,6 +130,23 @@ impl ServiceClients {
 }
 
 impl AskedService {
+    /// Whether requests may still be noted here by whoever has kept this. Otherwise it has to be looked up again.
+    pub fn is_current(&self, now: Timestamp) -> bool {
+        Duration::from_millis(now.0.abs_diff(self.last_looked_up.load(Ordering::Relaxed))) < LOOK_UP_INTERVAL
+    }
+
+    /// Notes that a client has asked so many times, and gives the client if there is room for it.
+    pub fn note_requests(
+        &self,
+        (address, program): (IpAddr, &str),
+        count: u32,
+        now: Timestamp,
+    ) -> Option<Arc<ServiceClient>> {
+        let client = self.client(address, &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)])?;
+        client.note_requests(count, now);
+        Some(client)
+    }
+
     /// The client of this name, which is added if there is room.
     fn client(&self, address: IpAddr, program: &str) -> Option<Arc<ServiceClient>> {
         let is_same = |client: &&Arc<ServiceClient>| client.address == address && client.program == program;
@@ -171,10 +185,10 @@ mod tests {
     #[test]
     fn a_rate_is_what_was_asked_lately_and_fades() {
         let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
-        let mut now = Timestamp(1_000_000);
+        let (asked, mut now) = (clients.asked(&web, Timestamp(1), || true).unwrap(), Timestamp(1_000_000));
         for _ in 0..300 {
             now = now.saturating_add(SECOND);
-            clients.note_requests(&web, (at(1), "curl"), 5, now, || true);
+            asked.note_requests((at(1), "curl"), 5, now);
         }
         let rate = |now| clients.of(&web)[0].requests_per_second(now);
         assert!((4.5..5.5).contains(&rate(now)), "{}", rate(now));
@@ -184,9 +198,10 @@ mod tests {
     #[test]
     fn who_waits_is_counted_until_the_answer_and_never_forgotten() {
         let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
-        let waiting = clients.note_requests(&web, (at(1), "app"), 1, Timestamp(1), || true).unwrap().wait();
+        let asked = clients.asked(&web, Timestamp(1), || true).unwrap();
+        let waiting = asked.note_requests((at(1), "app"), 1, Timestamp(1)).unwrap().wait();
         for last in 2..=200 {
-            clients.note_requests(&web, (at(last), "app"), 1, Timestamp(u64::from(last)), || true);
+            asked.note_requests((at(last), "app"), 1, Timestamp(u64::from(last)));
         }
         let first = || clients.of(&web).into_iter().find(|client| client.address == at(1));
         assert_eq!((clients.of(&web).len(), first().unwrap().waiting()), (CLIENTS_MAX, 1));
@@ -195,10 +210,21 @@ mod tests {
     }
 
     #[test]
+    fn a_service_that_was_forgotten_is_not_counted_in_vain_for_long() {
+        let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
+        let (first, later) = (Timestamp(1), Timestamp(1).saturating_add(LOOK_UP_INTERVAL));
+        let kept = clients.asked(&web, first, || true).unwrap();
+        assert!(kept.is_current(first) && !kept.is_current(later));
+        clients.0.invalidate(&web);
+        assert!(clients.asked(&web, later, || true).unwrap().is_current(later));
+        assert!(!kept.is_current(later));
+    }
+
+    #[test]
     fn invented_names_take_no_memory() {
         let clients = ServiceClients::default();
         let invented = FoldedName::new("invented");
-        clients.note_requests(&invented, (at(1), "app"), 1, Timestamp(1), || false);
+        assert!(clients.asked(&invented, Timestamp(1), || false).is_none());
         assert!(clients.services().is_empty());
     }
 }

@@ -2,6 +2,7 @@
 
 use http::Request;
 use serde_json::{Value, json};
+use tribune_net::ClientAddress;
 
 use crate::acl::{bootstrap, start};
 use crate::node::TestNode;
@@ -27,6 +28,24 @@ async fn each_change_is_seen_by_the_next_request() {
     }
     node.done("/v1/catalog/deregister", r#"{"Node": "far"}"#).await;
     assert_eq!(node.get(URL).await.text(), "[]");
+}
+
+#[tokio::test]
+async fn each_client_is_counted_also_for_a_url_that_is_older_than_its_service() {
+    let node = TestNode::start().await;
+    let ask_from = |host: u8| node.ask(Request::get(URL).extension(ClientAddress([10, 0, 0, host].into())), "");
+    for host in 1..=2 {
+        assert_eq!(ask_from(host).await.text(), "[]");
+    }
+    node.done("/v1/catalog/register", &registration("web", 80).to_string()).await;
+    for host in 3..=5 {
+        assert_eq!(ask_from(host).await.status, 200);
+    }
+    let told = node.get("/v1/tribune/clients?service=web").await.json();
+    let clients = told["Services"][0]["Clients"].as_array().unwrap();
+    let mut addresses: Vec<_> = clients.iter().map(|client| client["Address"].as_str().unwrap()).collect();
+    addresses.sort_unstable();
+    assert_eq!(addresses, ["10.0.0.3", "10.0.0.4", "10.0.0.5"]);
 }
 
 #[tokio::test]

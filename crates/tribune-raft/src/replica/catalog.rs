@@ -51,7 +51,9 @@ impl Catalog for Replica {
     }
 
     fn note_requests(&self, service: &FoldedName, client: (IpAddr, &str), count: u32, now: Timestamp) {
-        self.note_service_client(service, client, count, now);
+        if let Some(asked) = self.asked_service(service, now) {
+            asked.note_requests(client, count, now);
+        }
     }
 }
 

@@ -115,8 +115,9 @@ impl HttpFrontend {
     pub(crate) fn into_service(
         self,
     ) -> impl Service<Request<RequestBody>, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
+        let frontend = Arc::new(self);
         tower::service_fn(move |request: Request<RequestBody>| {
-            let frontend = self.clone();
+            let frontend = Arc::clone(&frontend);
             // A body that there is costs an allocation.
             let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
             async move { Ok(frontend.answer(&mut request).await) }
