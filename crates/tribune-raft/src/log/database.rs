@@ -53,7 +53,7 @@ enum TablesForm {
 /// a second.
 pub(super) const PURGED_ENTRIES_MAX: u64 = 1024;
 
-/// Entries of the journal that are put into the tables together. Fewer do not pay for opening the table.
+/// Entries of the journal that are put into the tables together, lest a table is opened for each write.
 const STAGED_ENTRIES_MIN: usize = 16;
 
 /// An entry that raises the feature level is no longer than this, whatever its numbers. Later versions must keep to it.
