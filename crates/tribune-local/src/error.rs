@@ -37,7 +37,7 @@ pub enum Error {
     Store(String),
     /// The file with the agent's registrations cannot be read.
     #[error(
-        "the registrations in {} are damaged: {reason}; restore the file from a backup, or move it away and register the services again",
+        "the registrations in {} are damaged: {reason}; move the directory of this file aside, start again and register the services again",
         .path.display()
     )]
     DamagedStore {

@@ -5,6 +5,7 @@
 //! Each value carries a version and a checksum. A file that cannot be read in full stops the start of the agent:
 //! starting empty would take its services out of the catalog.
 
+mod commit_witness;
 mod file;
 
 use std::thread::JoinHandle;

@@ -2,15 +2,18 @@
 
 use std::collections::HashMap;
 use std::error::Error;
+use std::fmt::Display;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
 
-use redb::{Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, TableHandle};
+use redb::backends::InMemoryBackend;
+use redb::{Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableHandle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::commit_witness::CommitWitness;
 use super::{SavedRegistrations, StoreOperation};
 use tribune_core::FoldedName;
 use tribune_core::acl::TokenSecret;
@@ -23,6 +26,8 @@ const CHECKS: StoreTable = TableDefinition::new("checks");
 const STATES: StoreTable = TableDefinition::new("check_states");
 /// What was registered with a token, by table and key. Files of older versions have no such table.
 const TOKENS: StoreTable = TableDefinition::new("tokens");
+/// The number of the last commit, for [`CommitWitness`]. Files of older versions have no such table.
+const LAST_COMMIT: TableDefinition<'static, (), u64> = TableDefinition::new("last_commit");
 
 /// The file may hold tokens: it is for the agent's user only.
 const FILE_MODE: u32 = 0o600;
@@ -43,36 +48,37 @@ const CACHE_BYTES: usize = 8 << 20;
 pub(super) struct StoreFile {
     path: PathBuf,
     database: Option<Database>,
+    last_commit: u64,
+    witness: CommitWitness,
 }
 
 impl StoreFile {
     pub(super) fn open(directory: &Path) -> Result<(Self, SavedRegistrations), crate::Error> {
         let path = directory.join(FILE_NAME);
-        if !path.exists() {
-            create_database(&path)
-                .map_err(|error| crate::Error::UnusableStore { path: path.clone(), reason: error.to_string() })?;
-        }
+        let unusable =
+            |error: &dyn Display| crate::Error::UnusableStore { path: path.clone(), reason: error.to_string() };
         let damaged = |reason: String| crate::Error::DamagedStore { path: path.clone(), reason };
-        // redb would take an empty file for a new database.
-        if path.metadata().is_ok_and(|file| file.len() == 0) {
-            return Err(damaged("it is empty".into()));
+        let witnessed = CommitWitness::read(directory).map_err(|error| unusable(&error))?;
+        if !path.exists() {
+            if witnessed.is_some() {
+                return Err(damaged("the file is missing".into()));
+            }
+            create_database(&path).map_err(|error| unusable(&error))?;
         }
-        let read = catch_unwind(AssertUnwindSafe(|| {
-            let mut database = builder().open(&path).map_err(|error| open_error(&path, &error))?;
-            // All pages are checked: missing registrations would remove services from the catalog.
-            database.check_integrity().map_err(|error| open_error(&path, &error))?;
-            let list = load_registrations(&database).map_err(|error| damaged(error.to_string()))?;
-            Ok((database, list))
-        }));
-        let (database, list) = match read {
-            Ok(result) => result?,
-            Err(_) => return Err(damaged("its pages contradict one another".into())),
-        };
+        let content = std::fs::read(&path).map_err(|error| unusable(&error))?;
+        let (list, last_commit) = catch_unwind(|| read_copy(&content).map_err(|error| error.to_string()))
+            .unwrap_or_else(|_| Err("its pages are inconsistent".into()))
+            .map_err(damaged)?;
+        if witnessed > Some(last_commit) {
+            return Err(damaged("its last commit is unreadable or missing".into()));
+        }
+        let database = builder().open(&path).map_err(|error| unusable(&error))?;
+        let witness = CommitWitness::create(directory, last_commit).map_err(|error| unusable(&error))?;
         // Files of older versions may be open to others.
         if let Err(error) = std::fs::set_permissions(&path, Permissions::from_mode(FILE_MODE)) {
             tracing::warn!(path = %path.display(), %error, "the file may hold tokens, and cannot be closed to others");
         }
-        Ok((Self { path, database: Some(database) }, list))
+        Ok((Self { path, database: Some(database), last_commit, witness }, list))
     }
 
     /// Writes all changes or none, and returns when they are on disk.
@@ -81,15 +87,17 @@ impl StoreFile {
             Some(database) => database,
             None => builder().open(&self.path).map_err(|error| error.to_string())?,
         };
-        write_operations(&database, ops).map_err(|error| error.to_string())?;
+        self.last_commit += 1;
+        write_operations(&database, ops, self.last_commit).map_err(|error| error.to_string())?;
         self.database = Some(database);
-        Ok(())
+        self.witness.record(self.last_commit).map_err(|error| error.to_string())
     }
 }
 
 fn builder() -> Builder {
     let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES);
+    // All pages are checked: missing registrations would remove services from the catalog.
+    builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
@@ -113,16 +121,22 @@ fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     Ok(std::fs::File::open(directory)?.sync_all()?)
 }
 
-fn open_error(path: &Path, error: &redb::DatabaseError) -> crate::Error {
-    use redb::{DatabaseError, StorageError};
-    let (path, reason) = (path.to_owned(), error.to_string());
-    match error {
-        DatabaseError::Storage(StorageError::Io(io)) if io.kind() != std::io::ErrorKind::InvalidData => {
-            crate::Error::UnusableStore { path, reason }
-        }
-        DatabaseError::DatabaseAlreadyOpen => crate::Error::UnusableStore { path, reason },
-        _ => crate::Error::DamagedStore { path, reason },
+/// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file as it
+/// opens it, and a damaged file must stay as it is.
+fn read_copy(content: &[u8]) -> Result<(SavedRegistrations, u64), Box<dyn Error>> {
+    // redb would take an empty file for a new database.
+    if content.is_empty() {
+        return Err("it is empty".into());
     }
+    let copy = InMemoryBackend::new();
+    copy.set_len(content.len() as u64)?;
+    copy.write(0, content)?;
+    let database = builder().create_with_backend(copy)?;
+    let last_commit = match database.begin_read()?.open_table(LAST_COMMIT) {
+        Err(redb::TableError::TableDoesNotExist(_)) => 0,
+        table => table?.get(())?.map_or(0, |commit| commit.value()),
+    };
+    Ok((load_registrations(&database)?, last_commit))
 }
 
 fn load_registrations(database: &Database) -> Result<SavedRegistrations, Box<dyn Error>> {
@@ -170,8 +184,9 @@ fn read_rows<T: DeserializeOwned>(
     Ok(found)
 }
 
-fn write_operations(database: &Database, ops: &[StoreOperation]) -> Result<(), redb::Error> {
+fn write_operations(database: &Database, ops: &[StoreOperation], commit: u64) -> Result<(), redb::Error> {
     let write = database.begin_write()?;
+    write.open_table(LAST_COMMIT)?.insert((), commit)?;
     {
         let mut services = write.open_table(SERVICES)?;
         let mut checks = write.open_table(CHECKS)?;
