@@ -76,15 +76,23 @@ pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::
 }
 
 /// The whole records of a file, and the length up to which it holds them. A file of another version has none.
+/// Whatever cannot be read is logged.
 pub(crate) fn read_records<T: DeserializeOwned>(path: &Path) -> io::Result<(Vec<T>, u64)> {
     let bytes = fs::read(path)?;
     let mut records = Vec::new();
-    let Some(mut rest) = bytes.strip_prefix(MAGIC) else { return Ok((records, 0)) };
+    let Some(mut rest) = bytes.strip_prefix(MAGIC) else {
+        tracing::warn!(path = %path.display(), "ignoring a history file that is damaged or has an unknown format");
+        return Ok((records, 0));
+    };
     while let Some((record, after)) = split_record(rest) {
         records.push(record);
         rest = after;
     }
-    Ok((records, (bytes.len() - rest.len()) as u64))
+    let offset = bytes.len() - rest.len();
+    if !rest.is_empty() {
+        tracing::warn!(path = %path.display(), offset, "ignoring the end of a history file that is truncated or damaged");
+    }
+    Ok((records, offset as u64))
 }
 
 fn split_record<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {

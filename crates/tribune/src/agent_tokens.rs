@@ -18,6 +18,9 @@ use crate::settings::Settings;
 /// The file in the data directory, with Consul's name and form: names of tokens with their secrets.
 const FILE_NAME: &str = "acl-tokens.json";
 
+/// The key in that file that holds the checksum of the others. Older versions ignore it.
+const CHECKSUM_KEY: &str = "checksum";
+
 /// For the agent's user only.
 const FILE_MODE: u32 = 0o600;
 
@@ -142,7 +145,9 @@ impl TokenSources {
     /// What the file holds.
     fn to_json(&self) -> anyhow::Result<String> {
         let set = self.set.iter().filter_map(|(kind, secret)| Some((kind.name(), secret.as_ref()?.expose_secret())));
-        Ok(serde_json::to_string(&set.collect::<BTreeMap<_, _>>())?)
+        let mut written: BTreeMap<_, _> = set.map(|(name, secret)| (name.to_owned(), secret.to_owned())).collect();
+        written.insert(CHECKSUM_KEY.to_owned(), checksum(&written));
+        Ok(serde_json::to_string(&written)?)
     }
 }
 
@@ -242,14 +247,23 @@ impl AgentTokenStore {
     }
 }
 
+fn checksum(tokens: &BTreeMap<String, String>) -> String {
+    let text: String = tokens.iter().map(|(name, secret)| format!("{name}={secret}\n")).collect();
+    format!("{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
 fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<TokenSecret>>> {
     let text = match std::fs::read_to_string(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         read => read.with_context(|| format!("{} cannot be read", file.display()))?,
     };
     // What does not fit is not quoted: it may be a secret.
-    let written: BTreeMap<String, String> =
+    let mut written: BTreeMap<String, String> =
         serde_json::from_str(&text).map_err(|_| anyhow::anyhow!("{} is no map of texts", file.display()))?;
+    // Files of older versions have no checksum.
+    if written.remove(CHECKSUM_KEY).is_some_and(|stored| stored != checksum(&written)) {
+        anyhow::bail!("{} is damaged: its checksum does not match", file.display());
+    }
     let known = written.into_iter().filter(|(_, secret)| !secret.is_empty());
     Ok(known
         .filter_map(|(name, secret)| Some((AgentTokenPurpose::parse(&name)?, Some(TokenSecret::new(secret)))))
@@ -290,7 +304,10 @@ mod tests {
         assert_eq!(in_use(&open(), ForRequests), "set");
         let file = folder.path().join(FILE_NAME);
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), r#"{"default":"set"}"#);
+        let written = std::fs::read_to_string(&file).unwrap();
+        assert!(written.contains(r#""default":"set""#), "{written}");
+        std::fs::write(&file, written.replace("set", "sat")).unwrap();
+        assert!(format!("{:#}", try_open().err().unwrap()).contains("checksum"));
         std::fs::write(&file, r#"{"agent_master":"of an older version"}"#).unwrap();
         assert_eq!(in_use(&open(), AgentRecovery), "of an older version");
         std::fs::write(&file, "{\"default\":\"s3cret").unwrap();

@@ -98,7 +98,7 @@ impl DataDir {
     pub(crate) fn create_folder(&self, name: &str) -> anyhow::Result<PathBuf> {
         let folder = self.path.join(name);
         let usable = "check that the user may write there";
-        fs::create_dir_all(&folder).map_err(|source| io_error("create it", &folder, source, usable))?;
+        create_directory(&folder)?;
         // What is in there holds secrets, whoever may read the directory around it.
         fs::set_permissions(&folder, Permissions::from_mode(0o700))
             .map_err(|source| io_error("keep it to this user", &folder, source, usable))?;
@@ -109,8 +109,16 @@ impl DataDir {
 /// Creates the directory if it does not exist, for this user only; one that exists keeps its permissions.
 pub(crate) fn create_directory(path: &Path) -> anyhow::Result<()> {
     let usable = "check that the path is right and the user may write there";
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|source| io_error("create it", path, source, usable))
+    create_durably(path).map_err(|source| io_error("create it", path, source, usable))
+}
+
+/// Creates a directory with its missing ancestors, and fsyncs the parent of each. Otherwise a power failure could remove a
+/// new directory together with the files that were synced inside it.
+fn create_durably(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
@@ -141,12 +149,12 @@ fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> 
     let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
     ensure!(
         format == FORMAT,
-        "data_dir {shown}: is of format {format}, this version knows {FORMAT}; run the version that wrote it"
+        "data_dir {shown}: is of format {format} according to {MARKER_FILE}, this version knows {FORMAT}; run the version that wrote it"
     );
     ensure!(
         found == expected,
-        "data_dir {shown}: belongs to datacenter {found:?}, but this agent is of {expected:?}; set datacenter = \
-         {found:?}, or give this one its own data_dir"
+        "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is of \
+         {expected:?}; set datacenter = {found:?}, or give this one its own data_dir"
     );
     Ok(())
 }
