@@ -25,7 +25,7 @@ use tribune_api::acl::ACL_DISABLED;
 use tribune_api::{ApiError, Layout};
 use tribune_core::acl::{Access, AclChange, AclId, AclKey, AclObject, Resource};
 use tribune_core::state::{AccessScope, AclTable};
-use tribune_core::{Command, ReadConsistency, Timestamp, Topic, Versioned};
+use tribune_core::{Command, Timestamp, Topic, Versioned};
 use uuid::Uuid;
 
 use crate::cacheable_query::CacheableQuery;
@@ -79,7 +79,7 @@ impl Authorized<ServerContext> {
     {
         let key = object.key();
         self.apply(Command::Acl(Box::new(AclChange::Put { object, is_new }))).await?;
-        let state = self.dc.replica.read(ReadConsistency::Default).await?;
+        let state = self.dc.replica.confirmed_state().await?;
         let removed = || ApiError::server_error("it was written, and removed again by somebody else");
         let stored = state.acl().object(&key).ok_or_else(removed)?;
         Ok(render(stored, state.acl(), layout)?.into())

@@ -118,7 +118,7 @@ async fn put_query(
 }
 
 async fn delete_query(PathTail(id): PathTail, read: DatacenterRead) -> Result<(), Error> {
-    if read.read_state().await?.prepared_query(&id).is_none() {
+    if read.dc.replica.confirmed_state().await?.prepared_query(&id).is_none() {
         let text = format!("Cannot modify non-existent prepared query: '{id}'");
         return Err(ApiError::server_error(text).into());
     }

@@ -10,7 +10,7 @@ use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::lease::SessionRenewal;
 use tribune_core::state::View;
-use tribune_core::{Authority, Command, FoldedName, ReadConsistency, SessionChange, SessionId, Topic};
+use tribune_core::{Authority, Command, FoldedName, SessionChange, SessionId, Topic};
 use uuid::Uuid;
 
 use crate::cacheable_query::CacheableQuery;
@@ -58,7 +58,7 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
     query.refuse_unsupported()?;
     let id = session_id(&id)?;
     let gone = || ApiError::not_found(format!("Session id '{id}' not found"));
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let session = state.view(&Authority::Unrestricted).session(&id).ok_or_else(gone)?;
     context.authority.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
     if session.value.ttl.is_some() {

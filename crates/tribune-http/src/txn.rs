@@ -1,5 +1,6 @@
 //! `/v1/txn`: several operations that are applied together or not at all.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
@@ -37,7 +38,7 @@ async fn run_transaction(
             Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response())
         }
         Ok(transaction) => {
-            let failures = denied_operations(&context.dc.replica.state(), &transaction, &context.authority);
+            let failures = find_denials(&context, &transaction).await?;
             if !failures.is_empty() {
                 return Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response());
             }
@@ -59,6 +60,25 @@ async fn run_transaction(
             Ok(written.map_err(gone)??.into_response())
         }
     }
+}
+
+/// Returns the operations that the caller may not perform. That can depend on the catalog, so a write is denied only on a
+/// confirmed state.
+async fn find_denials(
+    context: &Authorized<ServerContext>,
+    transaction: &Transaction,
+) -> Result<Vec<TxnFailure>, Error> {
+    let state = context.dc.replica.state();
+    let denials = denied_operations(&state, transaction, &context.authority);
+    if denials.is_empty() || transaction.is_read_only() {
+        return Ok(denials);
+    }
+    let confirmed = context.dc.replica.confirmed_state().await?;
+    Ok(if Arc::ptr_eq(&state, &confirmed) {
+        denials
+    } else {
+        denied_operations(&confirmed, transaction, &context.authority)
+    })
 }
 
 /// The operations that the caller may not have done.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tribune_core::{CallError, Index};
 
+use crate::cluster::LogRecoveryStage;
 use crate::cluster_identity::cluster_id;
 use crate::config::ServerInfo;
 use crate::error::Error;
@@ -123,7 +124,8 @@ impl ClusterAdmin {
         let initialised = inner.raft.is_initialized().await.map_err(|_| self.0.stopped_error())?;
         let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
         let cluster = cluster_id(inner.config.datacenter.as_str(), &ids);
-        if initialised || !["", &*cluster].contains(&inner.identity.cluster()) {
+        let is_recovering = *self.0.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
+        if initialised || is_recovering || !["", &*cluster].contains(&inner.identity.cluster()) {
             return Err(ClusterAdminError::Initialised);
         }
         self.0.join_cluster(&cluster).await.map_err(|reason| ClusterAdminError::Stopped(reason.to_string()))?;

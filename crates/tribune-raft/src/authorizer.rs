@@ -11,9 +11,7 @@ use moka::sync::Cache;
 use tokio::time::{Instant, timeout};
 use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
-use tribune_core::{
-    Authority, AuthorizeError, Authorizer, Index, ReadConsistency, State, Timestamp, TokenAuthority, Topic,
-};
+use tribune_core::{Authority, AuthorizeError, Authorizer, Index, State, Timestamp, TokenAuthority, Topic};
 
 use crate::error::Error;
 use crate::refusal_counter::RefusalCounter;
@@ -122,7 +120,7 @@ impl Authorizer for ReplicaAuthorizer {
             return Ok(authority);
         }
         let deadline = Instant::now() + DECISION_TIMEOUT;
-        let asked = timeout(DECISION_TIMEOUT, self.replica.read(ReadConsistency::Default)).await;
+        let asked = timeout(DECISION_TIMEOUT, self.replica.confirmed_state()).await;
         let state = asked.unwrap_or_else(|_| Err(Error::NoLeader(DECISION_TIMEOUT)));
         let mut state = state.map_err(|error| AuthorizeError::Call(error.into()))?;
         if self.first_token.as_ref() == Some(secret) {

@@ -79,3 +79,14 @@ pub enum RaftRole {
     /// Another server leads, or none.
     Other,
 }
+
+/// How far a server is with recovering a log that it has lost or never had. It votes only when the log is complete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogRecoveryStage {
+    /// Nothing is known to be missing.
+    Complete,
+    /// It waits for a leader to send the log.
+    AwaitingLog,
+    /// It has a leader's log, and waits for the other voters to confirm that no later leader exists.
+    AwaitingVoters,
+}

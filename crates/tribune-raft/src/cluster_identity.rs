@@ -1,7 +1,9 @@
 //! Which cluster a server belongs to, and keeping servers of different clusters apart.
 //!
 //! A cluster's id is derived from its datacenter and its first servers, so that servers which bootstrap it together get
-//! the same one. A server that belongs to none takes the id of the first cluster that sends it a log entry or asks for
+//! the same one. A server that bootstraps alone draws a random id.
+//!
+//! A server that belongs to none takes the id of the first cluster that sends it a log entry or asks for
 //! its vote; from then on it refuses all others.
 
 use parking_lot::Mutex;

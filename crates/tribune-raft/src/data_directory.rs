@@ -3,7 +3,7 @@
 //! ```text
 //! identity      whose directory this is, and whether the log has ever held anything
 //! log.redb      log and vote
-//! log.journal   the newest entries of the log, while a replica runs or when it was killed
+//! log.journal   the newest entries and votes, and the generation of the last commit of log.redb
 //! snapshots/    see [`crate::snapshot::file`]
 //! history/      see [`tribune_history`]; nothing depends on it
 //! ```
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use crate::error::ReplicaStartError;
-use crate::log::{LogDatabase, LogDatabaseError, LogTail, tail};
+use crate::log::{JOURNAL_FILE, LogDatabase, LogDatabaseError, LogOptions, LogStatus, LogTail, tail};
 use crate::snapshot::file::{self, SnapshotReadError};
 use crate::types::{LogId, Snapshot};
 
@@ -61,24 +61,26 @@ pub fn read_cluster_id(directory: &Path) -> Option<String> {
 
 impl RaftDataDirectory {
     /// Opens the directory of this server, or makes it. Blocks.
-    pub(crate) fn open(path: &Path, server: &str) -> Result<OpenedDataDirectory, ReplicaStartError> {
+    pub(crate) fn open(path: &Path, options: LogOptions<'_>) -> Result<OpenedDataDirectory, ReplicaStartError> {
+        let server = options.server;
         let (log, snapshots) = (path.join(LOG), path.join(SNAPSHOTS));
+        // Opening the log fsyncs the directory, and with it the entry of this one.
         std::fs::create_dir_all(&snapshots).map_err(|error| io_error("create", &snapshots, error))?;
         let identity = DirectoryIdentity::read(&path.join(IDENTITY))?;
         match &identity {
             Some(identity) => check_log_file(path, identity, server)?,
             // The creation of the directory was interrupted.
-            None if log.exists() => {}
+            None if log.metadata().is_ok_and(|log| log.len() > 0) => {}
             None => create_log(path, &log)?,
         }
-        let disk = LogDatabase::open(&log).map_err(|error| database_error(error, &log, path))?;
+        let disk = LogDatabase::open(&log, options).map_err(|error| database_error(error, &log, path))?;
         // Both take long where there is much.
         let (tail, found) = thread::scope(|scope| {
             let found = scope.spawn(|| FoundSnapshot::read(&snapshots));
             (disk.recover_log(tail::ENTRIES_MAX), found.join())
         });
         let tail = tail.map_err(|error| database_error(error, &log, path))?;
-        let is_unused = tail.last.is_none() && tail.vote.is_none();
+        let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status == LogStatus::Complete;
         let identity = match identity {
             Some(identity) if identity.used && is_unused => {
                 return Err(missing_error(path, LOG, "the log is empty, yet the file identity says it was used"));
@@ -218,7 +220,7 @@ fn create_log(directory: &Path, log: &Path) -> Result<(), ReplicaStartError> {
         }
         _ => {}
     }
-    drop(LogDatabase::create(&unfinished).map_err(|error| database_error(error, &unfinished, directory))?);
+    LogDatabase::create(&unfinished).map_err(|error| database_error(error, &unfinished, directory))?;
     let renamed = std::fs::rename(&unfinished, log).and_then(|()| File::open(directory)?.sync_all());
     renamed.map_err(|error| io_error("write", log, error))
 }
@@ -283,6 +285,9 @@ fn database_error(error: LogDatabaseError, log: &Path, directory: &Path) -> Repl
     let path = log.to_owned();
     match error {
         LogDatabaseError::Damaged(detail) => ReplicaStartError::Damaged { path, detail },
+        LogDatabaseError::DamagedJournal(detail) => {
+            ReplicaStartError::DamagedJournal { path: directory.join(JOURNAL_FILE), detail }
+        }
         LogDatabaseError::Version(detail) => ReplicaStartError::Version { path, detail },
         LogDatabaseError::NoLog => missing_error(directory, LOG, "the file holds no log"),
         LogDatabaseError::InUse => ReplicaStartError::InUse { path },

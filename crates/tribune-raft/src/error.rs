@@ -60,6 +60,11 @@ pub enum Error {
     Stopped(String),
 }
 
+/// What to do about a data directory that cannot be used. Restoring an older copy of the directory is not advised, because the
+/// server would vote without entries that it has acknowledged since.
+const REPLACE_DATA: &str = "move the raft directory aside and start again, and the other servers will resend the log; \
+                            if no other server has the data, restore a backup with `tribune snapshot restore`";
+
 /// Why a replica did not start. None of these changes what is on the disk.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaStartError {
@@ -85,18 +90,26 @@ pub enum ReplicaStartError {
         path: PathBuf,
     },
     /// A file is damaged.
-    #[error(
-        "{path} is damaged: {detail}; restore the data directory from a backup, or move it away and let this server join the others anew"
-    )]
+    #[error("{path} is damaged: {detail}; {REPLACE_DATA}")]
     Damaged {
         /// The damaged file.
         path: PathBuf,
         /// What is wrong with it.
         detail: String,
     },
+    /// The journal is damaged, so the newest writes may be missing. Everything before them is intact.
+    #[error(
+        "{path} is damaged: {detail}; {REPLACE_DATA}, or keep the writes before the damage with `tribune operator raft recover -salvage-journal`"
+    )]
+    DamagedJournal {
+        /// The journal.
+        path: PathBuf,
+        /// What is wrong with it.
+        detail: String,
+    },
     /// Something that must be there is not. Starting empty would forget acknowledged writes.
     #[error(
-        "{path} is missing or empty although this server has kept data in {directory} before: {detail}; restore the data directory from a backup, or move it away and let this server join the others anew"
+        "{path} is missing or empty although this server has kept data in {directory} before: {detail}; {REPLACE_DATA}"
     )]
     Missing {
         /// What is not there.

@@ -2,8 +2,8 @@
 //!
 //! | Fault | Found by |
 //! |---|---|
-//! | `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`, `ReadBeforeApplied`, `ConfirmationLeftOut`, `AppliedOutOfOrder`, `SnapshotAheadOfItself`, `SnapshotUnannounced` | the simulation, `tests/sim.rs` |
-//! | `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`, `LeaseWithoutEnd`, `RestoredUnchanged`, `QuorumNotChecked`, `TermNotChecked` | a scenario each, `tests/faults.rs` |
+//! | `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`, `ReadBeforeApplied`, `ConfirmationLeftOut`, `AppliedOutOfOrder`, `SnapshotAheadOfItself`, `SnapshotUnannounced`, `WriteDecidedByLease`, `VoteAfterRestart`, `RollbackAccepted`, `VoteWithoutLog`, `RefillNotVerified` | the simulation, `tests/sim.rs` |
+//! | `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`, `LeaseWithoutEnd`, `RestoredUnchanged`, `QuorumNotChecked`, `TermNotChecked`, `LeaderReadsBehind` | a scenario each, `tests/faults.rs` |
 //! | `SessionTimesKept` | a scenario of the leader's tasks, `tribune/src/leader/sessions/` |
 //!
 //! `Fault::found_by` says the same to the tests, which go by it: none is left out.
@@ -44,13 +44,50 @@ pub enum Fault {
     TermNotChecked,
     /// A server that leads again goes on with the times of sessions that it measured when it led before.
     SessionTimesKept,
+    /// A write that looks like a no-op is acknowledged on the leader's lease.
+    WriteDecidedByLease,
+    /// A restarted server votes while a leader may still rely on its promise not to.
+    VoteAfterRestart,
+    /// Damage to the log's tables or journal is taken for an interrupted write.
+    RollbackAccepted,
+    /// A server that lost its log votes as soon as a leader has contacted it.
+    VoteWithoutLog,
+    /// A server that lost its log trusts the first leader that refills it.
+    RefillNotVerified,
+    /// A leader answers a read before it has applied an entry that a follower already shows.
+    LeaderReadsBehind,
 }
 
-/// A fault of one server alone, as bad memory would cause it: it skips a command that the others apply.
+/// Faults of one server's state machine: it skips a command, as bad memory would make it, or applies entries late.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lapse {
     #[cfg(feature = "testing")]
     comes: std::sync::Arc<std::sync::atomic::AtomicBool>,
+    #[cfg(feature = "testing")]
+    delay: std::sync::Arc<parking_lot::Mutex<std::time::Duration>>,
+}
+
+/// The clock that measures a leader's lease. Tests can suspend it, as a hypervisor does.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseClock {
+    #[cfg(feature = "testing")]
+    suspended_at: parking_lot::Mutex<Option<tokio::time::Instant>>,
+}
+
+impl LeaseClock {
+    /// Converts a real duration that ends now to the duration that this clock has measured.
+    pub(crate) fn measure(&self, elapsed: std::time::Duration) -> std::time::Duration {
+        #[cfg(feature = "testing")]
+        if let Some(suspended_at) = *self.suspended_at.lock() {
+            return elapsed.saturating_sub(suspended_at.elapsed());
+        }
+        elapsed
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn suspend(&self, is_suspended: bool) {
+        *self.suspended_at.lock() = is_suspended.then(tokio::time::Instant::now);
+    }
 }
 
 #[cfg(feature = "testing")]
@@ -63,6 +100,18 @@ mod planted {
         /// The next command is skipped.
         pub(crate) fn skip_next_command(&self) {
             self.comes.store(true, Ordering::SeqCst);
+        }
+
+        pub(crate) fn set_delay(&self, delay: std::time::Duration) {
+            *self.delay.lock() = delay;
+        }
+
+        /// Waits before a batch is applied.
+        pub(crate) async fn wait_delay(&self) {
+            let delay = *self.delay.lock();
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
         }
 
         /// Whether this command is; no more than one.
@@ -86,7 +135,7 @@ mod planted {
 
     impl Fault {
         /// All of them.
-        pub const ALL: [Self; 16] = [
+        pub const ALL: [Self; 22] = [
             Self::SyncLeftOut,
             Self::AcknowledgedEarly,
             Self::StaleServedAsDefault,
@@ -103,6 +152,12 @@ mod planted {
             Self::QuorumNotChecked,
             Self::TermNotChecked,
             Self::SessionTimesKept,
+            Self::WriteDecidedByLease,
+            Self::VoteAfterRestart,
+            Self::RollbackAccepted,
+            Self::VoteWithoutLog,
+            Self::RefillNotVerified,
+            Self::LeaderReadsBehind,
         ];
 
         /// The test that finds it.
@@ -115,7 +170,13 @@ mod planted {
                 | Self::ConfirmationLeftOut
                 | Self::AppliedOutOfOrder
                 | Self::SnapshotAheadOfItself
-                | Self::SnapshotUnannounced => FaultFinder::Simulation,
+                | Self::SnapshotUnannounced
+                | Self::WriteDecidedByLease
+                | Self::VoteAfterRestart
+                | Self::RollbackAccepted
+                | Self::VoteWithoutLog
+                | Self::RefillNotVerified => FaultFinder::Simulation,
+                Self::LeaderReadsBehind => FaultFinder::Scenario("scenario_of_a_leader_that_applies_late"),
                 Self::VoteNotSaved => FaultFinder::Scenario("scenario_of_a_forgotten_vote"),
                 Self::ResentBlindly => FaultFinder::Scenario("scenario_of_a_lost_answer"),
                 Self::LeaseKeptInTransfer => FaultFinder::Scenario("scenario_of_a_handover"),

@@ -24,6 +24,7 @@ mod quorum_check;
 mod read_index_batcher;
 mod restore;
 mod state_hashes;
+mod visible_index;
 mod wire;
 
 mod recovery;
@@ -50,7 +51,7 @@ pub mod simulation;
 
 pub use admin::{ClusterAdmin, ClusterAdminError, ReplicationProgress, StateBackup};
 pub use authorizer::ReplicaAuthorizer;
-pub use cluster::{ClusterServer, ClusterView, LeaderStatus, RaftRole};
+pub use cluster::{ClusterServer, ClusterView, LeaderStatus, LogRecoveryStage, RaftRole};
 pub use config::{Config, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::read_cluster_id;
 pub use error::{Error, ReplicaStartError};

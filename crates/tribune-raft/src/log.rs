@@ -11,8 +11,12 @@
 mod database;
 mod entry_sizes;
 mod growth;
+mod guarded_file;
 mod journal;
+mod status;
 pub(crate) mod tail;
+#[cfg(test)]
+pub(crate) mod test_file;
 mod writer;
 
 use std::fmt::Debug;
@@ -34,9 +38,11 @@ use crate::faults::Fault;
 use crate::telemetry::log_writes::AppendMetrics;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-pub(crate) use database::{LogDatabase, LogDatabaseError};
+pub(crate) use database::{LogDatabase, LogDatabaseError, LogOptions};
 pub(crate) use entry_sizes::EntrySizes;
 pub(crate) use growth::LogGrowth;
+pub(crate) use journal::FILE_NAME as JOURNAL_FILE;
+pub(crate) use status::LogStatus;
 pub(crate) use tail::LogTail;
 use writer::{LogWriteJob, LogWriter};
 
@@ -131,6 +137,34 @@ impl LogStore {
     /// Calls `look` with the sizes of the entries on the disk.
     pub(crate) fn with_sizes<T>(&self, look: impl FnOnce(&EntrySizes) -> T) -> T {
         look(&self.0.tail.read().sizes)
+    }
+
+    /// Returns the status that the log had when it was opened.
+    pub(crate) fn initial_status(&self) -> LogStatus {
+        self.0.tail.read().status
+    }
+
+    /// Returns whether the log has never held a vote or an entry.
+    pub(crate) fn is_blank(&self) -> bool {
+        let tail = self.0.tail.read();
+        tail.vote.is_none() && tail.last.is_none()
+    }
+
+    /// Queues a new status ahead of everything that is written after this call. The future resolves once it is durable.
+    pub(crate) fn save_status(&self, status: LogStatus) -> impl Future<Output = Result<(), io::Error>> {
+        let (done, outcome) = oneshot::channel();
+        let queued = self.queue_job(LogWriteJob::Status(status, done));
+        async move {
+            queued?;
+            outcome.await.map_err(|_| self.0.failure.to_io_error())?
+        }
+    }
+
+    /// Makes writes to a full disk fail instead of wait, so that they cannot block a shutdown.
+    pub(crate) fn stop_waiting_for_space(&self) {
+        if let Some(disk) = self.0.disk.load_full() {
+            disk.wait_for_space(false);
+        }
     }
 
     /// Has the database file compacted. Does not wait for it.
@@ -284,8 +318,8 @@ mod tests {
     const COUNT: u64 = tail::ENTRIES_MAX as u64 + 2000;
 
     async fn filled() -> LogStore {
-        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
-        let disk = disk.with_journal(InMemoryBackend::new(), 16 << 10).unwrap();
+        let options = LogOptions { journal_bytes: 16 << 10, ..LogOptions::new("one") };
+        let disk = LogDatabase::open_files(InMemoryBackend::new(), InMemoryBackend::new(), options).unwrap();
         let mut log = LogStore::open(disk, BlockingPool::Threads).unwrap();
         for first in (0..COUNT).step_by(16) {
             let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
@@ -325,7 +359,7 @@ mod tests {
     /// Raft waits while entries are removed, heartbeats included.
     #[test]
     fn a_long_log_is_removed_in_parts() {
-        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
+        let disk = LogDatabase::in_memory().unwrap();
         let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
         let entries = LogWriteJob::Append((0..100).map(entry).collect(), IOFlushed::noop());
         disk.commit_jobs(&[entries], None, None, 1).unwrap();

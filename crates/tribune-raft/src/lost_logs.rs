@@ -1,13 +1,30 @@
-//! Servers that have lost entries which they had confirmed: they came back under their id with an empty disk.
-//!
-//! Raft relies on confirmed entries, so such a server gets no entries and does not count for a quorum until it was
-//! removed and added again. One that comes back without data also grants no vote, since it may have confirmed entries
-//! that the candidate lacks.
+//! What a leader knows about servers that have lost entries which they had acknowledged.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-/// The ids of such servers, as far as this leader has found them.
-pub(crate) type ServersWithLostLog = Arc<Mutex<BTreeSet<u64>>>;
+/// Filled by the network clients from the responses to appends.
+#[derive(Debug, Default)]
+pub(crate) struct LostLogs {
+    /// Servers that do not recover by themselves: learners, and servers of older versions. They receive no entries until the
+    /// autopilot has removed them and added them again.
+    pub(crate) to_replace: Mutex<BTreeSet<u64>>,
+    /// Voters that wait for this leader to send them its log.
+    to_refill: Mutex<BTreeSet<u64>>,
+    refill_requested: Notify,
+}
+
+impl LostLogs {
+    pub(crate) fn request_refill(&self, server: u64) {
+        self.to_refill.lock().insert(server);
+        self.refill_requested.notify_one();
+    }
+
+    /// Waits for a request, and returns all servers that have made one since the last call.
+    pub(crate) async fn take_refill_requests(&self) -> BTreeSet<u64> {
+        self.refill_requested.notified().await;
+        std::mem::take(&mut *self.to_refill.lock())
+    }
+}

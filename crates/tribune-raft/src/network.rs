@@ -26,13 +26,14 @@ use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::ClusterIdentity;
 use crate::codec::{self, CodecError, EntryRecord};
 use crate::config::{Config, ServerInfo};
-use crate::lost_logs::ServersWithLostLog;
+use crate::lost_logs::LostLogs;
 use crate::quorum_check::QuorumCheck;
 use crate::snapshot::SnapshotLocation;
 use crate::snapshot::outgoing::OutgoingSnapshot;
 use crate::telemetry::raft_calls::ReplicationMetrics;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 use crate::types::{ServerNode, Snapshot, TypeConfig};
+use crate::visible_index::VisibleIndex;
 use crate::wire::{
     self, AppendEntriesCall, AppendEntriesReply, SnapshotChunkCall, SnapshotChunkReply, TransferLeaderCall,
     TransferLeaderReply, VoteCall, VoteReply,
@@ -139,16 +140,17 @@ pub(crate) struct NetworkClientFactory {
     /// is slower than that would be sent the same entries again and again.
     pub(crate) append_timeout_min: Duration,
     pub(crate) quorum_check: Arc<QuorumCheck>,
-    pub(crate) lost_logs: ServersWithLostLog,
+    pub(crate) lost_logs: Arc<LostLogs>,
+    pub(crate) visible_index: VisibleIndex,
     pub(crate) offload: BlockingPool,
     /// Where this server's snapshots are.
     pub(crate) snapshot_location: SnapshotLocation,
 }
 
 impl NetworkClientFactory {
-    fn new_network_client(&self, target: u64, node: &ServerNode, append: RaftMethod) -> NetworkClient {
+    pub(crate) fn new_network_client(&self, target: u64, node: &ServerNode, append: RaftMethod) -> NetworkClient {
         // The server begins anew.
-        self.lost_logs.lock().remove(&target);
+        self.lost_logs.to_replace.lock().remove(&target);
         NetworkClient {
             factory: self.clone(),
             target,
@@ -205,13 +207,14 @@ impl NetworkClient {
 
     /// Sends as many of the entries as fit into one call and are not refused, and gives how many that were. A call gets
     /// `timeout` plus the time that its bytes may need.
-    async fn send_entries(
+    pub(crate) async fn send_entries(
         &self,
         mut question: AppendEntriesCall,
         timeout: Duration,
     ) -> RpcResult<(usize, AppendEntriesReply)> {
         let server = self.server_info()?;
         let caller = &self.factory.client;
+        self.factory.visible_index.raise(question.commit.map_or(0, |commit| commit.index));
         let appended = async {
             loop {
                 let count = question.entries.len();
@@ -234,6 +237,27 @@ impl NetworkClient {
         appended.await.map_err(|error| to_rpc_error(self.append_method, error))
     }
 
+    /// Sends an append without entries, to learn whether the server needs a refill.
+    pub(crate) async fn probe(&self, vote: VoteOf<TypeConfig>) -> RpcResult<AppendEntriesReply> {
+        Ok(self.send_entries(AppendEntriesCall::probe(vote), self.factory.append_timeout_min).await?.1)
+    }
+
+    /// Fails if the server is a voter that is recovering its log.
+    async fn check_not_recovering(&self, vote: VoteOf<TypeConfig>) -> RpcResult<()> {
+        if self.factory.quorum_check.is_voter(self.target)
+            && let AppendEntriesReply::NeedsRefill { .. } = self.probe(vote).await?
+        {
+            return Err(self.request_refill());
+        }
+        Ok(())
+    }
+
+    /// Has the log sent to a recovering server. To openraft the server is unreachable until it has recovered.
+    fn request_refill(&self) -> RPCError<TypeConfig> {
+        self.factory.lost_logs.request_refill(self.target);
+        unreachable_error("it is recovering its log".to_owned())
+    }
+
     /// Whether the server has confirmed before that it has this entry. A heartbeat only names entries that it has.
     fn had_confirmed(&self, index: Option<u64>) -> bool {
         index.is_some() && (self.append_method == RaftMethod::Heartbeat || index <= self.confirmed_index)
@@ -241,7 +265,7 @@ impl NetworkClient {
 
     /// Marks the server as one that has lost its log. openraft would wait for ever for it to catch up.
     fn lost_log_error(&self) -> RPCError<TypeConfig> {
-        if self.factory.lost_logs.lock().insert(self.target) {
+        if self.factory.lost_logs.to_replace.lock().insert(self.target) {
             tracing::error!(
                 server = %self.node.id,
                 "a server has lost entries that it had confirmed; was its data directory emptied? It is removed and added again as soon as the others have a quorum without it"
@@ -267,7 +291,7 @@ impl NetworkClient {
     }
 
     /// Sends all chunks, beginning where the receiver has left off.
-    async fn send_chunks(
+    pub(crate) async fn send_chunks(
         &self,
         vote: VoteOf<TypeConfig>,
         snapshot: Snapshot,
@@ -346,16 +370,19 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             RaftMethod::Heartbeat => option.soft_ttl(),
             _ => option.soft_ttl().max(self.factory.append_timeout_min),
         };
+        let previous = rpc.prev_log_id.map(|id| id.index);
         let question = AppendEntriesCall {
             vote: (&rpc.vote).into(),
             previous: rpc.prev_log_id.as_ref().map(Into::into),
             entries: rpc.entries.iter().map(EntryRecord::from).collect(),
             commit: rpc.leader_commit.as_ref().map(Into::into),
+            to_voter: self.factory.quorum_check.is_voter(self.target),
+            was_acknowledged: self.had_confirmed(previous),
+            refill: None,
         };
         let begun = Instant::now();
         let (sent, appended) = self.send_entries(question, timeout).await?;
         self.metrics.record_append(sent, begun.elapsed());
-        let previous = rpc.prev_log_id.map(|id| id.index);
         Ok(match appended {
             AppendEntriesReply::All => {
                 let last = sent.checked_sub(1).and_then(|last| rpc.entries.get(last)).map(|entry| entry.log_id);
@@ -369,6 +396,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             AppendEntriesReply::Conflict if self.had_confirmed(previous) => return Err(self.lost_log_error()),
             AppendEntriesReply::Conflict => AppendEntriesResponse::Conflict,
             AppendEntriesReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+            AppendEntriesReply::NeedsRefill { .. } => return Err(self.request_refill()),
         })
     }
 
@@ -394,7 +422,13 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let sending = std::pin::pin!(self.send_chunks(vote, snapshot, option.soft_ttl()));
+        let sending = std::pin::pin!(async {
+            self.check_not_recovering(vote).await?;
+            let response = self.send_chunks(vote, snapshot, option.soft_ttl()).await?;
+            // openraft counts the response toward the lease, and the server may have lost its log during the transfer.
+            self.check_not_recovering(vote).await?;
+            Ok(response)
+        });
         match select(sending, std::pin::pin!(cancel)).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right((closed, _)) => Err(closed.into()),

@@ -46,6 +46,14 @@ impl QuorumCheck {
         let _ = self.metrics.set(metrics);
     }
 
+    /// Returns whether the responses of this server count toward a quorum.
+    pub(crate) fn is_voter(&self, server: u64) -> bool {
+        self.metrics.get().is_none_or(|metrics| {
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.membership().get_joint_config().iter().any(|voters| voters.contains(&server))
+        })
+    }
+
     /// Whether entries and heartbeats may be sent now.
     pub(crate) fn may_append(&self) -> bool {
         let Some(metrics) = self.metrics.get() else { return true };

@@ -18,6 +18,7 @@ use crate::cluster_identity::{cluster_id, recovered_cluster_id};
 use crate::config::ServerInfo;
 use crate::data_directory::{OpenedDataDirectory, RaftDataDirectory, io_error};
 use crate::error::ReplicaStartError;
+use crate::log::LogOptions;
 use crate::restore::{RestoreStaging, StagingOutcome};
 use crate::snapshot::file;
 use crate::types::{
@@ -37,11 +38,15 @@ pub struct RecoveryReport {
 
 /// Rewrites the membership in `directory`, which is that of the server `own`, to `servers`, all of them voters. The
 /// server must be stopped. Doing it again with the same list changes nothing more. Blocks.
+///
+/// With `salvages_journal`, a damaged journal is copied to `log.journal.damaged` and read up to the damage. Writes after the
+/// damage are lost unless another server in the list has them.
 pub fn recover_membership(
     directory: &Path,
     datacenter: &str,
     own: &str,
     servers: &[ServerInfo],
+    salvages_journal: bool,
 ) -> Result<RecoveryReport, ReplicaStartError> {
     let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
     if !ids.iter().any(|id| id == own) {
@@ -50,7 +55,15 @@ pub fn recover_membership(
         )));
     }
     let membership = build_membership(servers)?;
-    let OpenedDataDirectory { directory: mut opened, disk, snapshot, .. } = RaftDataDirectory::open(directory, own)?;
+    let opened = match RaftDataDirectory::open(directory, LogOptions::new(own)) {
+        Err(ReplicaStartError::DamagedJournal { path, .. }) if salvages_journal => {
+            let copy = path.with_added_extension("damaged");
+            std::fs::copy(&path, &copy).map_err(|error| io_error("write", &copy, error))?;
+            RaftDataDirectory::open(directory, LogOptions { salvages_journal, ..LogOptions::new(own) })
+        }
+        opened => opened,
+    };
+    let OpenedDataDirectory { directory: mut opened, disk, snapshot, .. } = opened?;
     let entries = disk.read_entries(0..u64::MAX);
     let entries = entries.map_err(|error| io_error("read", directory, std::io::Error::other(error)))?;
     let (last, state) = replay_log(snapshot, entries)?;

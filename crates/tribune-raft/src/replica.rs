@@ -5,8 +5,10 @@ mod background_tasks;
 mod catalog;
 mod features;
 mod leader_confirmation;
+mod log_recovery;
 mod propose;
 mod read;
+mod refill;
 mod serve;
 mod start;
 
@@ -31,13 +33,12 @@ use crate::cluster_identity::ClusterIdentity;
 use crate::config::{Config, ServerInfo};
 use crate::disk_space::DiskSpace;
 use crate::error::Error;
-use crate::faults::Lapse;
+use crate::faults::{Lapse, LeaseClock};
 use crate::history_feed::HistoryFeed;
 use crate::leader_contact::LeaderContact;
 use crate::leadership::LeadershipWatch;
 use crate::log::LogStore;
-use crate::lost_logs::ServersWithLostLog;
-use crate::network::RaftClient;
+use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
 use crate::service_clients::{AskedService, ServiceClients};
 use crate::snapshot::SnapshotStore;
@@ -50,6 +51,7 @@ use crate::watches::TopicWatches;
 
 use background_tasks::RaftBackgroundTasks;
 use features::CommonFeatures;
+use log_recovery::LogRecovery;
 use read::ReadIndexOutcome;
 
 pub(crate) use propose::unknown_outcome_reason;
@@ -88,7 +90,8 @@ pub(crate) struct ReplicaInner {
     quorum_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads_for_others: ReadIndexBatcher<ReadIndexOutcome>,
     leader_contact: LeaderContact,
-    pub(crate) lost_logs: ServersWithLostLog,
+    pub(crate) network: NetworkClientFactory,
+    recovery: LogRecovery,
     incoming: IncomingSnapshot,
     hashes: Arc<StateHashes>,
     snapshots: Arc<SnapshotStore>,
@@ -98,6 +101,7 @@ pub(crate) struct ReplicaInner {
     diverged: ArcSwap<Vec<ServerInfo>>,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests inject this fault"))]
     lapse: Lapse,
+    lease_clock: LeaseClock,
     /// Set after the start.
     leader_service: OnceLock<Arc<dyn LeaderService>>,
     background_tasks: RaftBackgroundTasks,
@@ -267,11 +271,24 @@ impl Replica {
         self.0.lapse.skip_next_command();
     }
 
+    /// Makes this server wait before it applies each batch of entries.
+    #[cfg(feature = "testing")]
+    pub fn delay_applying(&self, delay: Duration) {
+        self.0.lapse.set_delay(delay);
+    }
+
+    /// Suspends or resumes the clock that measures this server's leader lease.
+    #[cfg(feature = "testing")]
+    pub fn suspend_lease_clock(&self, is_suspended: bool) {
+        self.0.lease_clock.suspend(is_suspended);
+    }
+
     /// Stops everything without a transfer of leadership.
     ///
     /// Boxed here, so that it is compiled in this crate.
     fn stop_all(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.0.log.stop_waiting_for_space();
             self.0.background_tasks.abort_tasks().await;
             if let Err(error) = self.0.raft.shutdown().await {
                 tracing::warn!(%error, "consensus did not end cleanly");

@@ -3,12 +3,15 @@
 //! A replica on a simulated disk uses no thread of its own, so on a runtime of one thread with paused time the
 //! order of events follows from the seed.
 
+use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use redb::StorageBackend;
 
@@ -29,19 +32,57 @@ struct DiskContent {
     rng: StdRng,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct SimulatedFile {
     /// What survives a power cut for certain.
     durable: Vec<u8>,
     current: Vec<u8>,
     /// Writes since the last sync, in order.
     unsynced: Vec<DiskChange>,
+    /// Where the most recent writes went, oldest first.
+    recent_writes: VecDeque<Range<usize>>,
+}
+
+/// How many writes of a file count as recent: about one commit of the tables.
+const RECENT_WRITES_MAX: usize = 8;
+
+/// A file on a simulated disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SimulatedFileKind {
+    /// The log's tables.
+    Tables,
+    /// The log's journal.
+    Journal,
+    /// The newest snapshot.
+    Snapshot,
+}
+
+impl SimulatedFileKind {
+    /// All files.
+    pub const ALL: [Self; 3] = [Self::Tables, Self::Journal, Self::Snapshot];
 }
 
 impl SimulatedFile {
     fn change(&mut self, change: DiskChange) {
+        if let DiskChange::Write { offset, bytes } = &change {
+            self.recent_writes.push_back(*offset..offset + bytes.len());
+            if self.recent_writes.len() > RECENT_WRITES_MAX {
+                self.recent_writes.pop_front();
+            }
+        }
         change.apply(&mut self.current);
         self.unsynced.push(change);
+    }
+
+    /// Flips a bit of a non-zero byte and returns its offset. Usually picks a recent write, because damage there is the
+    /// hardest to tell from an interrupted write.
+    fn flip_bit(&mut self, rng: &mut StdRng) -> Option<usize> {
+        let recent = self.recent_writes.iter().choose(rng).filter(|_| rng.random_range(0..4) > 0);
+        let range = recent.cloned().unwrap_or(0..self.durable.len());
+        let offset = range.filter(|at| self.durable.get(*at).is_some_and(|byte| *byte != 0)).choose(rng)?;
+        self.durable[offset] ^= 1 << rng.random_range(0..8);
+        self.current = self.durable.clone();
+        Some(offset)
     }
 
     fn cut_power(&mut self, rng: &mut StdRng) {
@@ -55,6 +96,7 @@ impl SimulatedFile {
     }
 }
 
+#[derive(Clone)]
 enum DiskChange {
     Write { offset: usize, bytes: Vec<u8> },
     Length(usize),
@@ -109,6 +151,38 @@ impl SimulatedDisk {
         platter.generation += 1;
         platter.log.cut_power(&mut platter.rng);
         platter.journal.cut_power(&mut platter.rng);
+    }
+
+    /// Returns a separate disk with the same content, like a backup.
+    pub fn copy(&self) -> Self {
+        let DiskContent { log, journal, snapshot, cluster, rng, .. } = &mut *self.0.lock();
+        let (log, journal, snapshot, cluster) = (log.clone(), journal.clone(), snapshot.clone(), cluster.clone());
+        let rng = StdRng::seed_from_u64(rng.random());
+        Self(Arc::new(Mutex::new(DiskContent { log, journal, generation: 0, snapshot, cluster, rng })))
+    }
+
+    /// Removes everything from the disk. No replica may be running on it.
+    pub fn erase(&self) {
+        let mut content = self.0.lock();
+        (content.log, content.journal) = Default::default();
+        (content.snapshot, content.cluster) = (None, None);
+    }
+
+    /// Flips one random bit of a file and returns the byte's offset, or `None` if the file is empty. No replica may be
+    /// running on the disk.
+    pub fn flip_bit(&self, file: SimulatedFileKind) -> Option<usize> {
+        let DiskContent { log, journal, snapshot, rng, .. } = &mut *self.0.lock();
+        match file {
+            SimulatedFileKind::Tables => log.flip_bit(rng),
+            SimulatedFileKind::Journal => journal.flip_bit(rng),
+            SimulatedFileKind::Snapshot => {
+                let mut bytes = snapshot.as_ref()?.concat();
+                let offset = rng.random_range(0..bytes.len());
+                bytes[offset] ^= 1 << rng.random_range(0..8);
+                *snapshot = Some(vec![bytes.into()]);
+                Some(offset)
+            }
+        }
     }
 
     pub(crate) fn open(&self) -> OpenedSimulatedDisk {

@@ -24,6 +24,7 @@ use crate::snapshot::{SnapshotBuilder, SnapshotStore};
 use crate::state_hashes::StateHashes;
 use crate::telemetry::applying::ApplyMetrics;
 use crate::types::{ApplyResult, Entry, LogId, LogProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::visible_index::VisibleIndex;
 use crate::watches::TopicWatches;
 
 /// The state machine of one replica.
@@ -39,6 +40,7 @@ pub(crate) struct StateMachine {
     pub(crate) applied_term: watch::Sender<u64>,
     /// Gets the index of the last entry in the published state.
     pub(crate) applied_index: watch::Sender<u64>,
+    pub(crate) visible_index: VisibleIndex,
     snapshots: Arc<SnapshotStore>,
     staging: RestoreStaging,
     hashes: Arc<StateHashes>,
@@ -62,6 +64,7 @@ impl StateMachine {
             watches: Arc::default(),
             applied_term: watch::Sender::default(),
             applied_index: watch::Sender::default(),
+            visible_index: VisibleIndex::default(),
             snapshots,
             staging: RestoreStaging::default(),
             hashes,
@@ -137,10 +140,12 @@ impl StateMachine {
 
     /// Publishes the state, then its term and index.
     fn publish_state(&self) {
+        let index = self.applied.map_or(0, |id| id.index);
+        self.visible_index.raise(index);
         self.published.store(Arc::new(self.state.clone()));
         let term = self.applied.map_or(0, |id| id.committed_leader_id().term);
         self.applied_term.send_if_modified(|told| std::mem::replace(told, term) != term);
-        self.applied_index.send_replace(self.applied.map_or(0, |id| id.index));
+        self.applied_index.send_replace(index);
     }
 
     /// What [`Fault::AppliedOutOfOrder`] stands for: the last command of a batch is applied first.
@@ -213,6 +218,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<(Entry, Option<ApplyResponder<TypeConfig>>), io::Error>> + Unpin + OptionalSend,
     {
+        #[cfg(feature = "testing")]
+        self.lapse.wait_delay().await;
         let mut effects = BatchEffects::default();
         let mut answers = Vec::new();
         let before = self.state.index().0;

@@ -11,7 +11,7 @@ use crate::admin::{ClusterAdminError, ReplicationProgress};
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord, VoteRecord};
 use crate::config::ServerInfo;
 use crate::transport::BODY_BYTES_MAX;
-use crate::types::{ApplyResult, LogProposal};
+use crate::types::{ApplyResult, LogProposal, Vote};
 
 /// A call with its sender and receiver.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,6 +35,33 @@ pub(crate) struct AppendEntriesCall {
     pub(crate) previous: Option<LogIdRecord>,
     pub(crate) entries: Vec<EntryRecord>,
     pub(crate) commit: Option<LogIdRecord>,
+    /// Whether the leader counts the receiver's response toward a quorum. Older versions, which cannot decode
+    /// [`AppendEntriesReply::NeedsRefill`], never set it.
+    #[serde(default)]
+    pub(crate) to_voter: bool,
+    /// Whether the receiver has acknowledged `previous` before.
+    #[serde(default)]
+    pub(crate) was_acknowledged: bool,
+    /// Set if the request is part of a refill, whose responses count for nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) refill: Option<RefillMark>,
+}
+
+impl AppendEntriesCall {
+    /// Returns a request to a voter that appends nothing and matches any log.
+    pub(crate) fn probe(vote: Vote) -> Self {
+        let (vote, entries) = ((&vote).into(), Vec::new());
+        Self { vote, previous: None, entries, commit: None, to_voter: true, was_acknowledged: false, refill: None }
+    }
+}
+
+/// Marks the appends with which a leader sends its log to a recovering server.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct RefillMark {
+    /// From the [`AppendEntriesReply::NeedsRefill`] that started the refill.
+    pub(crate) incarnation: u64,
+    /// The last entry of the leader's log at that time.
+    pub(crate) end: LogIdRecord,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,6 +70,11 @@ pub(crate) enum AppendEntriesReply {
     UpTo(Option<LogIdRecord>),
     Conflict,
     HigherVote(VoteRecord),
+    /// The receiver is recovering its log and acknowledges nothing. It has all entries up to `committed`.
+    NeedsRefill {
+        incarnation: u64,
+        committed: Option<LogIdRecord>,
+    },
 }
 
 /// Vote request; also the pre-vote.
@@ -145,6 +177,9 @@ pub(crate) struct CurrentVoteCall;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CurrentVoteReply {
     pub(crate) vote: VoteRecord,
+    /// Whether the server may have forgotten a later vote.
+    #[serde(default)]
+    pub(crate) is_recovering: bool,
 }
 
 /// A question to the leader's service.

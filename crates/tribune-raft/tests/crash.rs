@@ -19,7 +19,7 @@ use redb::StorageBackend;
 use tribune_core::{Command, Deregistration, DeregistrationTarget, NodeName, SplitMix64};
 
 use crate::blocking_pool::BlockingPool;
-use crate::log::{LogDatabase, LogDatabaseError, LogStore};
+use crate::log::{LogDatabase, LogDatabaseError, LogOptions, LogStore};
 use crate::types::{Entry, LogProposal, TypeConfig, Vote, log_id};
 
 const SECTOR: usize = 512;
@@ -72,7 +72,8 @@ impl Recorder {
     }
 
     fn open_log(&self, journal: &Self) -> Result<LogDatabase, LogDatabaseError> {
-        LogDatabase::open_backend(self.clone())?.with_journal(journal.clone(), JOURNAL_BYTES)
+        let options = LogOptions { journal_bytes: JOURNAL_BYTES, ..LogOptions::new("server") };
+        LogDatabase::open_files(self.clone(), journal.clone(), options)
     }
 }
 

@@ -1,10 +1,11 @@
 //! A whole datacenter in one thread, from one seed: random writes and reads while links are cut, messages are
-//! delayed and lost, servers lose power with what they had not synced, and the membership changes. Each promise has
+//! delayed and lost, servers lose power with what they had not synced, and the membership changes. Every other seed
+//! runs [`incidents`] instead: restarts within a lease, suspended clocks, wiped disks and flipped bits. Each promise has
 //! its own checker; at the end all faults stop and the servers must go on.
 //!
 //! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-raft --test sim` runs that many seeds, each in a process of
 //! its own; `TRIBUNE_SIM_SEED=17` runs one and prints what happens. `TRIBUNE_SIM_FIRST` is the first seed;
-//! `TRIBUNE_SIM_CLIENTS=lock` lets clients of that kind run alone (`catalog`, `chain`, `lock`, `agents`).
+//! `TRIBUNE_SIM_CLIENTS=lock` lets clients of that kind run alone (`catalog`, `chain`, `lock`, `agents`, `undo`).
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod harness;
@@ -15,12 +16,16 @@ mod agents;
 mod chain;
 #[path = "sim/chaos.rs"]
 mod chaos;
+#[path = "sim/incidents.rs"]
+mod incidents;
 #[path = "sim/lock.rs"]
 mod lock;
 #[path = "sim/oracle.rs"]
 mod oracle;
 #[path = "sim/simulation.rs"]
 mod simulation;
+#[path = "sim/undo.rs"]
+mod undo;
 #[path = "sim/watchers.rs"]
 mod watchers;
 
@@ -30,11 +35,24 @@ use std::time::{Duration, Instant};
 
 use tribune_raft::faults::{Fault, FaultFinder};
 
+use incidents::Incident;
+
 /// Seeds of a usual test run.
 const SEEDS: u64 = 6;
 
 /// Seeds within which a planted fault must be found.
-const SEEDS_FOR_FAULTS: u64 = 40;
+const SEEDS_FOR_FAULTS: u64 = 200;
+
+/// Returns the incident that brings a planted fault to light, if it needs one.
+fn incident_for(fault: Fault) -> Option<Incident> {
+    match fault {
+        Fault::VoteAfterRestart => Some(Incident::RestartWithinLease),
+        Fault::WriteDecidedByLease => Some(Incident::SuspendedClock),
+        Fault::VoteWithoutLog | Fault::RefillNotVerified => Some(Incident::WipedDisk),
+        Fault::RollbackAccepted => Some(Incident::FlippedBit),
+        _ => None,
+    }
+}
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -44,13 +62,12 @@ fn number(name: &str) -> Option<u64> {
 #[test]
 fn one_seed() {
     let Some(seed) = number("TRIBUNE_SIM_SEED") else { return };
-    if let Ok(name) = std::env::var("TRIBUNE_SIM_FAULT") {
-        Fault::from_name(&name).expect("a fault of this name").plant();
-    }
+    let fault = std::env::var("TRIBUNE_SIM_FAULT").ok().map(|name| Fault::from_name(&name).expect("a fault's name"));
+    fault.inspect(|fault| fault.plant());
     if let Ok(filter) = std::env::var("TRIBUNE_SIM_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).without_time().init();
     }
-    let trace = simulation::run(seed);
+    let trace = simulation::run(seed, fault.and_then(incident_for));
     println!("seed {seed} trace {trace}");
 }
 
@@ -158,7 +175,9 @@ fn planted_faults_are_found() {
         return;
     }
     for fault in Fault::ALL.into_iter().filter(|fault| fault.found_by() == FaultFinder::Simulation) {
-        let (done, failed) = run_all(1..=SEEDS_FOR_FAULTS, Some(fault));
+        // Odd seeds inject random faults, and even seeds run incidents.
+        let first = if incident_for(fault).is_some() { 2 } else { 1 };
+        let (done, failed) = run_all((first..).step_by(2).take(SEEDS_FOR_FAULTS as usize), Some(fault));
         let failed = failed.unwrap_or_else(|| panic!("{fault:?} was not found with {done} seeds"));
         assert!(failed.in_time, "{fault:?} makes seed {} run for ever", failed.seed);
         let found = failed.text.lines().find(|line| line.contains("BROKEN")).unwrap_or("by a panic");

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use redb::backends::InMemoryBackend;
 use tempfile::TempDir;
 
 use crate::blocking_pool::BlockingPool;
 use crate::data_directory::RaftDataDirectory;
-use crate::log::{LogDatabase, LogGrowth, LogStore};
+use crate::log::{LogDatabase, LogGrowth, LogOptions, LogStore};
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::state_hashes::StateHashes;
 use crate::state_machine::StateMachine;
@@ -26,7 +25,7 @@ struct InMemory;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine> for InMemory {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
-        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
+        let disk = LogDatabase::in_memory().unwrap();
         Ok(((), LogStore::open(disk, BlockingPool::Threads).unwrap(), machine(SnapshotLocation::Nowhere)))
     }
 }
@@ -36,7 +35,7 @@ struct OnDisk;
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let place = tempfile::tempdir().unwrap();
-        let opened = RaftDataDirectory::open(&place.path().join("raft"), "server").unwrap();
+        let opened = RaftDataDirectory::open(&place.path().join("raft"), LogOptions::new("server")).unwrap();
         let log = LogStore::start(opened.disk, opened.tail, BlockingPool::Threads).unwrap();
         Ok((place, log, machine(SnapshotLocation::Directory(opened.directory.snapshots_path()))))
     }

@@ -1,13 +1,10 @@
-//! A full disk, a file that may not grow, and damaged files: a clear error, and earlier data is intact.
+//! A full disk and a file that may not grow: a clear error, and earlier data is intact.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use serde_json::json;
-use tribune_integration::{
-    ClusterSettings, NodeSettings, Program, Request, SmallDisk, TestCluster, TestNode, eventually, skip,
-};
+use tribune_integration::{ClusterSettings, NodeSettings, Request, SmallDisk, TestCluster, TestNode, eventually};
 
 use crate::LIMIT;
 
@@ -15,6 +12,8 @@ use crate::LIMIT;
 const FILE_BLOCKS_MAX: u32 = 6 * 1024;
 /// Registrations after which any of these disks is full.
 const REGISTRATIONS_MAX: usize = 5_000;
+/// Elections while a disk is full.
+const ELECTIONS: usize = 6;
 /// Text in every registration, so that the disk fills quickly.
 const PADDING_BYTES: usize = 8000;
 
@@ -77,10 +76,16 @@ fn one_full_disk_stops_nobody(choose: impl FnOnce(&TestCluster) -> usize) {
     let list = Request::new("GET", "/v1/kv/filler/?keys&consistent");
     let keys = cluster.send_until_ok(healthy, &list).unwrap().json().unwrap();
     assert_eq!(keys.as_array().unwrap().len(), written, "acknowledged and lost");
-    // With room again it comes back by itself or after a restart, and has everything.
+    // Each election makes the full server store a vote.
+    for _ in 0..ELECTIONS {
+        let leader = cluster.wait_leader().unwrap();
+        let next = cluster.servers().find(|server| ![leader, full].contains(server)).unwrap();
+        let id = fs::read_to_string(cluster.node(next).data_dir().join("node-id")).unwrap();
+        let transfer = Request::new("POST", &format!("/v1/operator/raft/transfer-leader?id={id}"));
+        cluster.send_until_ok(next, &transfer).unwrap();
+    }
+    // With space again it catches up without a restart.
     disks[full].clear().unwrap();
-    let _ = cluster.kill(full);
-    cluster.restart(full).unwrap();
     cluster.wait_formed().unwrap();
     eventually("it has what was written meanwhile", LIMIT, || {
         Ok(cluster.get(full, "/v1/kv/after/19?stale&raw")?.text() == "fine")
@@ -102,39 +107,6 @@ fn a_log_that_cannot_grow_fails_writes_and_keeps_what_was_acknowledged() {
     node.remove_wrapper();
     node.restart().unwrap();
     assert_all_there(&node, acknowledged);
-}
-
-#[test]
-fn damaged_files_are_refused_by_name_and_nothing_is_changed() {
-    if Program::under_test() != Program::Tribune {
-        return skip("the files of another program look otherwise");
-    }
-    let mut node = TestNode::start().unwrap();
-    for number in 0..50 {
-        assert_eq!(register(&node, number).unwrap().0, 200);
-    }
-    node.kill().unwrap();
-    let files = files_in(&node.data_dir());
-    let precious: Vec<_> = files.iter().filter(|file| is_raft_data(file)).collect();
-    assert!(!precious.is_empty(), "no log among {files:?}");
-    for file in precious {
-        let whole = fs::read(file).unwrap();
-        for (how, damage) in [("overwritten", overwritten(&whole)), ("cut", whole[..whole.len() / 3].to_vec())] {
-            fs::write(file, &damage).unwrap();
-            let (status, said) = node.start_refused().unwrap();
-            let name = file.file_name().unwrap().to_str().unwrap();
-            assert!(!status.success(), "a {how} {name} was accepted");
-            assert!(said.contains(name), "{name} was {how}, and the message does not name it:\n{said}");
-            assert_eq!(fs::read(file).unwrap().len(), damage.len(), "a {how} {name} was changed");
-        }
-        fs::write(file, &whole).unwrap();
-    }
-    // What happened before is worth less than a server that runs.
-    for file in files.iter().filter(|file| is_below(file, "history")) {
-        fs::write(file, overwritten(&fs::read(file).unwrap())).unwrap();
-    }
-    node.restart().unwrap();
-    assert_all_there(&node, 50);
 }
 
 /// Registers until a registration is not acknowledged: how many were, and what the last was answered
@@ -167,32 +139,4 @@ fn assert_all_there(node: &TestNode, acknowledged: usize) {
     }
     // The refused one may have been written after all, but nothing that was never sent.
     assert!(found.len() <= acknowledged + 1, "{} registrations of {acknowledged}", found.len());
-}
-
-fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() { files.extend(files_in(&path)) } else { files.push(path) }
-    }
-    files
-}
-
-/// The log and the snapshots of the registry.
-fn is_raft_data(file: &Path) -> bool {
-    is_below(file, "raft") && !is_below(file, "history") && fs::metadata(file).is_ok_and(|meta| meta.len() > 0)
-}
-
-fn is_below(file: &Path, folder: &str) -> bool {
-    file.components().any(|part| part.as_os_str() == folder)
-}
-
-/// The same length with the beginning and the middle full of nonsense.
-fn overwritten(whole: &[u8]) -> Vec<u8> {
-    let mut damaged = whole.to_vec();
-    let middle = damaged.len() / 2;
-    let nonsense = |byte: &mut u8| *byte = byte.wrapping_add(0x5a);
-    damaged.iter_mut().take(64).for_each(nonsense);
-    damaged[middle..].iter_mut().take(4096).for_each(nonsense);
-    damaged
 }

@@ -95,6 +95,17 @@ fn crates_use_only_what_is_below_them() {
     }
 }
 
+/// A handler that reads the state itself decides a write with it, and that must not depend on the leader's lease. Reads get
+/// their state from `DatacenterRead`, at the consistency that the client asked for.
+#[test]
+fn no_handler_decides_on_a_lease() {
+    let handlers = sources().into_iter().filter(|file| file.to_string_lossy().contains("tribune-http/src"));
+    for file in handlers {
+        let text = fs::read_to_string(&file).unwrap();
+        assert!(!text.contains(".read(ReadConsistency::Default)"), "{}: use `confirmed_state`", file.display());
+    }
+}
+
 #[test]
 fn every_file_says_what_lives_there() {
     for file in sources() {

@@ -8,9 +8,9 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodJson};
 use tribune_api::{ApiError, json};
+use tribune_core::FoldedName;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
-use tribune_core::{FoldedName, ReadConsistency};
 
 use super::login::LoginDesk;
 use super::{acl_query, respond_if_found};
@@ -72,7 +72,7 @@ async fn put_method(
     query.refuse_unsupported()?;
     let body = AuthMethodBody::decode(&body)?;
     let name = body.name_for(&name)?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let (method, config) = body.into_method(&name, state.acl().auth_method(&name))?;
     let checked = Box::pin(desk.verifier.check_source(&config.keys)).await;
     checked.map_err(|why| ApiError::server_error(format!("Invalid Auth Method: {why}")))?;

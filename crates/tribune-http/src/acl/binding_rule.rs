@@ -6,7 +6,6 @@ use axum::routing::{get, put};
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, BindingRuleBody, BindingRuleJson, parse_acl_id};
 use tribune_api::{ApiError, json};
-use tribune_core::ReadConsistency;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
@@ -62,7 +61,7 @@ async fn put_rule(
     query.refuse_unsupported()?;
     let body = BindingRuleBody::decode(&body)?;
     body.require_id(&id)?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let rule = match id.as_str() {
         "" => body.into_rule(new_acl_id(), state.acl())?,
         id => body.into_changed(id, state.acl())?,

@@ -6,7 +6,7 @@ use tribune_api::acl::{ACL_NOT_FOUND, BootstrapJson, BootstrapRequest, TokenJson
 use tribune_api::operator::AclReplicationBody;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, GLOBAL_MANAGEMENT};
-use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index, ReadConsistency};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
 
 use super::now;
 use super::token::new_token_ids;
@@ -29,7 +29,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     }
     // Whoever has lost all tokens proves by a file on the leader's disk that they may do this again.
     context.forward_unless_leader(&query, call).await?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let done = state.acl().bootstrapped();
     let reset = context.server.bootstrap_reset().await;
     if let Some(reset) = reset.filter(|reset| done != Index(0) && *reset != done) {
@@ -55,7 +55,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     if reset.is_some() {
         context.server.remove_bootstrap_reset().await;
     }
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
     let stored = stored.ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;

@@ -5,7 +5,6 @@ use axum::routing::post;
 use bytes::Bytes;
 use tribune_api::acl::{ACL_NOT_FOUND, ExplainRequest, ExplanationJson};
 use tribune_api::{ApiError, json};
-use tribune_core::ReadConsistency;
 use tribune_core::acl::{ANONYMOUS_TOKEN, Access, Resource};
 
 use super::token::{find_token, own_accessor};
@@ -27,7 +26,7 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
     if accessor != own {
         context.authority.require(Resource::Acl, "", Access::Read)?;
     }
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let token = find_token(state.acl(), &accessor, now());
     // The anonymous token need not be there.
     if token.is_none() && accessor != ANONYMOUS_TOKEN {

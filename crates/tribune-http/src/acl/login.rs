@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tribune_api::acl::{ACL_NOT_FOUND, JwtConfig, LoginBody, NewTokenIds, TokenJson};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, AclToken, AuthMethod, LoginClaims, TokenLocality};
-use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, ReadConsistency, Timestamp, client_network};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Timestamp, client_network};
 use tribune_jwt::JwtVerifier;
 use tribune_net::ClientAddress;
 
@@ -85,7 +85,7 @@ async fn log_in(
     query.refuse_unsupported()?;
     let body = LoginBody::decode(&body)?;
     let _permit = desk.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let method = state.acl().auth_method(&body.auth_method).ok_or_else(unknown)?;
     let config = &context.dc.config;
     if method.token_locality == Some(TokenLocality::Global) && config.name != config.primary_datacenter {
@@ -102,7 +102,7 @@ async fn log_in(
         CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
         CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => {}
     }
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true)).ok_or_else(unknown)?;
     Ok(json::to_vec(&stored, query.layout)?.into())
@@ -141,7 +141,7 @@ async fn make_token(
     body: LoginBody,
     claims: &LoginClaims,
 ) -> Result<AclToken, Error> {
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     // Keys may have taken seconds to come. Somebody may have withdrawn them meanwhile.
     if state.acl().auth_method(&judge.name) != Some(judge) {
         return Err(ApiError::server_error("the auth method has changed during the login: try again").into());
@@ -163,7 +163,7 @@ async fn log_out(context: Authorized<ServerContext>, query: Query) -> Result<Jso
         Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => None,
     };
     let accessor = accessor.ok_or_else(unknown)?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     if state.acl().token(accessor).ok_or_else(unknown)?.auth_method.is_none() {
         return Err(ApiError::new(403, "Permission denied").into());
     }

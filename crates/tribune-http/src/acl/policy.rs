@@ -10,7 +10,6 @@ use tribune_api::acl::{
     refuse_policy_delete,
 };
 use tribune_api::{ApiError, json};
-use tribune_core::ReadConsistency;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
@@ -115,7 +114,7 @@ async fn put_policy(
     if !is_dry_run {
         forward_to_primary(context, call).await?;
     }
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let policy = match id {
         Some(id) => body.into_changed(id, state.acl())?,
         None => body.into_new(new_acl_id(), state.acl())?,
@@ -154,7 +153,7 @@ async fn delete_policy(
     query.refuse_unsupported()?;
     let id = parse_acl_id(id.require("Missing policy ID")?)?;
     forward_to_primary(&context, call).await?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     state.acl().policy(&id).map_or(Ok(()), refuse_policy_delete)?;
     context.remove_acl_object(AclKey::Policy(id), query.layout).await
 }

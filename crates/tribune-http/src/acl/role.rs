@@ -5,7 +5,6 @@ use axum::response::Response;
 use axum::routing::{get, put};
 use tribune_api::acl::{ACL_NOT_FOUND, RoleBody, RoleJson, parse_acl_id};
 use tribune_api::{ApiError, json};
-use tribune_core::ReadConsistency;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
@@ -93,7 +92,7 @@ async fn put_role(
     let body = RoleBody::decode(&call.body)?;
     body.require_id(id)?;
     forward_to_primary(context, call).await?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let role = match id {
         "" => body.into_new(new_acl_id(), state.acl())?,
         id => body.into_changed(id, state.acl())?,

@@ -9,7 +9,7 @@ use tribune_api::acl::{
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclId, AclKey, AclObject, AclToken, Resource, TokenSecret};
 use tribune_core::state::{AclTable, View};
-use tribune_core::{Authority, ReadConsistency, Timestamp, Topic};
+use tribune_core::{Authority, Timestamp, Topic};
 use uuid::Uuid;
 
 use super::{access_scope, acl_query, forward_to_primary, new_acl_id, now, respond_if_found};
@@ -172,7 +172,7 @@ async fn create_token(
     if !body.is_local {
         forward_to_primary(&context, call).await?;
     }
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let token = body.into_new(new_token_ids(), state.acl(), now())?;
     put_token(&context, token, true, &query).await
 }
@@ -207,7 +207,7 @@ async fn update_or_clone_token(
     }
     let accessor = parse_acl_id(id)?;
     forward_unless_local_token(&context, &accessor, call).await?;
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     let old = find_token(state.acl(), &accessor, now());
     if is_clone {
         let old = old.ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
@@ -238,7 +238,7 @@ async fn forward_unless_local_token(
     accessor: &AclId,
     call: ForwardedCall,
 ) -> Result<(), Error> {
-    let state = context.dc.replica.read(ReadConsistency::Default).await?;
+    let state = context.dc.replica.confirmed_state().await?;
     if state.acl().token(accessor).is_some_and(|token| token.is_local) {
         return Ok(());
     }

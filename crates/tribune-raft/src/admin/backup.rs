@@ -83,7 +83,7 @@ impl ClusterAdmin {
     /// What the restore of these records leaves behind. `None` when some servers are too old to keep that, and indexes
     /// can go on as they are.
     async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<Option<RestoreMark>, ClusterAdminError> {
-        let state = self.0.state();
+        let state = self.0.confirmed_state().await?;
         let present = state.restored().index_shift;
         let index_shift = match records.first() {
             Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => {

@@ -25,6 +25,10 @@ type MembershipChange = ChangeMembers<u64, ServerNode>;
 impl Replica {
     /// Carries out what [`super::ClusterAdmin`] asks for, if this server leads.
     pub(crate) async fn execute_admin_call(&self, order: &AdminCall) -> AdminReply {
+        // A membership change may be rejected, or turn out to be a no-op, without a log entry.
+        if !matches!(order, AdminCall::Progress | AdminCall::Transfer(_)) && !self.confirm_leadership().await {
+            return AdminReply::Failed(self.no_leader_error());
+        }
         let done = match order {
             AdminCall::Progress => {
                 let progress = self.replication_status().map(|standing| standing.list_progress(self));
@@ -282,7 +286,7 @@ impl ReplicationStatus {
                     last_contact: self.contact.get(id).copied().flatten(),
                     last_index: Index(last_index),
                     last_term,
-                    lost_log: replica.0.lost_logs.lock().contains(id),
+                    lost_log: replica.0.network.lost_logs.to_replace.lock().contains(id),
                 })
             })
             .collect();

@@ -1,32 +1,33 @@
 //! The log's tables in redb.
 //!
-//! `entries` maps an index to an entry; `marks` holds the vote, the last committed and the last purged log id, and the
-//! version of the tables' format. All values are encoded by [`crate::codec`]. The newest entries may be in the
-//! [`journal`] beside it.
+//! `entries` maps an index to an entry. `marks` holds the vote, the last committed and the last purged log id, the log's
+//! status, the stamp of the last commit, and the version of the tables' format. All values are encoded by [`crate::codec`].
+//! The newest entries and the newest vote may be only in the [`super::journal`].
+
+mod open;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::fs::File;
+use std::io::ErrorKind;
 use std::ops::Range;
-use std::path::Path;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use redb::backends::FileBackend;
-use redb::{
-    Builder, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, Table,
-    TableDefinition, WriteTransaction,
-};
+use redb::{Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry_sizes::EntrySizes;
-use super::journal::{self, EncodedEntries, JOURNAL_BYTES, Journal};
+use super::guarded_file::GuardedFile;
+use super::journal::{EncodedEntries, Journal, JournalRecord};
+use super::status::LogStatus;
 use super::tail::{self, LogTail};
 use super::writer::LogWriteJob;
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord, VoteRecord};
 use crate::faults::Fault;
 use crate::types::{Entry, LogId};
+
+pub(crate) use open::LogOptions;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const MARKS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("marks");
@@ -35,18 +36,22 @@ const FORM: &str = "form";
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
+const STATUS: &str = "status";
+const STAMP: &str = "stamp";
 
 /// The version of the tables' format.
 const TABLES_FORM: u32 = 1;
 
-/// What the tables say of their format. Versions that know no journal refuse what is not whole, as they must.
+/// The format of the tables. A version that cannot read the journal fails to decode this, and so does not start without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum TablesForm {
     /// All of the log is in the tables.
     Whole(u32),
-    /// The journal's filling of this number belongs to it too.
-    Journaled(u32, u64),
+    /// This generation of a journal in the first format is part of the log.
+    LegacyJournaled(u32, u64),
+    /// The journal's records that follow the stamp are part of the log.
+    Journaled { form: u32 },
 }
 
 /// Entries that one commit removes from the front. Whoever writes waits for that: seventy thousand took more than a tenth of
@@ -59,14 +64,13 @@ const STAGED_ENTRIES_MIN: usize = 16;
 /// An entry that raises the feature level is no longer than this, whatever its numbers. Later versions must keep to it.
 const LEVEL_ENTRY_BYTES_MAX: usize = 80;
 
-/// Memory for pages of the log. It is written once and hardly ever read, and purged logs stay small.
-const CACHE_BYTES: usize = 32 << 20;
-
 /// Why the log on the disk could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogDatabaseError {
     #[error("{0}")]
     Damaged(String),
+    #[error("{0}")]
+    DamagedJournal(String),
     #[error("{0}")]
     Version(String),
     #[error("the file holds no log")]
@@ -89,8 +93,7 @@ impl LogDatabaseError {
 impl From<redb::Error> for LogDatabaseError {
     fn from(error: redb::Error) -> Self {
         match error {
-            redb::Error::DatabaseAlreadyOpen => Self::InUse,
-            redb::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            redb::Error::Io(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
                 Self::Damaged(error.to_string())
             }
             redb::Error::Io(error) => Self::Io(error),
@@ -123,6 +126,7 @@ pub(crate) struct LogDatabase {
     database: RwLock<Database>,
     /// None where a sync costs nothing, or where the disk has no room for it.
     journal: Mutex<Option<Journal>>,
+    files: Vec<GuardedFile>,
 }
 
 /// A commit of the tables that is filled while the journal is, so that writers wait only for its end. A crash loses nothing
@@ -150,71 +154,9 @@ impl fmt::Debug for StagedCommit {
 }
 
 impl LogDatabase {
-    /// Creates a new log in a file.
-    pub(crate) fn create(path: &Path) -> Result<Self, LogDatabaseError> {
-        Self::create_tables(database_builder().create(path)?)
-    }
-
-    /// Opens a log that was created before.
-    pub(crate) fn open(path: &Path) -> Result<Self, LogDatabaseError> {
-        let opened = Self::check_tables(database_builder().open(path)?)?;
-        let journal = path.with_file_name(journal::FILE_NAME);
-        let journal = File::options().read(true).write(true).create(true).truncate(false).open(journal)?;
-        if let Some(directory) = path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
-        opened.with_journal(FileBackend::new(journal)?, JOURNAL_BYTES)
-    }
-
-    /// Opens the log in `backend`, or creates one there. If it had a journal it needs that too.
-    pub(crate) fn open_backend(backend: impl StorageBackend) -> Result<Self, LogDatabaseError> {
-        let database = database_builder().create_with_backend(backend)?;
-        match Self::read_form(&database)? {
-            Some(_) => Self::check_tables(database),
-            None => Self::create_tables(database),
-        }
-    }
-
-    /// The same log with a journal of this length in `file`. What is left there goes into the tables first.
-    pub(crate) fn with_journal(self, file: impl StorageBackend, bytes: usize) -> Result<Self, LogDatabaseError> {
-        let form = Self::read_form(&self.database.read())?;
-        if let Some(TablesForm::Journaled(_, filling)) = form {
-            let write = self.database.read().begin_write()?;
-            for record in journal::read_records(&file, filling)? {
-                store_entries(&write, &record.entries)?;
-                store_committed(&write, record.committed)?;
-            }
-            store_form(&write, TablesForm::Whole(TABLES_FORM))?;
-            write.commit()?;
-        }
-        // On a disk that is full the log goes on without: nothing but time is lost.
-        let journal = Journal::create(Box::new(file), bytes)
-            .inspect_err(|error| tracing::warn!(%error, "the log has no journal now, so each write takes longer"));
-        Ok(Self { journal: Mutex::new(journal.ok()), ..self })
-    }
-
-    fn create_tables(database: Database) -> Result<Self, LogDatabaseError> {
-        let write = database.begin_write()?;
-        write.open_table(ENTRIES)?;
-        store_form(&write, TablesForm::Whole(TABLES_FORM))?;
-        write.commit()?;
-        Ok(Self { staged: Mutex::default(), database: RwLock::new(database), journal: Mutex::default() })
-    }
-
-    fn check_tables(database: Database) -> Result<Self, LogDatabaseError> {
-        if Self::read_form(&database)?.is_none() {
-            return Err(LogDatabaseError::NoLog);
-        }
-        Ok(Self { staged: Mutex::default(), database: RwLock::new(database), journal: Mutex::default() })
-    }
-
-    /// `None` if there are no tables.
-    fn read_form(database: &Database) -> Result<Option<TablesForm>, LogDatabaseError> {
-        match database.begin_read()?.open_table(MARKS) {
-            Ok(marks) => read_mark(&marks, FORM),
-            Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+    /// Sets whether a write to a full disk waits for space or fails.
+    pub(super) fn wait_for_space(&self, waits: bool) {
+        self.files.iter().for_each(|file| file.wait_for_space(waits));
     }
 
     /// Reads and verifies the whole log; keeps the last entry, and up to `keep` as far as memory has room for them.
@@ -224,6 +166,7 @@ impl LogDatabase {
         let vote = read_mark::<VoteRecord>(&marks, VOTE)?.map(Into::into);
         let committed = read_mark::<LogIdRecord>(&marks, COMMITTED)?.map(Into::into);
         let purged: Option<LogId> = read_mark::<LogIdRecord>(&marks, PURGED)?.map(Into::into);
+        let status = read_mark::<LogStatus>(&marks, STATUS)?.unwrap_or_default();
         let first = purged.map_or(0, |id| id.index + 1);
         let (mut sizes, mut end) = (EntrySizes::default(), first);
         for row in read.open_table(ENTRIES)?.iter()? {
@@ -239,7 +182,7 @@ impl LogDatabase {
         let kept = (first..end).rev().take(keep).take_while(fits).count().max(1);
         let entries = VecDeque::from(read_rows(&read, end.saturating_sub(kept as u64)..end)?);
         let last = entries.back().map(|entry| entry.log_id).or(purged);
-        Ok(LogTail { vote, committed, purged, last, first, sizes, entries })
+        Ok(LogTail { status, vote, committed, purged, last, first, sizes, entries })
     }
 
     /// The entries of a range, as far as the tables have them.
@@ -247,9 +190,11 @@ impl LogDatabase {
         read_rows(&self.database.read().begin_read()?, range)
     }
 
-    /// Removes all entries up to `last`, which is the last one, and marks them as committed. Nothing can follow.
+    /// Removes all entries up to `last`, which is the last one, and marks them as committed and the log as
+    /// complete. Nothing can follow.
     pub(crate) fn clear_up_to(&self, last: LogId) -> Result<(), LogDatabaseError> {
-        self.commit_jobs(&[LogWriteJob::Close], Some(last), Some(last), u64::MAX).map(drop)
+        let jobs = [LogWriteJob::Status(LogStatus::Complete, tokio::sync::oneshot::channel().0), LogWriteJob::Close];
+        self.commit_jobs(&jobs, Some(last), Some(last), u64::MAX).map(drop)
     }
 
     /// Compacts the file, which frees space on the disk. Takes as long as writing the whole log anew.
@@ -257,7 +202,7 @@ impl LogDatabase {
         self.database.write().compact().map(drop)
     }
 
-    /// Writes all jobs, in order, with one sync, and removes up to `purged_max` of the entries up to `purge`. Nothing of that
+    /// Writes all jobs, in order and atomically, and removes up to `purged_max` of the entries up to `purge`. Nothing of that
     /// is written when this fails before the sync; when the sync fails, nobody knows.
     pub(super) fn commit_jobs(
         &self,
@@ -268,12 +213,12 @@ impl LogDatabase {
     ) -> Result<LogCommit, LogDatabaseError> {
         let entries = encode_entries(jobs)?;
         let appended = entries.iter().map(|(_, bytes)| bytes.len()).collect();
-        let committed = committed.as_ref().map(LogIdRecord::from);
+        let record = JournalRecord { committed: committed.as_ref().map(Into::into), vote: last_vote(jobs), entries };
         let mut journal = self.journal.lock();
         if let Some(journal) = &mut *journal
             && purge.is_none()
-            && jobs.iter().all(|job| matches!(job, LogWriteJob::Append(..) | LogWriteJob::Committed(_)))
-            && journal.append(&entries, committed)?
+            && jobs.iter().all(LogWriteJob::fits_journal)
+            && journal.append(&record)?
         {
             return Ok(LogCommit { appended, purging: None, is_stored: false });
         }
@@ -286,12 +231,14 @@ impl LogDatabase {
         let mut write = staged.write;
         let durability = if Fault::SyncLeftOut.is_planted() { Durability::None } else { Durability::Immediate };
         write.set_durability(durability)?;
-        store_jobs(&write, jobs, &entries)?;
-        store_committed(&write, committed)?;
+        // Without a journal to vouch for the commit, redb must not fall back to the previous one if it is damaged.
+        write.set_two_phase_commit(journal.is_none());
+        store_jobs(&write, jobs, &record.entries)?;
+        store_record_marks(&write, &record)?;
         let purging = purge.map(|upto| purge_entries(&write, upto, purged_max)).transpose()?.flatten();
         write.commit()?;
         if let Some(journal) = &mut *journal {
-            journal.start_next_filling();
+            journal.start_next_generation()?;
         }
         Ok(LogCommit { appended, purging, is_stored: true })
     }
@@ -340,14 +287,19 @@ fn encode_entries(jobs: &[LogWriteJob]) -> Result<EncodedEntries, LogDatabaseErr
     encoded.collect()
 }
 
+fn last_vote(jobs: &[LogWriteJob]) -> Option<VoteRecord> {
+    jobs.iter().rev().find_map(|job| match job {
+        LogWriteJob::Vote(vote, _) => Some(vote.into()),
+        _ => None,
+    })
+}
+
 /// Marks the journal as taken over; `closes` when nothing will be added to it any more.
 fn store_journal_marks(write: &WriteTransaction, journal: &Journal, closes: bool) -> Result<(), LogDatabaseError> {
-    store_committed(write, journal.unstored().committed)?;
-    let form = match closes {
-        true => TablesForm::Whole(TABLES_FORM),
-        false => TablesForm::Journaled(TABLES_FORM, journal.next_filling()),
-    };
-    store_form(write, form)
+    store_record_marks(write, journal.unstored())?;
+    let form = if closes { TablesForm::Whole(TABLES_FORM) } else { TablesForm::Journaled { form: TABLES_FORM } };
+    store_mark(write, FORM, &form)?;
+    store_mark(write, STAMP, &journal.next_stamp())
 }
 
 fn store_jobs(
@@ -362,11 +314,15 @@ fn store_jobs(
                 store_entries(write, appended)?;
                 encoded = rest;
             }
-            LogWriteJob::Vote(vote, _) => write_mark(&mut write.open_table(MARKS)?, VOTE, &VoteRecord::from(vote))?,
+            LogWriteJob::Status(status, _) => store_mark(write, STATUS, status)?,
             LogWriteJob::Truncate(first_removed, _) => {
                 write.open_table(ENTRIES)?.retain_in(*first_removed.., |_, _| false)?;
             }
-            LogWriteJob::Purge(..) | LogWriteJob::Committed(_) | LogWriteJob::Compact | LogWriteJob::Close => {}
+            LogWriteJob::Vote(..)
+            | LogWriteJob::Purge(..)
+            | LogWriteJob::Committed(_)
+            | LogWriteJob::Compact
+            | LogWriteJob::Close => {}
         }
     }
     Ok(())
@@ -380,12 +336,10 @@ fn store_entries(write: &WriteTransaction, encoded: &[(u64, Bytes)]) -> Result<(
     Ok(())
 }
 
-fn store_committed(write: &WriteTransaction, committed: Option<LogIdRecord>) -> Result<(), LogDatabaseError> {
-    committed.map_or(Ok(()), |committed| write_mark(&mut write.open_table(MARKS)?, COMMITTED, &committed))
-}
-
-fn store_form(write: &WriteTransaction, form: TablesForm) -> Result<(), LogDatabaseError> {
-    write_mark(&mut write.open_table(MARKS)?, FORM, &form)
+/// Stores everything in a record except its entries.
+fn store_record_marks(write: &WriteTransaction, record: &JournalRecord) -> Result<(), LogDatabaseError> {
+    record.committed.map_or(Ok(()), |committed| store_mark(write, COMMITTED, &committed))?;
+    record.vote.map_or(Ok(()), |vote| store_mark(write, VOTE, &vote))
 }
 
 /// Removes the oldest entries up to `upto`, no more than `purged_max`; gives `upto` when some are left. A log that ends there
@@ -400,25 +354,13 @@ fn purge_entries(write: &WriteTransaction, upto: LogId, purged_max: u64) -> Resu
         None => upto,
     };
     entries.retain_in(..=removed.index, |_, _| false)?;
-    write_mark(&mut write.open_table(MARKS)?, PURGED, &LogIdRecord::from(&removed))?;
+    store_mark(write, PURGED, &LogIdRecord::from(&removed))?;
     Ok((removed != upto).then_some(upto))
 }
 
-/// Opening a file that something else has changed must fail, so the whole file is verified. It is small: the log is
-/// purged.
-fn database_builder() -> Builder {
-    let mut builder = Builder::new();
-    builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-    builder
-}
-
-fn write_mark(
-    marks: &mut Table<'_, &'static str, &'static [u8]>,
-    name: &'static str,
-    record: &impl Serialize,
-) -> Result<(), LogDatabaseError> {
+fn store_mark(write: &WriteTransaction, name: &'static str, record: &impl Serialize) -> Result<(), LogDatabaseError> {
     let bytes = codec::encode(record).map_err(|error| LogDatabaseError::from_codec(name, error))?;
-    marks.insert(name, bytes.as_slice())?;
+    write.open_table(MARKS)?.insert(name, bytes.as_slice())?;
     Ok(())
 }
 
@@ -483,7 +425,7 @@ mod tests {
 
     /// Recovers a log of two entries, of which only the second is kept in memory.
     fn recover_behind(oldest: Vec<u8>) -> Result<LogTail, LogDatabaseError> {
-        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
+        let disk = LogDatabase::in_memory().unwrap();
         let write = disk.database.read().begin_write().unwrap();
         store_entries(&write, &[(0, oldest.into()), (1, encoded(1, &json!("Blank")).into())]).unwrap();
         write.commit().unwrap();
@@ -492,8 +434,8 @@ mod tests {
 
     #[test]
     fn the_next_commit_has_staged_and_other_entries_in_the_order_of_their_jobs() {
-        let disk = LogDatabase::open_backend(InMemoryBackend::new()).unwrap();
-        let disk = disk.with_journal(InMemoryBackend::new(), JOURNAL_BYTES).unwrap();
+        let disk =
+            LogDatabase::open_files(InMemoryBackend::new(), InMemoryBackend::new(), LogOptions::new("one")).unwrap();
         let append = |term, indexes: Range<u64>| {
             let entry = |index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank };
             LogWriteJob::Append(indexes.map(entry).collect(), IOFlushed::noop())

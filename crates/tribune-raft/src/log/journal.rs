@@ -1,16 +1,19 @@
-//! The newest entries of the log, in a file that is written from front to back.
+//! The write-ahead journal: the newest entries and votes, in a preallocated file that is written front to back.
 //!
-//! A commit of the tables writes eight pages in as many places of the disk, an addition to this file one piece in one
-//! place, which takes a quarter of the time. When it is full, the tables take over what it holds, in one commit:
+//! A commit of the tables writes eight scattered pages. An append to this file is one contiguous write, which takes a
+//! quarter of the time and needs no free disk space. When the journal is full, one commit moves its content to the tables:
 //!
 //! ```text
-//!   entries ─▶ journal ─▶ journal ─▶ … ─▶ full: journal and entries ─▶ tables
-//!   votes, truncations, purges ─────────────────────▶ journal and they ─▶ tables
+//!   entries, votes ─▶ journal ─▶ journal ─▶ … ─▶ full: journal and batch ─▶ tables ─▶ header
+//!   truncations, purges ─────────────────────────────▶ journal and batch ─▶ tables ─▶ header
 //! ```
 //!
-//! Each filling of the file has a number that the tables know. So the commit that takes one over also begins the next,
-//! and what is left in the file of earlier ones means nothing. Nobody can guess the numbers: what is left holds values of
-//! clients, who could write there what looks like a record of the next filling.
+//! Every commit of the tables starts a new generation, and records of earlier generations are ignored. The commit counts
+//! only once the journal's header names the new generation too. redb silently falls back to the previous commit when the
+//! last one is damaged; the header is how a start detects that. [`sector`] explains how damage to the journal is detected.
+
+pub(super) mod legacy;
+mod sector;
 
 use std::io;
 
@@ -20,246 +23,330 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::database::LogDatabaseError;
-use crate::codec::{self, CodecError, LogIdRecord};
+use super::guarded_file::GuardedFile;
+use crate::codec::{self, CodecError, LogIdRecord, VoteRecord};
 use crate::faults::Fault;
-use crate::runtime::random_number;
 
-/// The name of the file, beside that of the tables.
-pub(super) const FILE_NAME: &str = "log.journal";
+use sector::{PAYLOAD_BYTES, RecordId, SECTOR_BYTES, Sector};
 
-/// Length of the file in bytes, for some two thousand registrations. Writers wait while the tables commit them.
-pub(crate) const JOURNAL_BYTES: usize = 512 << 10;
+/// The name of the file, next to that of the tables.
+pub(crate) const FILE_NAME: &str = "log.journal";
 
-/// Records begin at multiples of what a disk writes as a whole or not at all.
-const SECTOR_BYTES: usize = 512;
+/// Length of the file in bytes, for about two thousand registrations. Writers wait while the tables commit them.
+pub(super) const JOURNAL_BYTES: usize = 512 << 10;
 
-/// What the system's cache of files is made of.
+/// One in this many sectors is reserved for votes, so that a server with a full disk can still follow elections.
+const VOTE_RESERVE_DIVISOR: usize = 32;
+
+/// The unit of the operating system's file cache.
 const PAGE_BYTES: usize = 4096;
 
-/// In front of each record stands its length.
+/// Each record starts with its length.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// The encoded entries of a log, by their index.
+/// Encoded log entries with their indexes.
 pub(super) type EncodedEntries = Vec<(u64, Bytes)>;
 
-/// What the file begins with, so that one that was cut or replaced is noticed.
+/// Identifies one commit of one server's tables. It is stored in the tables and in the journal's header.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LogStamp {
+    pub(super) server: String,
+    /// Counts the commits of the tables, starting at 1.
+    pub(super) generation: u64,
+}
+
+/// The first sector of the file.
 #[derive(Debug, Serialize, Deserialize)]
-struct JournalHeader {
+pub(super) struct JournalHeader {
+    /// The commit that the journal follows.
+    pub(super) stamp: LogStamp,
     /// Length of the file in bytes.
-    length: u64,
+    length: usize,
 }
 
 /// What one write adds to the journal.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct JournalRecord {
-    /// The number of the filling.
-    filling: u64,
+    /// The last entry known to be committed, as a hint for the next start.
     pub(super) committed: Option<LogIdRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) vote: Option<VoteRecord>,
     pub(super) entries: EncodedEntries,
 }
 
-/// The file, and what the tables have not taken over yet.
+/// What was read from a journal.
+#[derive(Debug, Default)]
+pub(super) struct JournalContent {
+    /// The complete records, up to the end or up to the damage.
+    pub(super) records: Vec<JournalRecord>,
+    /// Set if acknowledged records may be missing.
+    pub(super) damage: Option<String>,
+}
+
+/// The open file, and the records that the tables do not have yet.
 #[derive(Debug)]
 pub(super) struct Journal {
-    file: Box<dyn StorageBackend>,
-    bytes_max: usize,
-    /// Where the next record begins.
+    file: GuardedFile,
+    header: JournalHeader,
+    /// The sector at which the next record starts.
     end: usize,
-    /// All records of this filling in one.
+    /// All records of this generation, merged.
     unstored: JournalRecord,
 }
 
 impl Journal {
-    /// Makes the file anew. Nothing that it holds may be needed. It counts as full until the tables know a filling.
-    pub(super) fn create(file: Box<dyn StorageBackend>, bytes_max: usize) -> Result<Self, io::Error> {
-        file.set_len(bytes_max as u64)?;
-        // Where something was written before, a sync need not change the file's metadata. Page by page, for Linux keeps what
-        // is written at once in one piece, and counts all of that as written at each change.
-        for page in (0..bytes_max).step_by(PAGE_BYTES) {
-            file.write(page as u64, &[0; PAGE_BYTES][..PAGE_BYTES.min(bytes_max - page)])?;
+    /// Formats the file, which must hold nothing that is still needed. It accepts no record before the next generation.
+    pub(super) fn create(file: GuardedFile, length: usize, stamp: LogStamp) -> Result<Self, io::Error> {
+        let header = JournalHeader { stamp, length };
+        let mut content = encode_header(&header)?;
+        let end = length / SECTOR_BYTES;
+        (1..end)
+            .for_each(|position| Sector { record: RecordId::default(), payload: &[] }.encode(position, &mut content));
+        file.set_len(length as u64)?;
+        // Page by page, because Linux caches one large write as one unit, and writes all of it back after each change.
+        for (page, offset) in content.chunks(PAGE_BYTES).zip((0..).step_by(PAGE_BYTES)) {
+            file.write(offset, page)?;
         }
-        let header = JournalHeader { length: bytes_max as u64 };
-        file.write(0, &encode_piece(&header, SECTOR_BYTES).map_err(io::Error::other)?)?;
         file.sync_data()?;
-        let unstored = JournalRecord { filling: random_number(), ..JournalRecord::default() };
-        Ok(Self { file, bytes_max, end: bytes_max, unstored })
+        Ok(Self { file, header, end, unstored: JournalRecord::default() })
     }
 
-    /// Writes entries durably, and the last committed position as a hint; `false` if there is no room for them.
-    pub(super) fn append(
-        &mut self,
-        entries: &EncodedEntries,
-        committed: Option<LogIdRecord>,
-    ) -> Result<bool, LogDatabaseError> {
-        let record = JournalRecord { filling: self.unstored.filling, committed, entries: entries.clone() };
-        let written = match encode_piece(&record, self.bytes_max.saturating_sub(self.end)) {
+    /// Writes a record durably. Returns `false` if it does not fit.
+    pub(super) fn append(&mut self, record: &JournalRecord) -> Result<bool, LogDatabaseError> {
+        let sectors = self.header.length / SECTOR_BYTES;
+        let usable = if record.vote.is_some() { sectors } else { sectors - sectors / VOTE_RESERVE_DIVISOR };
+        let id = RecordId { generation: self.header.stamp.generation, first_sector: self.end as u32 };
+        let encoded = match encode_record(record, id, usable.saturating_sub(self.end)) {
             Err(CodecError::TooLong(_)) => return Ok(false),
             encoded => encoded.map_err(|error| LogDatabaseError::from_codec(FILE_NAME, error))?,
         };
-        self.file.write(self.end as u64, &written)?;
+        self.file.write((self.end * SECTOR_BYTES) as u64, &encoded)?;
         if !Fault::SyncLeftOut.is_planted() {
             self.file.sync_data()?;
         }
-        self.end = (self.end + written.len()).next_multiple_of(SECTOR_BYTES);
-        self.unstored.committed = committed.or(self.unstored.committed);
-        self.unstored.entries.extend(record.entries);
+        self.end += encoded.len() / SECTOR_BYTES;
+        self.unstored.committed = record.committed.or(self.unstored.committed);
+        self.unstored.vote = record.vote.or(self.unstored.vote);
+        self.unstored.entries.extend_from_slice(&record.entries);
         Ok(true)
     }
 
-    /// What the tables have to take over.
+    /// Returns what the next commit of the tables must include.
     pub(super) fn unstored(&self) -> &JournalRecord {
         &self.unstored
     }
 
-    /// The number that the tables have to know when they have taken over this filling.
-    pub(super) fn next_filling(&self) -> u64 {
-        self.unstored.filling.wrapping_add(1)
+    /// Returns the stamp that the next commit of the tables must store.
+    pub(super) fn next_stamp(&self) -> LogStamp {
+        LogStamp { generation: self.header.stamp.generation + 1, ..self.header.stamp.clone() }
     }
 
-    /// Begins the next filling, now that the tables know its number.
-    pub(super) fn start_next_filling(&mut self) {
-        self.end = SECTOR_BYTES;
-        self.unstored = JournalRecord { filling: self.next_filling(), ..JournalRecord::default() };
+    /// Records durably that the tables have committed with [`Self::next_stamp`], and empties the journal.
+    pub(super) fn start_next_generation(&mut self) -> Result<(), io::Error> {
+        self.header.stamp = self.next_stamp();
+        (self.end, self.unstored) = (1, JournalRecord::default());
+        self.file.write(0, &encode_header(&self.header)?)?;
+        self.file.sync_data()
     }
 }
 
-/// The records of a filling, up to the first that was not written to its end: that one was never acknowledged.
-pub(super) fn read_records(file: &dyn StorageBackend, filling: u64) -> Result<Vec<JournalRecord>, LogDatabaseError> {
-    let damaged = |what: &str| LogDatabaseError::Damaged(format!("{FILE_NAME}, which has its newest entries, {what}"));
-    let mut content = vec![0; file.len()? as usize];
-    if content.is_empty() {
-        return Err(damaged("is missing"));
+/// Returns the header of a journal, or `None` if it is damaged or the file has another format.
+pub(super) fn read_header(file: &[u8]) -> Option<JournalHeader> {
+    decode_record(Sector::decode(0, file.get(..SECTOR_BYTES)?)?.payload).ok()
+}
+
+/// Returns the records that follow the commit with this stamp.
+pub(super) fn read_records(file: &[u8], stamp: &LogStamp) -> JournalContent {
+    let sectors = file.chunks(SECTOR_BYTES).enumerate().map(|(position, bytes)| Sector::decode(position, bytes));
+    let sectors: Vec<_> = sectors.collect();
+    let mut records = Vec::new();
+    let scanned = scan_records(&sectors, stamp.generation, &mut records);
+    JournalContent { records, damage: check_header(file, stamp).and(scanned).err() }
+}
+
+fn check_header(file: &[u8], stamp: &LogStamp) -> Result<(), String> {
+    match read_header(file) {
+        None if file.is_empty() => Err("it is missing or empty".to_owned()),
+        None => Err("its header is invalid".to_owned()),
+        Some(header) if header.stamp.server != stamp.server => {
+            Err(format!("it belongs to server {}", header.stamp.server))
+        }
+        Some(header) if header.length != file.len() => {
+            Err(format!("it has {} bytes instead of {}", file.len(), header.length))
+        }
+        // The header is one generation behind after a crash between the commit and the header's update.
+        Some(header) if header.stamp.generation + 1 < stamp.generation => Err("it is older than the log".to_owned()),
+        Some(_) => Ok(()),
     }
-    file.read(0, &mut content)?;
-    match read_piece::<JournalHeader>(&content, 0)? {
-        None => return Err(damaged("does not begin like a journal")),
-        Some((header, _)) if header.length != content.len() as u64 => return Err(damaged("is not whole")),
-        Some(_) => {}
+}
+
+/// Collects the complete records of a generation. Fails unless it is certain that no acknowledged record follows them.
+fn scan_records(
+    sectors: &[Option<Sector<'_>>],
+    generation: u64,
+    records: &mut Vec<JournalRecord>,
+) -> Result<(), String> {
+    let mut at = 1;
+    let last = loop {
+        let id = RecordId { generation, first_sector: at as u32 };
+        let Some(payload) = read_payload(sectors, id)? else { break id };
+        let offset = at * SECTOR_BYTES;
+        records.push(decode_record(&payload).map_err(|error| format!("the record at byte {offset}: {error}"))?);
+        at += payload.len() / PAYLOAD_BYTES;
+    };
+    let (unused, offset) = (sectors.get(at..).unwrap_or_default(), at * SECTOR_BYTES);
+    let mut written = unused.iter().flatten().filter(|sector| sector.record.generation == generation);
+    // A record is written only after the previous one is durable, so none can follow an incomplete one.
+    if written.clone().any(|sector| sector.record != last) {
+        return Err(format!("the record at byte {offset} is incomplete, but later ones exist"));
     }
-    let (mut records, mut at) = (Vec::new(), SECTOR_BYTES);
-    while let Some((record, end)) = read_record(&content, at, filling)? {
-        records.push(record);
-        at = end;
+    if written.next().is_some() {
+        tracing::warn!(file = FILE_NAME, offset, "discarded a torn write, which was never acknowledged");
     }
-    // A record is written when the one before it is safe, so none can follow one that is not whole.
-    for later in (at..content.len()).step_by(SECTOR_BYTES).skip(1) {
-        if read_record(&content, later, filling)?.is_some() {
-            return Err(damaged(&format!("is damaged at byte {at}")));
+    if unused.iter().any(Option::is_none) {
+        tracing::warn!(file = FILE_NAME, "found damage in unused sectors; no data was lost, but check the disk");
+    }
+    Ok(())
+}
+
+/// Returns the payload of all sectors of a record, or `None` if the record was not written completely.
+fn read_payload(sectors: &[Option<Sector<'_>>], id: RecordId) -> Result<Option<Vec<u8>>, String> {
+    let mut payload = Vec::new();
+    for (position, sector) in sectors.iter().enumerate().skip(id.first_sector as usize) {
+        let offset = position * SECTOR_BYTES;
+        let sector = sector.ok_or_else(|| format!("the checksum of the sector at byte {offset} does not match"))?;
+        if sector.record != id {
+            break;
+        }
+        payload.extend_from_slice(sector.payload);
+        if encoded_part(&payload).is_some() {
+            return Ok(Some(payload));
         }
     }
-    Ok(records)
+    Ok(None)
 }
 
-/// The record that begins at a place, if a whole one of this filling does, and where the next one would.
-fn read_record(content: &[u8], at: usize, filling: u64) -> Result<Option<(JournalRecord, usize)>, LogDatabaseError> {
-    let read = read_piece::<JournalRecord>(content, at)?;
-    Ok(read.filter(|(record, _)| record.filling == filling))
+fn encode_header(header: &JournalHeader) -> Result<Vec<u8>, io::Error> {
+    encode_record(header, RecordId::default(), 1).map_err(io::Error::other)
 }
 
-/// A value behind its length, together no longer than `bytes_max`.
-fn encode_piece<T: Serialize>(value: &T, bytes_max: usize) -> Result<Vec<u8>, CodecError> {
-    let encoded = codec::encode_within(value, bytes_max.saturating_sub(LENGTH_BYTES))?;
-    let length = u32::try_from(encoded.len()).map_err(|_| CodecError::TooLong(u32::MAX as usize))?;
-    Ok([&length.to_le_bytes(), encoded.as_slice()].concat())
-}
-
-/// The value that begins at a place, if a whole one does, and where the next one would.
-fn read_piece<T: DeserializeOwned>(content: &[u8], at: usize) -> Result<Option<(T, usize)>, LogDatabaseError> {
-    let Some((length, rest)) = content.get(at..).and_then(<[u8]>::split_first_chunk) else { return Ok(None) };
-    let length = u32::from_le_bytes(*length) as usize;
-    let Some(encoded) = rest.get(..length) else { return Ok(None) };
-    match codec::decode(encoded) {
-        Ok(value) => Ok(Some((value, (at + LENGTH_BYTES + length).next_multiple_of(SECTOR_BYTES)))),
-        Err(error) if error.is_newer() => Err(LogDatabaseError::from_codec(FILE_NAME, error)),
-        Err(_) => Ok(None),
+/// Encodes a value into at most `sectors_max` sectors.
+fn encode_record<T: Serialize>(value: &T, record: RecordId, sectors_max: usize) -> Result<Vec<u8>, CodecError> {
+    let encoded = codec::encode_within(value, (sectors_max * PAYLOAD_BYTES).saturating_sub(LENGTH_BYTES))?;
+    let prefixed = [&(encoded.len() as u32).to_le_bytes(), encoded.as_slice()].concat();
+    let mut sectors = Vec::with_capacity(prefixed.len().div_ceil(PAYLOAD_BYTES) * SECTOR_BYTES);
+    for (payload, position) in prefixed.chunks(PAYLOAD_BYTES).zip(record.first_sector as usize..) {
+        Sector { record, payload }.encode(position, &mut sectors);
     }
+    Ok(sectors)
+}
+
+fn decode_record<T: DeserializeOwned>(payload: &[u8]) -> Result<T, CodecError> {
+    codec::decode(encoded_part(payload).ok_or(CodecError::Truncated(payload.len()))?)
+}
+
+/// Strips the length prefix and the padding. Returns `None` if the payload is shorter than its prefix says.
+fn encoded_part(payload: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = payload.split_first_chunk()?;
+    rest.get(..u32::from_le_bytes(*length) as usize)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use redb::backends::InMemoryBackend;
-
+    use super::super::test_file::TestFile;
     use super::*;
 
-    /// A disk that outlives its journal.
-    #[derive(Debug, Clone, Default)]
-    struct SharedFile(Arc<InMemoryBackend>);
+    const SECTORS: usize = VOTE_RESERVE_DIVISOR;
 
-    impl StorageBackend for SharedFile {
-        fn len(&self) -> Result<u64, io::Error> {
-            self.0.len()
-        }
-
-        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-            self.0.read(offset, out)
-        }
-
-        fn set_len(&self, len: u64) -> Result<(), io::Error> {
-            self.0.set_len(len)
-        }
-
-        fn sync_data(&self) -> Result<(), io::Error> {
-            self.0.sync_data()
-        }
-
-        fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
-            self.0.write(offset, data)
-        }
+    fn stamp(generation: u64) -> LogStamp {
+        LogStamp { server: "one".into(), generation }
     }
 
-    fn entry(index: u64) -> EncodedEntries {
-        vec![(index, vec![7; 300].into())]
+    /// A record of three sectors.
+    fn record(index: u64) -> JournalRecord {
+        JournalRecord { entries: vec![(index, vec![7; 2 * SECTOR_BYTES].into())], ..JournalRecord::default() }
     }
 
-    fn indexes(file: &SharedFile, filling: u64) -> Result<Vec<u64>, String> {
-        let records = read_records(file, filling).map_err(|error| error.to_string())?;
-        Ok(records.iter().flat_map(|record| &record.entries).map(|(index, _)| *index).collect())
+    /// A journal of generation 2 with this many records.
+    fn journal_with(count: u64) -> (Journal, TestFile) {
+        let stored = TestFile::default();
+        let file = GuardedFile::inspect(stored.clone());
+        file.accept().unwrap();
+        let mut journal = Journal::create(file, SECTORS * SECTOR_BYTES, stamp(1)).unwrap();
+        assert!(!journal.append(&record(0)).unwrap(), "the tables do not refer to the journal yet");
+        journal.start_next_generation().unwrap();
+        assert!((0..count).all(|index| journal.append(&record(index)).unwrap()));
+        (journal, stored)
+    }
+
+    fn indexes(file: &[u8], stamp: &LogStamp) -> Result<Vec<u64>, String> {
+        let JournalContent { records, damage } = read_records(file, stamp);
+        damage.map_or_else(|| Ok(records.iter().flat_map(|record| &record.entries).map(|it| it.0).collect()), Err)
     }
 
     #[test]
-    fn a_filling_is_read_back_up_to_what_was_never_acknowledged() {
-        let file = SharedFile::default();
-        let mut journal = Journal::create(Box::new(file.clone()), 5 * SECTOR_BYTES).unwrap();
-        assert!(!journal.append(&entry(0), None).unwrap(), "the tables know no filling yet");
-        let (first, second) = (journal.next_filling(), journal.next_filling().wrapping_add(1));
-        journal.start_next_filling();
-        for index in 0..4 {
-            assert!(journal.append(&entry(index), None).unwrap());
+    fn only_records_of_the_current_generation_are_read() {
+        let (mut journal, file) = journal_with(3);
+        assert_eq!(indexes(&file.content(), &stamp(2)), Ok(vec![0, 1, 2]));
+        assert_eq!(indexes(&file.content(), &stamp(3)), Ok(vec![]), "a crash before the header was updated");
+        journal.start_next_generation().unwrap();
+        assert!(journal.append(&record(3)).unwrap());
+        assert_eq!(indexes(&file.content(), &stamp(3)), Ok(vec![3]));
+    }
+
+    #[test]
+    fn a_full_journal_still_accepts_a_vote() {
+        let (mut journal, _) = journal_with(10);
+        assert!(!journal.append(&JournalRecord::default()).unwrap());
+        let vote = Some(VoteRecord::from(&crate::types::Vote::new(3, 1)));
+        assert!(journal.append(&JournalRecord { vote, ..JournalRecord::default() }).unwrap());
+        assert_eq!((journal.unstored().entries.len(), journal.unstored().vote), (10, vote));
+    }
+
+    #[test]
+    fn every_torn_write_is_discarded() {
+        let (before, after) = (journal_with(1).1.content(), journal_with(2).1.content());
+        for written in 0..0b111 {
+            let mut torn = before.clone();
+            for sector in (0..3).filter(|sector| written >> sector & 1 == 1) {
+                let bytes = (4 + sector) * SECTOR_BYTES..(5 + sector) * SECTOR_BYTES;
+                torn[bytes.clone()].copy_from_slice(&after[bytes]);
+            }
+            assert_eq!(indexes(&torn, &stamp(2)), Ok(vec![0]), "sectors {written:03b}");
         }
-        assert!(!journal.append(&entry(4), None).unwrap(), "it is full");
-        assert_eq!(journal.unstored().entries.len(), 4);
-        assert_eq!((indexes(&file, first), indexes(&file, second)), (Ok(vec![0, 1, 2, 3]), Ok(vec![])));
-
-        journal.start_next_filling();
-        assert!(journal.append(&entry(4), None).unwrap() && journal.append(&entry(5), None).unwrap());
-        assert_eq!(indexes(&file, second), Ok(vec![4, 5]), "what is left of the first filling means nothing");
-        file.write(2 * SECTOR_BYTES as u64 + 100, &[0]).unwrap();
-        assert_eq!(indexes(&file, second), Ok(vec![4]), "the power may have failed in the middle of the last record");
-        file.write(SECTOR_BYTES as u64 + 100, &[0]).unwrap();
-        assert_eq!(indexes(&file, second), Ok(vec![]));
     }
 
     #[test]
-    fn no_client_can_know_the_next_filling() {
-        let next = || Journal::create(Box::new(SharedFile::default()), 2 * SECTOR_BYTES).unwrap().next_filling();
-        assert_ne!(next(), next());
+    fn every_flipped_bit_up_to_the_end_of_the_records_is_damage() {
+        let whole = journal_with(2).1.content();
+        // The sector after the last record shows that there is no further one.
+        let needed = (1 + 2 * 3 + 1) * SECTOR_BYTES;
+        for at in 0..needed + SECTOR_BYTES {
+            let mut flipped = whole.clone();
+            flipped[at] ^= 1 << (at % 8);
+            assert_eq!(indexes(&flipped, &stamp(2)).ok(), (at >= needed).then(|| vec![0, 1]), "byte {at}");
+        }
     }
 
     #[test]
-    fn damage_in_front_of_a_whole_record_and_a_cut_or_lost_file_are_noticed() {
-        let file = SharedFile::default();
-        assert!(indexes(&file, 1).unwrap_err().contains("is missing"));
-        let mut journal = Journal::create(Box::new(file.clone()), 5 * SECTOR_BYTES).unwrap();
-        let filling = journal.next_filling();
-        journal.start_next_filling();
-        assert!(journal.append(&entry(0), None).unwrap() && journal.append(&entry(1), None).unwrap());
-        file.write(SECTOR_BYTES as u64 + 100, &[0]).unwrap();
-        assert!(indexes(&file, filling).unwrap_err().contains("damaged at byte 512"));
-        file.set_len(4 * SECTOR_BYTES as u64).unwrap();
-        assert!(indexes(&file, 1).unwrap_err().contains("is not whole"));
-        file.write(0, &[0; SECTOR_BYTES]).unwrap();
-        assert!(indexes(&file, 1).unwrap_err().contains("does not begin like a journal"));
+    fn a_zeroed_truncated_foreign_or_outdated_journal_is_damage() {
+        let whole = journal_with(3).1.content();
+        let check = |file: &[u8], stamp: LogStamp, expected: &str| {
+            let damage = indexes(file, &stamp).unwrap_err();
+            assert!(damage.contains(expected), "{damage}");
+        };
+        let replaced = |sector: usize, with: &[u8]| {
+            let mut file = whole.clone();
+            file[sector * SECTOR_BYTES..][..with.len()].copy_from_slice(with);
+            file
+        };
+        check(&[], stamp(2), "missing");
+        check(&whole[..20 * SECTOR_BYTES], stamp(2), "bytes instead of");
+        check(&whole, LogStamp { server: "two".into(), generation: 2 }, "belongs to server one");
+        check(&whole, stamp(4), "older than the log");
+        check(&replaced(4, &[0; (SECTORS - 4) * SECTOR_BYTES]), stamp(2), "checksum");
+        check(&replaced(7, &whole[SECTOR_BYTES..2 * SECTOR_BYTES]), stamp(2), "checksum");
+        let never_written = &journal_with(0).1.content()[4 * SECTOR_BYTES..7 * SECTOR_BYTES];
+        check(&replaced(4, never_written), stamp(2), "later ones exist");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::entry_sizes::EntrySizes;
+use super::status::LogStatus;
 use crate::types::{Entry, LogId, Vote};
 
 /// Entries held although they are on the disk, so that applying and replicating them reads no disk. Commands are
@@ -16,6 +17,8 @@ pub(super) const BYTES_MAX: u64 = 16 << 20;
 /// What a log holds, with its newest entries.
 #[derive(Debug)]
 pub(crate) struct LogTail {
+    /// The status when the log was opened.
+    pub(crate) status: LogStatus,
     pub(crate) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     /// The last entry removed from the front.

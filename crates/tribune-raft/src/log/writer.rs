@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::LogFailure;
 use super::database::{LogCommit, LogDatabase, LogDatabaseError, PURGED_ENTRIES_MAX};
 use super::growth::LogGrowth;
+use super::status::LogStatus;
 use super::tail::LogTail;
 use crate::blocking_pool::BlockingPool;
 use crate::telemetry::log_writes::AppendMetrics;
@@ -31,6 +32,7 @@ pub(super) type JobOutcomeSender = oneshot::Sender<Result<(), io::Error>>;
 pub(super) enum LogWriteJob {
     Append(Vec<Entry>, IOFlushed<TypeConfig>),
     Vote(Vote, JobOutcomeSender),
+    Status(LogStatus, JobOutcomeSender),
     /// Remove the entry with this index and all behind it.
     Truncate(u64, JobOutcomeSender),
     /// Remove all entries up to this one. Of a long log the rest goes with the next commits.
@@ -191,7 +193,11 @@ impl LogWriterLoop {
                 }
                 LogWriteJob::Truncate(first_removed, _) => tail.sizes.truncate(*first_removed),
                 LogWriteJob::Purge(upto, _) => tail.sizes.purge(upto.index),
-                LogWriteJob::Vote(..) | LogWriteJob::Committed(_) | LogWriteJob::Compact | LogWriteJob::Close => {}
+                LogWriteJob::Vote(..)
+                | LogWriteJob::Status(..)
+                | LogWriteJob::Committed(_)
+                | LogWriteJob::Compact
+                | LogWriteJob::Close => {}
             }
         }
         if done.is_stored {
@@ -203,6 +209,11 @@ impl LogWriterLoop {
 }
 
 impl LogWriteJob {
+    /// Returns whether the job can be written without a commit of the tables.
+    pub(super) fn fits_journal(&self) -> bool {
+        matches!(self, Self::Append(..) | Self::Vote(..) | Self::Committed(_))
+    }
+
     fn entry_count(&self) -> usize {
         match self {
             Self::Append(entries, _) => entries.len(),
@@ -217,7 +228,7 @@ impl LogWriteJob {
         };
         match self {
             Self::Append(_, callback) => callback.io_completed(outcome),
-            Self::Vote(_, done) | Self::Truncate(_, done) | Self::Purge(_, done) => {
+            Self::Vote(_, done) | Self::Status(_, done) | Self::Truncate(_, done) | Self::Purge(_, done) => {
                 // Whoever asked may have gone.
                 let _ = done.send(outcome);
             }

@@ -17,7 +17,8 @@ use crate::wire::{AskLeaderCall, AskLeaderReply};
 /// Answers the questions that servers put to their leader.
 #[async_trait]
 pub trait LeaderService: Send + Sync {
-    /// The answer. Only called on a leader that has applied all that was acknowledged before its election.
+    /// Returns the answer. It is called only after a quorum has confirmed, since the question arrived, that this server leads.
+    /// [`Replica::state`] then holds everything that was acknowledged before the question.
     async fn ask(&self, question: Bytes) -> Result<Bytes, String>;
 }
 
@@ -54,11 +55,20 @@ impl Replica {
         }
     }
 
+    /// Returns whether a quorum confirms that this server leads, once it has applied everything committed before.
+    pub(crate) async fn confirm_leadership(&self) -> bool {
+        let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
+        match self.read_index_for_others(true).await {
+            ReadIndexOutcome::From(index) => self.wait_applied(index, deadline).await.is_ok(),
+            ReadIndexOutcome::NoLeader | ReadIndexOutcome::Stopped => false,
+        }
+    }
+
     /// Answers a question, if this server leads for certain and knows all that was acknowledged before.
     pub(super) async fn answer_as_leader(&self, question: Bytes) -> AskLeaderReply {
         let Some(service) = self.0.leader_service.get() else { return AskLeaderReply::NotLeader };
         let leads = matches!(self.watch_leadership().current_role(), RaftRole::Leader { .. })
-            && matches!(self.read_index_as_leader(false).await, ReadIndexOutcome::From(_));
+            && self.confirm_leadership().await;
         if !leads {
             return AskLeaderReply::NotLeader;
         }

@@ -1,6 +1,6 @@
 //! Background tasks of a replica: it purges the log, takes snapshots when the log has grown, and drops incoming
 //! snapshots that have stalled. A server without data notices when it has caught up. The leader compares the servers'
-//! states, and transfers leadership when its disk is full.
+//! states, refills lost logs, and transfers leadership when its disk is full.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -14,6 +14,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tribune_core::ReadConsistency;
 
+use super::log_recovery::run_log_recovery;
+use super::refill::serve_refill_requests;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
 use crate::config::ServerInfo;
@@ -51,9 +53,11 @@ impl RaftBackgroundTasks {
         let (inner, growth) = (Arc::downgrade(&replica.0), replica.0.log.growth());
         let (servers, applied_term) = (replica.0.raft.server_metrics(), replica.0.applied_term.clone());
         let elections = count_elections(servers, applied_term, replica.0.log.leads());
+        let recovery = run_log_recovery(inner.clone(), replica.watch_log_recovery());
+        let refills = serve_refill_requests(inner.clone(), replica.0.network.lost_logs.clone());
         *self.0.lock() = Some(tokio::spawn(async move {
-            let rounds =
-                async { tokio::join!(wait_until_readable(inner.clone()), run_maintenance(inner.clone()), elections) };
+            let (readable, maintenance) = (wait_until_readable(inner.clone()), run_maintenance(inner.clone()));
+            let rounds = async { tokio::join!(readable, maintenance, elections, recovery, refills) };
             tokio::select! {
                 biased;
                 _ = rounds => {}

@@ -33,7 +33,9 @@ impl Replica {
         let asked = others.iter().map(|server| client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until));
         let (own, others) = future::join(self.current_vote(), future::join_all(asked)).await;
         let (own, committed) = own.ok()?;
-        let follows = |answer: Result<CurrentVoteReply, CallError>| answer.is_ok_and(|answer| answer.vote == vote);
+        let follows = |answer: Result<CurrentVoteReply, CallError>| {
+            answer.is_ok_and(|answer| answer.vote == vote && !answer.is_recovering)
+        };
         (own == vote && others.into_iter().all(follows)).then_some(committed)
     }
 

@@ -9,7 +9,9 @@ use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::raft::ClientWriteResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
-use tribune_core::{Authority, CallError, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal};
+use tribune_core::{
+    Authority, CallError, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
+};
 
 use super::Replica;
 use crate::codec::{self, CodecError};
@@ -44,8 +46,8 @@ pub(super) enum ProposeAttempt {
 impl Replica {
     /// Proposes a change and waits until it is committed, durable and applied here.
     ///
-    /// A change that would change nothing or be refused does not enter the log: that is decided by a state as new as
-    /// the leader's. Every error but `Unknown` means that nothing was written.
+    /// A change that would change nothing or be refused does not enter the log: that is decided by a state that a
+    /// quorum has confirmed. Every error but `Unknown` means that nothing was written.
     pub async fn propose(&self, authority: &Authority, command: Command) -> Result<CommandOutcome, Error> {
         self.propose_in_term(None, authority, command).await
     }
@@ -69,10 +71,7 @@ impl Replica {
         command: Command,
     ) -> BoxFuture<'a, Result<CommandOutcome, Error>> {
         Box::pin(async move {
-            if let Some(refusal) = self.permit(authority, &command).await? {
-                return Ok(CommandOutcome::Refused(refusal));
-            }
-            if let Some(outcome) = self.preview_outcome(&command).await? {
+            if let Some(outcome) = self.outcome_without_log(authority, &command).await? {
                 return Ok(outcome);
             }
             self.check_running()?;
@@ -92,17 +91,28 @@ impl Replica {
         })
     }
 
-    /// Refuses what the caller may not have written. A caller with a token is judged by what the command would replace,
-    /// for which the state must be as new as the leader's; what it refers to and they may not see is refused as if it were
-    /// not there.
-    async fn permit(&self, authority: &Authority, command: &Command) -> Result<Option<CommandRefusal>, Error> {
-        let is_limited = matches!(authority, Authority::Token(_));
-        let state = match is_limited && command.is_judged_by_state() {
-            true => self.read(ReadConsistency::Default).await?,
-            false => self.state(),
+    /// Returns the outcome of a command that is denied, refused or a no-op, and `None` for one that must be written.
+    ///
+    /// Most commands change something, so an unconfirmed state is tried first. It can only send a command to the log, though.
+    /// Any other outcome is decided again on a confirmed state, because a lease can be wrong.
+    async fn outcome_without_log(
+        &self,
+        authority: &Authority,
+        command: &Command,
+    ) -> Result<Option<CommandOutcome>, Error> {
+        // A token's permission may depend on what the command replaces.
+        let is_permitted_by_state = matches!(authority, Authority::Token(_)) && command.is_judged_by_state();
+        let state = if is_permitted_by_state { self.read(ReadConsistency::Default).await? } else { self.state() };
+        let outcome = match preview_outcome(&state, authority, command) {
+            Ok(None) => return Ok(None),
+            Err(denied) if !is_permitted_by_state => return Err(denied),
+            outcome => outcome,
         };
-        state.permit(authority, command).map_err(Error::Denied)?;
-        Ok(state.refuse_unseen(authority, command))
+        let confirmed = match Fault::WriteDecidedByLease.is_planted() {
+            true => self.read(ReadConsistency::Default).await?,
+            false => self.confirmed_state().await?,
+        };
+        if Arc::ptr_eq(&state, &confirmed) { outcome } else { preview_outcome(&confirmed, authority, command) }
     }
 
     /// Waits until a write is in this server's state, and says whether it is. A server whose disk is full takes no
@@ -114,17 +124,6 @@ impl Replica {
         let has_room = self.0.space.as_ref().is_none_or(|space| space.check_for_entries(0).is_ok());
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
         has_room && self.wait_applied(index, deadline).await.is_ok()
-    }
-
-    /// The outcome, when it is certain that the state would stay as it is. Most proposals do change something, so this
-    /// server's own state is tried first, and the leader is only asked when that would not change.
-    async fn preview_outcome(&self, command: &Command) -> Result<Option<CommandOutcome>, Error> {
-        let state = self.state();
-        if state.is_certain_change(command) || state.preview(command).is_change() {
-            return Ok(None);
-        }
-        let state = self.read(ReadConsistency::Default).await?;
-        Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
     }
 
     /// Writes through the leader's log, on this server or another, or only as the leader of `term`; gives the index of
@@ -281,6 +280,19 @@ impl Replica {
     fn check_running(&self) -> Result<(), Error> {
         if self.has_stopped() { Err(self.stopped_error()) } else { Ok(()) }
     }
+}
+
+/// Returns the outcome of a command that would leave `state` unchanged, or `None` if it must be written. What the command
+/// refers to and the caller may not see is refused as if it did not exist.
+fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> Result<Option<CommandOutcome>, Error> {
+    state.permit(authority, command).map_err(Error::Denied)?;
+    if let Some(refusal) = state.refuse_unseen(authority, command) {
+        return Ok(Some(CommandOutcome::Refused(refusal)));
+    }
+    if state.is_certain_change(command) {
+        return Ok(None);
+    }
+    Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
 }
 
 /// The term whose leader alone may propose this.

@@ -50,28 +50,34 @@ impl Replica {
             return Ok(state);
         }
         if consistency == ReadConsistency::Consistent {
-            return Box::pin(self.read_confirmed()).await;
+            return Box::pin(self.read_consistent()).await;
         }
-        if self.can_read_locally(consistency) || Fault::StaleServedAsDefault.is_planted() {
+        if self.can_read_locally(false) || Fault::StaleServedAsDefault.is_planted() {
             return Ok(self.state());
         }
         // In a box, so that the futures of reads that need not wait are small.
-        Box::pin(self.read_after_asking(consistency)).await
+        Box::pin(self.read_after_asking(false)).await
+    }
+
+    /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a clock.
+    ///
+    /// Whatever decides the outcome of a write without the log must use this: a no-op, a rejection, a session renewal.
+    pub async fn confirmed_state(&self) -> Result<Arc<State>, Error> {
+        if self.can_read_locally(true) {
+            return Ok(self.state());
+        }
+        Box::pin(self.read_after_asking(true)).await
     }
 
     /// A consistent read, timed as Consul times it.
-    async fn read_confirmed(&self) -> Result<Arc<State>, Error> {
+    async fn read_consistent(&self) -> Result<Arc<State>, Error> {
         let begun = Instant::now();
-        let state = match self.can_read_locally(ReadConsistency::Consistent) {
-            true => Ok(self.state()),
-            false => self.read_after_asking(ReadConsistency::Consistent).await,
-        };
+        let state = self.confirmed_state().await;
         metrics::histogram!("rpc.consistentRead").record(begun.elapsed().as_secs_f64() * 1e3);
         state
     }
 
-    async fn read_after_asking(&self, consistency: ReadConsistency) -> Result<Arc<State>, Error> {
-        let confirmed = consistency == ReadConsistency::Consistent;
+    async fn read_after_asking(&self, confirmed: bool) -> Result<Arc<State>, Error> {
         let questions = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
         loop {
@@ -107,32 +113,27 @@ impl Replica {
 
     /// The same for another server's request: those of all servers share one round to the majority.
     pub(super) async fn read_index_for_others(&self, confirmed: bool) -> ReadIndexOutcome {
-        match confirmed {
-            true => self.0.quorum_reads_for_others.next_answer(|| self.read_index_as_leader(true)).await,
-            false => self.read_index_as_leader(false).await,
+        match self.is_certain_leader(confirmed) {
+            true => ReadIndexOutcome::From(self.0.network.visible_index.get()),
+            false => self.0.quorum_reads_for_others.next_answer(|| self.read_index_as_leader(true)).await,
         }
     }
 
-    /// The same on the leader.
-    ///
-    /// With a valid lease it need not ask openraft: all that was acknowledged before the request, here or on another
-    /// server, has been published here by then, so the applied index is high enough. It is read after the lease was
-    /// checked and may only be later than needed.
-    pub(super) async fn read_index_as_leader(&self, confirmed: bool) -> ReadIndexOutcome {
+    /// The same on the leader. Without a valid lease it asks a quorum, even if `confirmed` is false.
+    async fn read_index_as_leader(&self, confirmed: bool) -> ReadIndexOutcome {
         // openraft logs an error when it is asked after its end.
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
         let unasked = Fault::ConfirmationLeftOut.is_planted() && self.is_leader_now();
-        if unasked || (!confirmed && self.can_read_locally(ReadConsistency::Default)) {
-            return ReadIndexOutcome::From(*self.0.applied.borrow());
+        if unasked || self.is_certain_leader(confirmed) {
+            return ReadIndexOutcome::From(self.0.network.visible_index.get());
         }
         metrics::counter!("raft.verify_leader").increment(1);
-        if confirmed && let Some(index) = self.confirmed_read_index().await {
+        if let Some(index) = self.confirmed_read_index().await {
             return ReadIndexOutcome::From(index);
         }
-        let policy = if confirmed { ReadPolicy::ReadIndex } else { ReadPolicy::LeaseRead };
-        match self.0.raft.get_read_linearizer(policy).await {
+        match self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => ReadIndexOutcome::From(linearizer.read_log_id().index()),
             Err(RaftError::Fatal(_)) => ReadIndexOutcome::Stopped,
             Err(RaftError::APIError(_)) => ReadIndexOutcome::NoLeader,
@@ -150,24 +151,28 @@ impl Replica {
         }
     }
 
-    /// Whether this server's state is new enough without asking others: it leads, has applied an entry of its own term,
-    /// and its lease is valid, or nobody else could lead.
+    /// Returns whether this server's state is recent enough without waiting for anything.
+    fn can_read_locally(&self, confirmed: bool) -> bool {
+        self.is_certain_leader(confirmed)
+            && (self.0.network.visible_index.get() <= *self.0.applied.borrow() || Fault::LeaderReadsBehind.is_planted())
+    }
+
+    /// Returns whether this server leads, has applied an entry of its own term, and knows without asking that no later
+    /// leader exists: it is the only voter, or `confirmed` is false and its lease is valid.
     ///
-    /// Everything acknowledged before the call is in the state by then, since proposers are answered after the
-    /// state is published; and no other leader can have acknowledged anything while the lease is valid.
-    fn can_read_locally(&self, consistency: ReadConsistency) -> bool {
+    /// Everything that was acknowledged or read before the call is then at or below the visible index.
+    fn is_certain_leader(&self, confirmed: bool) -> bool {
         let metrics = self.0.metrics.borrow_watched();
         leads_in_own_term(&metrics)
             && (self.0.revoked_lease_term.load(Ordering::SeqCst) < metrics.current_term
                 || Fault::LeaseKeptInTransfer.is_planted())
-            && (self.is_sole_voter(&metrics)
-                || (consistency == ReadConsistency::Default && self.is_lease_valid(&metrics)))
+            && (self.is_sole_voter(&metrics) || (!confirmed && self.is_lease_valid(&metrics)))
     }
 
     /// The metrics may be one update behind openraft and are never ahead of it, so this errs on the safe side.
     fn is_lease_valid(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let acknowledged = metrics.last_quorum_acked.as_ref();
-        acknowledged.is_some_and(|at| at.elapsed() < self.0.config.election_timeout_min)
+        acknowledged.is_some_and(|at| self.0.lease_clock.measure(at.elapsed()) < self.0.config.election_timeout_min)
             || Fault::LeaseWithoutEnd.is_planted()
     }
 

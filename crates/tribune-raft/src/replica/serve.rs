@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use super::Replica;
 use super::propose::ProposeAttempt;
 use super::read::ReadIndexOutcome;
-use crate::codec::{self, CodecError, EntryRecord, LogIdRecord};
+use crate::codec::{self, CodecError, EntryRecord, LogIdRecord, VoteRecord};
 use crate::disk_space::DiskSpace;
 use crate::error::Error;
 use crate::snapshot::ReceivedSnapshot;
@@ -54,6 +54,12 @@ impl From<CodecError> for ServeError {
     }
 }
 
+impl From<std::io::Error> for ServeError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Stopped(error.to_string())
+    }
+}
+
 impl Replica {
     /// Answers a call that another server made through its [`crate::RaftTransport`].
     pub async fn serve(&self, method: RaftMethod, body: Bytes) -> Result<Bytes, ServeError> {
@@ -76,8 +82,9 @@ impl Replica {
                 RaftMethod::ReadIndex => encode_reply(&self.serve_read_index(&body).await?),
                 RaftMethod::CurrentVote => {
                     self.open_envelope::<CurrentVoteCall>(&body)?;
+                    let is_recovering = !self.0.recovery.is_complete() || self.0.log.is_blank();
                     let (vote, _) = self.current_vote().await.map_err(|error| self.stopped_serve_error(&error))?;
-                    encode_reply(&CurrentVoteReply { vote })
+                    encode_reply(&CurrentVoteReply { vote, is_recovering })
                 }
                 RaftMethod::AskLeader => {
                     let AskLeaderCall { question } = self.open_envelope(&body)?.payload;
@@ -110,10 +117,11 @@ impl Replica {
         Ok(envelope)
     }
 
-    /// The same for calls that write to the log or the vote: from then on this server belongs to the cluster.
-    async fn open_to_write<T: DeserializeOwned>(&self, body: &[u8]) -> Result<RaftEnvelope<T>, ServeError> {
+    /// The same for a leader's requests: from then on this server belongs to the leader's cluster.
+    async fn open_from_leader<T: DeserializeOwned>(&self, body: &[u8]) -> Result<RaftEnvelope<T>, ServeError> {
         let envelope = self.open_envelope::<T>(body)?;
-        self.join_cluster(&envelope.cluster).await.map_err(|error| ServeError::Stopped(error.to_string()))?;
+        self.mark_blank_log_lost().await?;
+        self.join_cluster(&envelope.cluster).await?;
         Ok(envelope)
     }
 
@@ -127,47 +135,59 @@ impl Replica {
     }
 
     async fn serve_append(&self, body: &[u8]) -> Result<AppendEntriesReply, ServeError> {
-        let AppendEntriesCall { vote, previous, entries, commit } =
-            self.open_to_write::<AppendEntriesCall>(body).await?.payload;
-        if !entries.is_empty() {
+        let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
+        let AppendEntriesCall { vote, to_voter, was_acknowledged, refill, .. } = call;
+        if let Some(request) = self.request_refill(to_voter).filter(|_| refill.is_none()) {
+            return Ok(self.vote_superseding(vote.into()).map_or(request, AppendEntriesReply::HigherVote));
+        }
+        if !call.entries.is_empty() {
             self.require_disk_space(|space| space.check_for_entries(body.len()))?;
         }
-        let entries: Result<Vec<Entry>, CodecError> = entries.into_iter().map(EntryRecord::into_entry).collect();
         let request = AppendEntriesRequest {
             vote: vote.into(),
-            prev_log_id: previous.map(Into::into),
-            entries: entries?,
-            leader_commit: commit.map(Into::into),
+            prev_log_id: call.previous.map(Into::into),
+            entries: call.entries.into_iter().map(EntryRecord::into_entry).collect::<Result<Vec<Entry>, _>>()?,
+            leader_commit: call.commit.map(Into::into),
         };
+        let last = request.entries.last().map(|entry: &Entry| (&entry.log_id).into()).or(call.previous);
         let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.0.leader_contact.record_contact();
         }
         Ok(match response {
-            AppendEntriesResponse::Success => AppendEntriesReply::All,
+            AppendEntriesResponse::Success => {
+                if let Some(refill) = refill {
+                    self.advance_refill(vote, refill, last).await?;
+                }
+                AppendEntriesReply::All
+            }
             AppendEntriesResponse::PartialSuccess(last) => AppendEntriesReply::UpTo(last.as_ref().map(Into::into)),
+            AppendEntriesResponse::Conflict if to_voter && was_acknowledged => {
+                self.mark_reverted_log_lost().await?;
+                self.request_refill(to_voter).unwrap_or(AppendEntriesReply::Conflict)
+            }
             AppendEntriesResponse::Conflict => AppendEntriesReply::Conflict,
             AppendEntriesResponse::HigherVote(vote) => AppendEntriesReply::HigherVote((&vote).into()),
         })
     }
 
+    /// Returns this server's vote if it shows that `leader` has been replaced.
+    fn vote_superseding(&self, leader: Vote) -> Option<VoteRecord> {
+        let own = self.0.raft.server_metrics().borrow_watched().vote;
+        // Votes are only partially ordered.
+        (!matches!(leader.partial_cmp(&own), Some(Ordering::Greater | Ordering::Equal))).then(|| (&own).into())
+    }
+
     async fn serve_vote(&self, body: &[u8], is_pre_vote: bool) -> Result<VoteReply, ServeError> {
-        let RaftEnvelope { from, payload: VoteCall { vote, last, transfer }, .. } = match is_pre_vote {
-            true => self.open_envelope::<VoteCall>(body)?,
-            false => self.open_to_write::<VoteCall>(body).await?,
-        };
-        // A server without data may have confirmed entries that the candidate lacks, unless the candidate is only
-        // bootstrapping the cluster.
-        if self.has_no_data() && last.as_ref().is_some_and(|last| last.index > 0) {
-            self.0.client.report_throttled(&from, || {
-                tracing::warn!(
-                    candidate = %from,
-                    "this server has no data and grants no vote before a leader has sent it the log"
-                );
-            });
+        let RaftEnvelope { cluster, payload: call, .. } = self.open_envelope::<VoteCall>(body)?;
+        if !self.may_vote(&call) {
             let own = self.0.metrics.borrow_watched().vote;
             return Ok(VoteReply { vote: (&own).into(), granted: false, last: None });
         }
+        if !is_pre_vote {
+            self.join_cluster(&cluster).await?;
+        }
+        let VoteCall { vote, last, transfer } = call;
         let mut request = VoteRequest::<TypeConfig>::new(vote.into(), last.map(Into::into));
         request.leadership_transfer = transfer;
         let response = match is_pre_vote {
@@ -182,14 +202,24 @@ impl Replica {
         })
     }
 
-    /// Whether this server has neither a log nor a stored vote.
-    fn has_no_data(&self) -> bool {
-        let metrics = self.0.metrics.borrow_watched();
-        metrics.current_term == 0 && metrics.last_log_index.is_none()
+    /// Returns whether this server remembers enough to consider a candidate. See [`super::log_recovery`].
+    fn may_vote(&self, candidate: &VoteCall) -> bool {
+        let is_bootstrap = candidate.last.is_none_or(|last| last.index == 0);
+        if !self.0.recovery.is_complete() || (self.0.log.is_blank() && !is_bootstrap) {
+            self.0.client.report_throttled(&self.0.config.server.id, || {
+                tracing::warn!("rejected a vote request because this server has no complete raft log");
+            });
+            return false;
+        }
+        // A leader gives up its lease before it transfers leadership.
+        candidate.transfer || !self.0.recovery.is_within_old_lease()
     }
 
     async fn serve_transfer(&self, body: &[u8]) -> Result<TransferLeaderReply, ServeError> {
-        let TransferLeaderCall { vote, to, last } = self.open_to_write::<TransferLeaderCall>(body).await?.payload;
+        let TransferLeaderCall { vote, to, last } = self.open_from_leader::<TransferLeaderCall>(body).await?.payload;
+        if !self.0.recovery.is_complete() {
+            return Ok(TransferLeaderReply::Behind(None));
+        }
         let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
         let taken =
             self.0.raft.handle_transfer_leader(request).await.map_err(|error| self.stopped_serve_error(&error))?;
@@ -203,12 +233,10 @@ impl Replica {
     }
 
     async fn serve_snapshot(&self, body: &[u8]) -> Result<SnapshotChunkReply, ServeError> {
-        let RaftEnvelope { from, payload: piece, .. } = self.open_to_write::<SnapshotChunkCall>(body).await?;
+        let RaftEnvelope { from, payload: piece, .. } = self.open_from_leader::<SnapshotChunkCall>(body).await?;
         let vote: Vote = piece.vote.into();
-        let known = self.0.raft.server_metrics().borrow_watched().vote;
-        // Votes are only partially ordered; one that is not at least as high as ours is that of a former leader.
-        if !matches!(vote.partial_cmp(&known), Some(Ordering::Greater | Ordering::Equal)) {
-            return Ok(SnapshotChunkReply::HigherVote((&known).into()));
+        if let Some(own) = self.vote_superseding(vote) {
+            return Ok(SnapshotChunkReply::HigherVote(own));
         }
         if self.0.incoming.is_new(&from, &piece) {
             // An attempt that its sender gave up may have left one, and the space would be needed twice.

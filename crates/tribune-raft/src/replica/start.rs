@@ -15,12 +15,12 @@ use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use parking_lot::Mutex;
-use redb::backends::InMemoryBackend;
 use tokio::sync::Semaphore;
 use tribune_history::HistoryConfig;
 
 use super::background_tasks::RaftBackgroundTasks;
 use super::features::CommonFeatures;
+use super::log_recovery::LogRecovery;
 use super::propose::PROPOSALS_MAX;
 use super::{Replica, ReplicaInner};
 use crate::blocking_pool::BlockingPool;
@@ -29,13 +29,14 @@ use crate::config::{Config, ReplicaStorage};
 use crate::data_directory::{OpenedDataDirectory, RaftDataDirectory};
 use crate::disk_space::DiskSpace;
 use crate::error::ReplicaStartError;
+use crate::faults::LeaseClock;
 use crate::history_feed::{self, HistoryFeed};
 use crate::leader_contact::LeaderContact;
-use crate::log::{LogDatabase, LogStore, tail};
-use crate::lost_logs::ServersWithLostLog;
+use crate::log::{LogDatabase, LogOptions, LogStore, tail};
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::quorum_check::QuorumCheck;
 use crate::read_index_batcher::ReadIndexBatcher;
+use crate::runtime::random_number;
 use crate::service_clients::ServiceClients;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
@@ -47,13 +48,13 @@ use crate::types::{LogId, Raft, ServerNode, consensus_id};
 
 /// Entries sent to another server in one append. One that catches up waits for a round trip and a sync with each; it applies
 /// one while the next comes, and both are in the tail of its log.
-const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
+pub(super) const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
 /// Entries purged in one commit; fewer when fewer are kept anyway.
 const PURGE_BATCH: u64 = 4096;
 /// How many times more entries than usual are kept for a server that lags; beyond that it gets a snapshot.
 const TRAILING_LOGS_FACTOR: u64 = 4;
 /// Timeout for sending a whole snapshot to another server.
-const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
     /// Opens the replica, or creates one where there is no data. When it is the only voter, it leads and has everything
@@ -87,20 +88,21 @@ impl Replica {
         let id = consensus_id(&config.server.id);
         let identity = Arc::new(ClusterIdentity::new(&config, notes));
         let client = RaftClient::new(&config, identity.clone());
-        let (quorum_check, lost_logs) = (Arc::new(QuorumCheck::new(&config)), ServersWithLostLog::default());
         let network = NetworkClientFactory {
             client: client.clone(),
             append_timeout_min: config.election_timeout_min,
-            quorum_check: quorum_check.clone(),
-            lost_logs: lost_logs.clone(),
+            quorum_check: Arc::new(QuorumCheck::new(&config)),
+            lost_logs: Arc::default(),
+            visible_index: machine.visible_index.clone(),
             offload,
             snapshot_location: snapshots.location().clone(),
         };
-        let raft = start_raft(id, consensus, network, &log, machine).await?;
-        quorum_check.set_metrics(raft.metrics());
+        let recovery = LogRecovery::new(&config, &log);
+        let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
+        network.quorum_check.set_metrics(raft.metrics());
         // What was on the disk has been applied by now.
         history.begin(&published.load_full(), raft.metrics()).await;
-        let is_readable = AtomicBool::new(*applied.borrow() > 0 && has_vote(&raft, id).await);
+        let is_readable = AtomicBool::new(*applied.borrow() > 0 && recovery.is_complete() && has_vote(&raft, id).await);
         let replica = Self(Arc::new(ReplicaInner {
             space,
             config,
@@ -121,7 +123,8 @@ impl Replica {
             quorum_reads: ReadIndexBatcher::new(),
             quorum_reads_for_others: ReadIndexBatcher::new(),
             leader_contact: LeaderContact::new(),
-            lost_logs,
+            network,
+            recovery,
             incoming: IncomingSnapshot::default(),
             hashes,
             snapshots,
@@ -129,6 +132,7 @@ impl Replica {
             service_clients: ServiceClients::default(),
             diverged: ArcSwap::default(),
             lapse,
+            lease_clock: LeaseClock::default(),
             leader_service: OnceLock::new(),
             background_tasks: RaftBackgroundTasks::default(),
             write_metrics: WriteMetrics::new(),
@@ -149,12 +153,18 @@ impl Replica {
     /// Starts to take part in consensus: bootstraps the datacenter when told to, and leads it as its only voter.
     async fn start_consensus(&self) -> Result<(), ReplicaStartError> {
         let raft = &self.0.raft;
+        if !self.0.recovery.is_complete() {
+            // An incomplete log may end at a time when this server was the only voter.
+            return Ok(());
+        }
         let initialized = raft.is_initialized().await.map_err(consensus_error)?;
         let creates = !initialized && self.0.config.bootstrap;
         if (initialized || creates) && self.0.identity.cluster().is_empty() {
-            // A directory from before clusters had ids is that of one server alone.
+            // A directory from before clusters had ids is that of one server alone. The id is random, so that a server that
+            // lost its disk and bootstraps again cannot mix its new log with that of its former cluster.
             let config = &self.0.config;
-            let alone = cluster_id(config.datacenter.as_str(), std::slice::from_ref(&config.server.id));
+            let alone =
+                cluster_id(config.datacenter.as_str(), &[config.server.id.clone(), random_number().to_string()]);
             self.join_cluster(&alone).await.map_err(consensus_error)?;
         }
         if creates {
@@ -246,15 +256,15 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
     let path = match config.storage.clone() {
         ReplicaStorage::Directory(path) => path,
         ReplicaStorage::Memory => {
-            let disk = LogDatabase::open_backend(InMemoryBackend::new()).map_err(consensus_error)?;
+            let disk = LogDatabase::in_memory().map_err(consensus_error)?;
             let log = LogStore::open(disk, offload).map_err(consensus_error)?;
             return Ok(ReplicaParts::in_memory(log, offload, interval));
         }
         #[cfg(feature = "testing")]
-        ReplicaStorage::Simulated(disk) => return open_simulated(&disk, interval),
+        ReplicaStorage::Simulated(disk) => return open_simulated(&disk, config),
     };
     let server = config.server.id.clone();
-    let opened = offload.run_blocking(move || RaftDataDirectory::open(&path, &server)).await;
+    let opened = offload.run_blocking(move || RaftDataDirectory::open(&path, LogOptions::new(&server))).await;
     let OpenedDataDirectory { directory, disk, tail, snapshot } = opened.map_err(consensus_error)??;
     let has_log = tail.last.is_some() || snapshot.is_some();
     let history = Some(history_feed::prepare_directory(directory.path(), has_log));
@@ -278,13 +288,10 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
 const SIMULATED_JOURNAL_BYTES: usize = 16 << 10;
 
 #[cfg(feature = "testing")]
-fn open_simulated(
-    disk: &crate::simulation::SimulatedDisk,
-    interval: Duration,
-) -> Result<ReplicaParts, ReplicaStartError> {
-    let (disk, offload) = (disk.open(), BlockingPool::Inline);
-    let log = LogDatabase::open_backend(disk.log())
-        .and_then(|tables| tables.with_journal(disk.journal(), SIMULATED_JOURNAL_BYTES))
+fn open_simulated(disk: &crate::simulation::SimulatedDisk, config: &Config) -> Result<ReplicaParts, ReplicaStartError> {
+    let (disk, offload, interval) = (disk.open(), BlockingPool::Inline, config.snapshot_interval);
+    let options = LogOptions { journal_bytes: SIMULATED_JOURNAL_BYTES, ..LogOptions::new(&config.server.id) };
+    let log = LogDatabase::open_files(disk.log(), disk.journal(), options)
         .and_then(|disk| LogStore::open(disk, offload))
         .map_err(consensus_error)?;
     let snapshot = disk.snapshot().map(crate::snapshot::file::decode_chunks).transpose().map_err(consensus_error)?;
@@ -305,6 +312,8 @@ fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartErr
         election_timeout_min: millis(config.election_timeout_min),
         election_timeout_max: millis(config.election_timeout_max),
         enable_pre_vote: Some(true),
+        // Enabled as soon as this server may vote.
+        enable_elect: false,
         // A leader that is restarted and leads on without an election knows no more of what was committed than the hint
         // on its disk: its reads would miss what it had acknowledged just before.
         enable_leader_restore: Some(false),
@@ -328,53 +337,18 @@ async fn has_vote(raft: &Raft, id: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::sync::atomic::AtomicUsize;
 
-    use redb::StorageBackend;
     use tribune_core::{Authority, Command, CommandOutcome, Node, NodeName, ReadConsistency, Registration};
 
     use super::*;
     use crate::config::ServerInfo;
     use crate::error::Error;
+    use crate::log::test_file::TestFile;
+    use crate::types::Vote;
 
-    /// A disk that is full as soon as it is told so, and counts what is still asked of it then.
-    #[derive(Debug, Clone, Default)]
-    struct Filling {
-        inner: Arc<InMemoryBackend>,
-        full: Arc<AtomicBool>,
-        writes_while_full: Arc<AtomicUsize>,
-    }
-
-    impl Filling {
-        fn check(&self) -> Result<(), io::Error> {
-            if self.full.load(Ordering::SeqCst) {
-                self.writes_while_full.fetch_add(1, Ordering::SeqCst);
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            Ok(())
-        }
-    }
-
-    impl StorageBackend for Filling {
-        fn len(&self) -> Result<u64, io::Error> {
-            self.inner.len()
-        }
-
-        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-            self.inner.read(offset, out)
-        }
-
-        fn set_len(&self, len: u64) -> Result<(), io::Error> {
-            self.check().and_then(|()| self.inner.set_len(len))
-        }
-
-        fn sync_data(&self) -> Result<(), io::Error> {
-            self.check().and_then(|()| self.inner.sync_data())
-        }
-
-        fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
-            self.check().and_then(|()| self.inner.write(offset, data))
-        }
+    fn open_log(tables: &TestFile, journal: &TestFile) -> LogDatabase {
+        let options = LogOptions { journal_bytes: 32 << 10, ..LogOptions::new("server") };
+        LogDatabase::open_files(tables.clone(), journal.clone(), options).unwrap()
     }
 
     fn put(name: &str) -> Command {
@@ -394,10 +368,9 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_fail_lose_nothing_that_the_journal_has_acknowledged() {
-        let (tables, journal) = (Filling::default(), Filling::default());
-        let open = || LogDatabase::open_backend(tables.clone())?.with_journal(journal.clone(), 32 << 10);
-        let (replica, anyone) = (start_on(open().unwrap()).await, Authority::unrestricted());
-        tables.full.store(true, Ordering::SeqCst);
+        let (tables, journal) = (TestFile::default(), TestFile::default());
+        let (replica, anyone) = (start_on(open_log(&tables, &journal)).await, Authority::unrestricted());
+        tables.fail_writes(Some(io::ErrorKind::Other));
         let mut acknowledged = 0;
         while replica.propose(&anyone, put(&format!("node-{acknowledged}"))).await.is_ok() {
             acknowledged += 1;
@@ -405,28 +378,64 @@ mod tests {
         assert!(acknowledged > 32, "{acknowledged} are too few to be staged");
         replica.shutdown().await;
 
-        tables.full.store(false, Ordering::SeqCst);
-        let entries = open().unwrap().recover_log(usize::MAX).unwrap().entries;
+        tables.fail_writes(None);
+        let entries = open_log(&tables, &journal).recover_log(usize::MAX).unwrap().entries;
         let commands = entries.iter().filter(|entry| matches!(entry.payload, openraft::EntryPayload::Normal(_)));
         assert!(commands.count() >= acknowledged);
     }
 
     #[tokio::test]
+    async fn a_vote_is_stored_without_free_disk_space() {
+        let (tables, journal) = (TestFile::default(), TestFile::default());
+        let mut log = LogStore::open(open_log(&tables, &journal), BlockingPool::Threads).unwrap();
+        log.save_vote(&Vote::new(1, 1)).await.unwrap();
+        tables.fail_writes(Some(io::ErrorKind::StorageFull));
+        log.stop_waiting_for_space();
+        log.save_vote(&Vote::new(2, 7)).await.unwrap();
+        log.close().await;
+        tables.fail_writes(None);
+        assert_eq!(open_log(&tables, &journal).recover_log(1).unwrap().vote, Some(Vote::new(2, 7)));
+    }
+
+    #[tokio::test]
+    async fn writes_resume_without_a_restart_when_a_full_disk_has_space_again() {
+        let tables = TestFile::default();
+        let (replica, anyone) = (start_on(open_log(&tables, &TestFile::default())).await, Authority::unrestricted());
+        tables.fail_writes(Some(io::ErrorKind::StorageFull));
+        let overflow_journal = async {
+            for number in 0..100 {
+                assert_eq!(replica.propose(&anyone, put(&format!("node-{number}"))).await, Ok(CommandOutcome::Applied));
+            }
+        };
+        let free_space = async {
+            while tables.failed_writes() < 2 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            tables.fail_writes(None);
+        };
+        tokio::time::timeout(Duration::from_secs(60), future::join(overflow_journal, free_space)).await.unwrap();
+        tables.fail_writes(Some(io::ErrorKind::StorageFull));
+        tokio::time::timeout(Duration::from_secs(60), replica.shutdown())
+            .await
+            .expect("a full disk blocks no shutdown");
+    }
+
+    #[tokio::test]
     async fn a_disk_that_fails_ends_writing_with_its_reason_and_reading_goes_on() {
-        let disk = Filling::default();
-        let replica = start_on(LogDatabase::open_backend(disk.clone()).unwrap()).await;
+        let disk = TestFile::default();
+        let replica = start_on(open_log(&TestFile::default(), &disk)).await;
         let anyone = Authority::unrestricted();
         assert_eq!(replica.propose(&anyone, put("before")).await, Ok(CommandOutcome::Applied));
         let before = replica.state();
 
-        disk.full.store(true, Ordering::SeqCst);
+        disk.fail_writes(Some(io::ErrorKind::Other));
         let error = replica.propose(&anyone, put("while")).await.unwrap_err();
         assert!(matches!(&error, Error::Unknown(reason) if reason.contains("cannot be written")), "{error}");
-        let asked = disk.writes_while_full.load(Ordering::SeqCst);
-        disk.full.store(false, Ordering::SeqCst);
+        let asked = disk.failed_writes();
+        disk.fail_writes(None);
         let error = replica.propose(&anyone, put("after")).await.unwrap_err();
         assert!(matches!(&error, Error::Stopped(reason) if reason.contains("cannot be written")), "{error}");
-        assert_eq!(disk.writes_while_full.load(Ordering::SeqCst), asked, "a failed write was tried again");
+        assert_eq!(disk.failed_writes(), asked, "a failed write was tried again");
         for consistency in [ReadConsistency::Default, ReadConsistency::Consistent, ReadConsistency::Stale] {
             assert_eq!(replica.read(consistency).await, Ok(before.clone()));
         }

@@ -18,7 +18,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Cluster {
     pub(crate) network: SimulatedNetwork,
     pub(crate) running: BTreeMap<String, Replica>,
-    disks: BTreeMap<String, SimulatedDisk>,
+    pub(crate) disks: BTreeMap<String, SimulatedDisk>,
     adjust: Box<dyn Fn(Config) -> Config>,
 }
 
@@ -37,10 +37,15 @@ impl Cluster {
         Self::bootstrap_with(count, |config| config).await
     }
 
-    pub(crate) async fn bootstrap_with(count: usize, adjust: impl Fn(Config) -> Config + 'static) -> Self {
+    /// A network without servers.
+    pub(crate) fn new(adjust: impl Fn(Config) -> Config + 'static) -> Self {
         seed_randomness(1);
         let (network, adjust) = (SimulatedNetwork::new(1), Box::new(adjust));
-        let mut cluster = Self { network, running: BTreeMap::new(), disks: BTreeMap::new(), adjust };
+        Self { network, running: BTreeMap::new(), disks: BTreeMap::new(), adjust }
+    }
+
+    pub(crate) async fn bootstrap_with(count: usize, adjust: impl Fn(Config) -> Config + 'static) -> Self {
+        let mut cluster = Self::new(adjust);
         let servers: Vec<_> = (1..=count).map(server).collect();
         for number in 1..=count {
             cluster.start(number).await;

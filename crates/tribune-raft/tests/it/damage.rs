@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::harness::{config, eventually, holds, propose, register};
+use crate::harness::{SERVER, config, eventually, holds, propose, register};
 use tempfile::TempDir;
 use tribune_core::Index;
-use tribune_raft::{Config, Replica, ReplicaStartError, ReplicaStorage};
+use tribune_raft::{Config, Replica, ReplicaStartError, ReplicaStorage, recover_membership};
 
 /// A data directory that held 40 registrations and some snapshots, closed.
 struct TestDirectory {
@@ -126,10 +126,90 @@ async fn a_killed_replica_has_its_newest_entries_in_the_journal_and_does_not_sta
     let journal = left.join("log.journal");
     let whole = fs::read(&journal).unwrap();
     fs::remove_file(&journal).unwrap();
-    data.refuses_naming(&left.join("log.redb")).await;
+    data.refuses_naming(&journal).await;
     fs::write(&journal, whole).unwrap();
     let replica = Replica::start(data.config.clone()).await.unwrap();
     assert!(holds(&replica.state(), 100));
+    replica.shutdown().await;
+}
+
+/// A directory as `kill -9` leaves it, whose newest registration is 102 and is only in the journal.
+async fn killed_with_three_new_entries() -> TestDirectory {
+    let mut data = data().await;
+    data.config.snapshot_threshold = 1_000_000;
+    data.config.trailing_logs = 1_000_000;
+    let replica = Replica::start(data.config.clone()).await.unwrap();
+    for number in 100..=102 {
+        propose(&replica, register(number, "web")).await;
+    }
+    let left = data.directory.with_file_name("left");
+    copy_as_left(&data.directory, &left);
+    replica.shutdown().await;
+    data.config.storage = ReplicaStorage::Directory(left.clone());
+    TestDirectory { directory: left, ..data }
+}
+
+/// One of these bits selects the current commit and has no checksum.
+#[tokio::test]
+async fn no_flipped_bit_in_the_flags_of_the_tables_rolls_a_commit_back() {
+    const FLAGS_OFFSET: usize = 9;
+    let data = killed_with_three_new_entries().await;
+    let files = ["log.redb", "log.journal"].map(|name| data.directory.join(name));
+    let read_files = || files.each_ref().map(|file| fs::read(file).unwrap());
+    let whole = read_files();
+    for bit in 0..8 {
+        let mut damaged = whole.clone();
+        damaged[0][FLAGS_OFFSET] ^= 1 << bit;
+        files.iter().zip(&damaged).for_each(|(file, content)| fs::write(file, content).unwrap());
+        match Replica::start(data.config.clone()).await {
+            Ok(replica) => {
+                assert!(holds(&replica.state(), 102), "bit {bit}");
+                replica.shutdown().await;
+            }
+            Err(_) => {
+                data.refuses_naming(&files[0]).await;
+                assert!(read_files() == damaged, "bit {bit}: a rejected file was modified");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn files_of_another_server_and_outdated_copies_are_named() {
+    let data = killed_with_three_new_entries().await;
+    let other = tempfile::tempdir().unwrap();
+    let mut config = config(&ReplicaStorage::Directory(other.path().into()));
+    config.server.id = "another".into();
+    Replica::start(config).await.unwrap().shutdown().await;
+    for name in ["log.redb", "log.journal"] {
+        let file = data.directory.join(name);
+        let whole = fs::read(&file).unwrap();
+        fs::copy(other.path().join(name), &file).unwrap();
+        data.refuses_naming(&file).await;
+        fs::write(&file, whole).unwrap();
+    }
+    let log = data.directory.join("log.redb");
+    let outdated = fs::read(&log).unwrap();
+    Replica::start(data.config.clone()).await.unwrap().shutdown().await;
+    fs::write(&log, outdated).unwrap();
+    data.refuses_naming(&log).await;
+}
+
+#[tokio::test]
+async fn a_damaged_last_record_is_named_and_can_be_salvaged_on_request() {
+    let data = killed_with_three_new_entries().await;
+    let journal = data.directory.join("log.journal");
+    let at = fs::read(&journal).unwrap().windows(8).rposition(|bytes| bytes == b"node-102").unwrap();
+    flip(&journal, at);
+    let damaged = fs::read(&journal).unwrap();
+    data.refuses_naming(&journal).await;
+    let servers = [data.config.server.clone()];
+    let recover = |salvages| recover_membership(&data.directory, "dc1", SERVER, &servers, salvages);
+    assert!(matches!(recover(false), Err(ReplicaStartError::DamagedJournal { .. })));
+    recover(true).unwrap();
+    assert!(fs::read(data.directory.join("log.journal.damaged")).unwrap() == damaged);
+    let replica = Replica::start(data.config.clone()).await.unwrap();
+    assert_eq!([101, 102].map(|number| holds(&replica.state(), number)), [true, false]);
     replica.shutdown().await;
 }
 

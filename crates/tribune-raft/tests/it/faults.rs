@@ -213,3 +213,23 @@ async fn scenario_of_a_leader_that_never_was() {
     }
     cluster.end().await;
 }
+
+/// Once a follower has shown a write, no default read may show the state before it.
+#[tokio::test(start_paused = true)]
+async fn scenario_of_a_leader_that_applies_late() {
+    if !plant_requested_fault() {
+        return;
+    }
+    let cluster = Cluster::bootstrap(3).await;
+    let (leader, follower) = (cluster.get(cluster.leader().await), cluster.get(cluster.follower().await));
+    propose(leader, register(1, "web")).await;
+    leader.delay_applying(Duration::from_millis(200));
+    let read_twice = async {
+        until("the write at the follower", || holds(&follower.state(), 2)).await;
+        assert!(!holds(&leader.state(), 2), "the leader has not applied the write yet");
+        let state = leader.read(ReadConsistency::Default).await.unwrap();
+        assert!(holds(&state, 2), "FOUND: a default read went back in time");
+    };
+    tokio::join!(propose(leader, register(2, "web")), read_twice);
+    cluster.end().await;
+}

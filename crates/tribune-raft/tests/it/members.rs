@@ -77,7 +77,7 @@ async fn a_server_does_not_count_as_voter_before_its_vote_is_agreed_upon() {
     let (admin, new) = (replica.admin(), id(3));
     eventually_ok(|| admin.add_learner(server(3))).await;
     until("that it has the log", || cluster.get(3).cluster().servers.len() == 3).await;
-    cluster.kill(3 - leader).await;
+    cluster.network.drop_answers(RaftMethod::AppendEntries, u32::MAX);
     let promotion = tokio::spawn(async move { admin.promote_learner(&new).await });
     until("that the promotion is in the log", || replica.cluster().last_log > replica.cluster().commit).await;
     let voters: Vec<_> = replica.cluster().servers.iter().map(|one| (one.server.id.clone(), one.voter)).collect();

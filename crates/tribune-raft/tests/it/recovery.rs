@@ -59,7 +59,7 @@ async fn after_a_restore_sessions_still_end_when_their_time_has_run_out() {
         }
 
         cluster.kill(1).await;
-        recover_membership(&directory(folder.path(), 1), "dc1", &id(1), &[server(1)]).unwrap();
+        recover_membership(&directory(folder.path(), 1), "dc1", &id(1), &[server(1)], false).unwrap();
         let replica = cluster.start(1).await;
         for topic in [Topic::Sessions, Topic::Leases] {
             assert_eq!(replica.state().index_of(&topic), after.index_of(&topic));
@@ -88,11 +88,11 @@ async fn a_datacenter_whose_majority_is_lost_goes_on_with_those_that_are_left() 
         cluster.kill(number).await;
     }
     let left = [server(1), server(2)];
-    let outside = recover_membership(&directory(folder.path(), 3), "dc1", &id(3), &left);
+    let outside = recover_membership(&directory(folder.path(), 3), "dc1", &id(3), &left, false);
     assert!(matches!(outside, Err(ReplicaStartError::Config(_))), "{outside:?}");
     for number in 1..=2 {
-        let recovery = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left).unwrap();
-        let again = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left).unwrap();
+        let recovery = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left, false).unwrap();
+        let again = recover_membership(&directory(folder.path(), number), "dc1", &id(number), &left, false).unwrap();
         assert_eq!(recovery, again);
         let note = std::fs::read_to_string(recovery.note).unwrap();
         assert!(note.contains(&id(2)) && note.contains("from cluster"), "{note}");

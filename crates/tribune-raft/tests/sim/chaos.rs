@@ -15,7 +15,7 @@ pub(crate) async fn inject_faults(simulation: &Rc<Simulation>, rng: &mut StdRng,
         tokio::time::sleep(Duration::from_millis(rng.random_range(10..900))).await;
         match rng.random_range(0..20) {
             0..3 => cut_links(simulation, rng),
-            3 => isolate_one(simulation, rng),
+            3 => isolate(simulation, any(rng)),
             4..7 => {
                 simulation.note("links are restored");
                 simulation.network.clear_faults();
@@ -49,8 +49,7 @@ fn cut_links(simulation: &Simulation, rng: &mut StdRng) {
     }
 }
 
-fn isolate_one(simulation: &Simulation, rng: &mut StdRng) {
-    let alone = any(rng);
+pub(crate) fn isolate(simulation: &Simulation, alone: usize) {
     simulation.note(&format!("server {alone} is isolated"));
     for other in (1..=SERVERS).filter(|other| *other != alone) {
         simulation.network.cut_link(&id(alone), &id(other));

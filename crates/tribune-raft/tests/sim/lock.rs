@@ -108,7 +108,7 @@ pub(crate) async fn acquire_once(simulation: &Simulation, server: usize, replica
         && replica.propose(&anyone, create).await == Ok(CommandOutcome::Applied)
         && acquire(simulation, server, replica, &session).await;
     if is_mine {
-        hold(simulation, replica, &session, rng).await;
+        hold(simulation, &session, rng).await;
     }
     simulation.lock.borrow_mut().ends(&session);
     if rng.random() {
@@ -158,14 +158,14 @@ async fn end(simulation: &Simulation, replica: &Replica, session: &SessionId) {
 }
 
 /// Looks at the lock for a while, from anywhere, until that is enough or somebody ends the session.
-async fn hold(simulation: &Simulation, replica: &Replica, session: &SessionId, rng: &mut StdRng) {
+async fn hold(simulation: &Simulation, session: &SessionId, rng: &mut StdRng) {
     for _ in 0..rng.random_range(1..6) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..100))).await;
         let before = simulation.lock.borrow().holder.clone();
         if before.as_ref() != Some(session) {
             return;
         }
-        let other = simulation.choose_server(rng).map_or_else(|| replica.clone(), |(_, other)| other);
+        let Some((_, other)) = simulation.choose_server(rng) else { continue };
         if let Ok(state) = other.read(ReadConsistency::Default).await {
             simulation.expect(simulation.lock.borrow().check_read(before.as_ref(), holder(&state).as_ref()));
         }

@@ -15,14 +15,17 @@ use tokio::time::Instant;
 use tribune_core::{Authority, NodeName, ReadConsistency, State};
 use tribune_raft::simulated_network::SimulatedNetwork;
 use tribune_raft::simulation::{SimulatedDisk, seed_randomness};
-use tribune_raft::{ClusterAdminError, Config, Error, Replica, ReplicaStorage, ServerInfo};
+use tribune_raft::{
+    ClusterAdminError, Config, Error, RaftRole, Replica, ReplicaStartError, ReplicaStorage, ServerInfo,
+};
 
 use crate::agents::{self, Agents};
 use crate::chain::{self, ChainOracle};
+use crate::incidents::Incident;
 use crate::lock::{self, LockOracle};
 use crate::oracle::{Oracle, Violation};
 use crate::watchers::{self, WatcherOracle};
-use crate::{chaos, harness};
+use crate::{chaos, harness, incidents, undo};
 
 /// How long everything goes wrong, in simulated time.
 const CHAOS: Duration = Duration::from_secs(10);
@@ -46,7 +49,11 @@ pub(crate) struct Simulation {
     pub(crate) chain: RefCell<ChainOracle>,
     pub(crate) lock: RefCell<LockOracle>,
     pub(crate) watchers: RefCell<WatcherOracle>,
+    pub(crate) only_incident: Option<Incident>,
     faults_ended: Cell<bool>,
+    are_clients_paused: Cell<bool>,
+    /// The server whose clock is suspended.
+    suspended: Cell<Option<usize>>,
     starts: RefCell<BTreeMap<usize, u64>>,
     begun: Instant,
     trace: RefCell<DefaultHasher>,
@@ -62,8 +69,9 @@ pub(crate) fn info(number: usize) -> ServerInfo {
     ServerInfo { id: id(number), name, address: ([127, 0, 0, 1], 8300 + number as u16).into() }
 }
 
-/// Runs a seed and gives a hash of all that happened.
-pub(crate) fn run(seed: u64) -> String {
+/// Runs a seed and gives a hash of all that happened. If the seed runs incidents, `only_incident` restricts their kind, and
+/// the seed ends with the last of them.
+pub(crate) fn run(seed: u64, only_incident: Option<Incident>) -> String {
     seed_randomness(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -71,7 +79,7 @@ pub(crate) fn run(seed: u64) -> String {
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     builder.build().unwrap().block_on(LocalSet::new().run_until(async move {
-        let simulation = Rc::new(Simulation::new(seed));
+        let simulation = Rc::new(Simulation::new(seed, only_incident));
         simulate(&simulation, seed).await;
         format!("{:016x}", simulation.trace.borrow().finish())
     }))
@@ -95,7 +103,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     (1..=SERVERS).for_each(|number| drop(watching.spawn_local(watchers::watch(simulation.clone(), number))));
     let clients = start_clients(simulation, &agents, seed);
     tokio::select! {
-        () = run_phases(simulation, &mut rng, clients, &agents) => {}
+        () = run_phases(simulation, seed, &mut rng, clients, &agents) => {}
         ended = watching.join_next() => panic!("who watches has ended: {ended:?}"),
     }
     watching.shutdown().await;
@@ -113,8 +121,17 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
 }
 
 /// Everything goes wrong for a while; then the faults end, and all goes on.
-async fn run_phases(simulation: &Rc<Simulation>, rng: &mut StdRng, clients: JoinSet<()>, agents: &Agents) {
-    chaos::inject_faults(simulation, rng, Instant::now() + CHAOS).await;
+async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, clients: JoinSet<()>, agents: &Agents) {
+    let end = Instant::now() + CHAOS;
+    if seed % 2 == 1 {
+        chaos::inject_faults(simulation, rng, end).await;
+    }
+    while Instant::now() < end {
+        incidents::run_incident(simulation, rng).await;
+    }
+    if simulation.only_incident.is_some() {
+        return;
+    }
     simulation.note("the chaos ends");
     simulation.faults_ended.set(true);
     clients.join_all().await;
@@ -144,7 +161,11 @@ fn start_clients(simulation: &Rc<Simulation>, agents: &Agents, seed: u64) -> Joi
         (0..LOCK_CLIENTS).for_each(|_| drop(clients.spawn_local(lock::run_client(simulation.clone(), next()))));
         clients.spawn_local(lock::end_held_sessions(simulation.clone(), next()));
     }
-    if is_wanted("agents") {
+    if is_wanted("undo") {
+        clients.spawn_local(undo::run_client(simulation.clone()));
+    }
+    // Agents cannot be paused, and take most of a seed's time.
+    if is_wanted("agents") && simulation.only_incident.is_none() {
         for agent in agents.programs() {
             clients.spawn_local(agents::run_programs(simulation.clone(), agent, next()));
         }
@@ -153,7 +174,7 @@ fn start_clients(simulation: &Rc<Simulation>, agents: &Agents, seed: u64) -> Joi
 }
 
 impl Simulation {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, only_incident: Option<Incident>) -> Self {
         Self {
             network: SimulatedNetwork::new(seed),
             disks: (1..=SERVERS).map(|number| (number, SimulatedDisk::new(seed * 100 + number as u64))).collect(),
@@ -162,7 +183,10 @@ impl Simulation {
             chain: RefCell::default(),
             lock: RefCell::default(),
             watchers: RefCell::default(),
+            only_incident,
             faults_ended: Cell::new(false),
+            are_clients_paused: Cell::new(false),
+            suspended: Cell::new(None),
             starts: RefCell::default(),
             begun: Instant::now(),
             trace: RefCell::default(),
@@ -182,7 +206,9 @@ impl Simulation {
     pub(crate) fn expect(&self, checked: Result<(), Violation>) {
         if let Err(violation) = checked {
             self.note(&violation);
-            panic!("{violation}");
+            // A panic in a client's task would end the seed only when the faults do.
+            eprintln!("{violation}");
+            std::process::exit(1);
         }
     }
 
@@ -206,11 +232,46 @@ impl Simulation {
 
     /// Starts a server with what its disk holds.
     pub(crate) async fn start(&self, number: usize) {
-        let replica = Replica::start(self.config(number)).await.expect("a server starts from its disk");
+        self.try_start(number).await.expect("a server starts from its disk");
+    }
+
+    /// Starts a server whose disk may be damaged.
+    pub(crate) async fn try_start(&self, number: usize) -> Result<(), ReplicaStartError> {
+        let replica = Replica::start(self.config(number)).await?;
         self.network.connect_server(&id(number), &replica);
         *self.starts.borrow_mut().entry(number).or_default() += 1;
         self.running.lock().insert(number, replica);
         self.note(&format!("server {number} runs"));
+        Ok(())
+    }
+
+    /// The servers that consider themselves the leader, ordered by term.
+    pub(crate) fn leaders(&self) -> Vec<usize> {
+        let term = |replica: &Replica| match replica.watch_leadership().current_role() {
+            RaftRole::Leader { term } => Some(term),
+            RaftRole::Other => None,
+        };
+        let running = self.running.lock();
+        let by_term: BTreeMap<_, _> =
+            running.iter().filter_map(|(number, replica)| Some((term(replica)?, *number))).collect();
+        by_term.into_values().collect()
+    }
+
+    /// Suspends the clock of one server, or resumes it with `None`.
+    pub(crate) fn suspend(&self, suspended: Option<usize>) {
+        self.suspended.set(suspended);
+        for (number, replica) in self.running.lock().iter() {
+            replica.suspend_lease_clock(suspended == Some(*number));
+        }
+    }
+
+    pub(crate) fn is_suspended(&self, number: usize) -> bool {
+        self.suspended.get() == Some(number)
+    }
+
+    /// While clients are paused, [`Self::choose_server`] returns no server.
+    pub(crate) fn pause_clients(&self, are_paused: bool) {
+        self.are_clients_paused.set(are_paused);
     }
 
     /// Ends a server by a power cut.
@@ -250,7 +311,8 @@ impl Simulation {
         let at = rng.random_range(0..running.len().max(1));
         let (number, replica) = running.iter().nth(at)?;
         let waits = replica.leader_status().known_leader || rng.random_range(0..8) == 0;
-        waits.then(|| (*number, replica.clone()))
+        // Default reads assume a running clock.
+        (waits && !self.are_clients_paused.get() && !self.is_suspended(*number)).then(|| (*number, replica.clone()))
     }
 
     /// Whether the chaos is over; clients end then.
@@ -317,7 +379,7 @@ async fn watch(simulation: Rc<Simulation>) {
         for (number, replica) in running {
             let name = format!("server {number}");
             let cluster = replica.cluster();
-            if let tribune_raft::RaftRole::Leader { term } = replica.watch_leadership().current_role() {
+            if let RaftRole::Leader { term } = replica.watch_leadership().current_role() {
                 let checked = simulation.oracle.borrow_mut().check_leader(term, &name);
                 simulation.expect(checked);
             }

@@ -47,7 +47,8 @@ const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Time before a proposal that failed is made again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest time that a renewal waits for a new leader to keep the leases. Servers wait longer for its answer.
+/// Longest time that a renewal waits for a new leader to keep the leases, or for an expiry to be committed.
+/// Servers wait longer for its answer.
 const LEASES_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Most leases that one command ends: thousands may expire together, above all after a fail-over.
@@ -201,26 +202,30 @@ impl SessionLeases {
         self.clock_start.elapsed()
     }
 
-    /// Restarts the lease of a session. A leader that may have been deposed without knowing answers nothing: its
-    /// successor may have started the leases earlier. One that does not keep them yet will in a moment.
+    /// Restarts the lease of a session. A quorum has confirmed since the request arrived that this server leads, so any
+    /// successor starts its own lease later than that.
+    ///
+    /// A session that has expired is reported as gone only once that is committed: if this leader fails first, it lives on.
     async fn renew_session(&self, id: &SessionId) -> Result<SessionRenewal, String> {
         let deadline = Instant::now() + LEASES_WAIT_MAX;
         loop {
             let leases_started = self.leases_started.notified();
-            let state = self.replica.read(ReadConsistency::Default).await.map_err(|error| error.to_string())?;
-            let now = self.elapsed_time();
+            let mut seen = Index(0);
             let renewal = self.with_leases(|leases| {
+                let (state, now) = (self.replica.state(), self.elapsed_time());
+                seen = state.index();
                 leases.follow_state(&state, now);
                 leases.renew_session(id, now)
             });
-            if let Some(renewal) = renewal {
-                return Ok(renewal);
-            }
-            if !self.replica.cluster().is_leader {
-                return Err("this server leads no more; ask again".to_owned());
-            }
-            if timeout_at(deadline, leases_started).await.is_err() {
-                return Err("the leader does not keep the leases of sessions yet".to_owned());
+            let is_waiting = match renewal {
+                Some(SessionRenewal::TooLate) => {
+                    self.replica.changed(&Topic::Leases, seen, deadline).await.index_of(&Topic::Leases) > seen
+                }
+                Some(renewal) => return Ok(renewal),
+                None => self.replica.cluster().is_leader && timeout_at(deadline, leases_started).await.is_ok(),
+            };
+            if !is_waiting || Instant::now() >= deadline {
+                return Err("the leader could not renew the session; try again".to_owned());
             }
         }
     }

@@ -7,7 +7,7 @@ use tribune_core::{KvChange, KvKey, KvPut, KvPutMode, Node, NodeName, Registrati
 use tribune_raft::faults::FaultFinder;
 use tribune_raft::simulated_network::SimulatedNetwork;
 use tribune_raft::simulation::{SimulatedDisk, seed_randomness};
-use tribune_raft::{Config, ReplicaStorage, ServerInfo};
+use tribune_raft::{Config, RaftMethod, ReplicaStorage, ServerInfo};
 
 use super::*;
 
@@ -244,5 +244,26 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         assert!(waited <= led + STOPPED_AFTER + LATE_MAX, "nobody was primary for {waited:?}");
         assert!(datacenter.propose(Command::Session(Box::new(SessionChange::Destroy(standby)))).await);
     }
+    datacenter.stop_servers().await;
+}
+
+/// If the leader fails before an expiry is committed, the session lives on. So it must not be reported as gone before that.
+#[tokio::test(start_paused = true)]
+async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
+    let datacenter = SimulatedDatacenter::bootstrap().await;
+    datacenter.make_leader(0).await;
+    let (leader, id) = (&datacenter.replicas[0], datacenter.create_session(1, Some(TTL)).await);
+    datacenter.renew_session(&id, RENEWAL_PAUSE).await;
+    // No entry can be committed, while heartbeats are still acknowledged.
+    let last_log = leader.cluster().last_log;
+    datacenter.fabric.drop_answers(RaftMethod::AppendEntries, u32::MAX);
+    while leader.cluster().last_log == last_log {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let answer = leader.ask_leader(SessionRenewal::encode_request(&id).into()).await;
+    assert!(answer.is_err(), "{answer:?} for a session that still exists");
+    datacenter.fabric.clear_faults();
+    let answer = leader.ask_leader(SessionRenewal::encode_request(&id).into()).await.unwrap();
+    assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Unknown));
     datacenter.stop_servers().await;
 }

@@ -21,6 +21,10 @@ pub(in crate::cli) struct RaftRecoverArguments {
     /// A server that is left, ID=IP:PORT; may be repeated. Without any, what to type is shown and nothing is done.
     #[arg(long = "server", value_name = "ID=IP:PORT")]
     servers: Vec<String>,
+    /// If the log's journal is damaged, keep the writes before the damage and discard the rest. Use this only if no other
+    /// server has the data.
+    #[arg(long)]
+    salvage_journal: bool,
 }
 
 pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
@@ -38,7 +42,8 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
         ));
     }
     let servers = arguments.servers.iter().map(|text| parse_server(text)).collect::<anyhow::Result<Vec<_>>>()?;
-    let done = tribune_raft::recover_membership(&data_dir.create_folder(RAFT_FOLDER)?, &datacenter, own, &servers)?;
+    let folder = data_dir.create_folder(RAFT_FOLDER)?;
+    let done = tribune_raft::recover_membership(&folder, &datacenter, own, &servers, arguments.salvage_journal)?;
     succeed_with(format!(
         "Recovered: the log up to entry {} is kept, and {} server(s) make up datacenter {datacenter}.\n\
          What was done is written in {}. Start the servers when this was run on all of them;\n\

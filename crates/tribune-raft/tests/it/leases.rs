@@ -1,0 +1,86 @@
+//! A leader's lease can be wrong. No write may depend on it, and a restart must not make it wrong.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+use tribune_core::{
+    Command, CommandOutcome, KvChange, KvKey, KvPut, KvPutMode, KvValue, ReadConsistency, SessionChange,
+};
+use tribune_raft::{ClusterAdminError, Error, LeaderService};
+
+use crate::harness::cluster::{Cluster, id, try_propose};
+use crate::harness::{change_sessions, create_session, propose, put_key, register, session_id};
+
+/// Stands in for session renewals.
+struct Echo;
+
+#[async_trait]
+impl LeaderService for Echo {
+    async fn ask(&self, question: Bytes) -> Result<Bytes, String> {
+        Ok(question)
+    }
+}
+
+fn acquire(session: u32) -> Command {
+    let (key, mode) = (KvKey::new("lock").unwrap(), KvPutMode::Acquire(session_id(session)));
+    Command::Kv(Box::new(KvChange::Put(KvPut { key, value: KvValue::default(), flags: 0, mode })))
+}
+
+fn delete(key: &str) -> Command {
+    Command::Kv(Box::new(KvChange::Delete { key: KvKey::new(key).unwrap(), only_at: None }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_a_suspended_clock_decides_no_write() {
+    let cluster = Cluster::bootstrap(3).await;
+    let old = cluster.leader().await;
+    let suspended = cluster.get(old);
+    suspended.set_leader_service(Arc::new(Echo));
+    for command in [register(1, "web"), create_session(1, 1), create_session(2, 1), acquire(1), put_key("k", "old")] {
+        assert_eq!(propose(suspended, command).await, CommandOutcome::Applied);
+    }
+    assert!(suspended.ask_leader(Bytes::new()).await.is_ok());
+    let others: Vec<_> = (1..=3).filter(|number| *number != old).collect();
+    others.iter().for_each(|other| cluster.network.cut_link(&id(old), &id(*other)));
+    suspended.suspend_lease_clock(true);
+
+    let new = cluster.get(cluster.leader_among(&others).await);
+    let destroy = change_sessions(SessionChange::Destroy(session_id(1)));
+    for command in [put_key("k", "new"), put_key("added", ""), destroy, acquire(2)] {
+        assert_eq!(propose(new, command).await, CommandOutcome::Applied);
+    }
+    assert!(suspended.read(ReadConsistency::Default).await.is_ok(), "the old leader still trusts its lease");
+    // Two no-ops, a lock that its holder acquires again, and a rejection: as the old leader sees it.
+    for command in [put_key("k", "old"), delete("added"), acquire(1), acquire(2)] {
+        let outcome = try_propose(suspended, command.clone()).await;
+        assert!(matches!(outcome, Err(Error::NoLeader(_))), "{command:?}: {outcome:?}");
+    }
+    assert!(matches!(suspended.ask_leader(Bytes::new()).await, Err(Error::NoLeader(_))));
+    assert!(matches!(suspended.admin().remove_server("unknown").await, Err(ClusterAdminError::NoLeader(_))));
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_follower_helps_nobody_to_lead_within_the_lease() {
+    let mut cluster = Cluster::bootstrap(3).await;
+    let lease = cluster.config(1).election_timeout_min;
+    // The candidate's attempts come at random times, so the restart is repeated at different moments.
+    for round in 0..10 {
+        let (leader, restarted) = (cluster.leader().await, cluster.follower().await);
+        let candidate = 6 - leader - restarted;
+        sleep(Duration::from_millis(300)).await;
+        cluster.network.cut_link(&id(leader), &id(candidate));
+        sleep(Duration::from_millis(1000 + 37 * round)).await;
+        cluster.network.cut_link(&id(leader), &id(restarted));
+        cluster.kill(restarted).await;
+        let killed = Instant::now();
+        cluster.start(restarted).await;
+        cluster.leader_among(&[candidate, restarted]).await;
+        assert!(killed.elapsed() >= lease, "a leader was elected after {:?} of simulated time", killed.elapsed());
+        cluster.network.clear_faults();
+    }
+    cluster.end().await;
+}
