@@ -267,7 +267,8 @@ impl TestCluster {
             let configuration = self.ask_leader("/v1/operator/raft/configuration")?;
             let servers = configuration["Servers"].as_array().context("no list of servers")?;
             let is_voter = |it: &Value| it["ID"] == about["Config"]["NodeID"] && it["Voter"] == true;
-            anyhow::Ok(servers.len() == self.servers().len() && servers.iter().any(is_voter))
+            let has_log = about["Member"]["Tags"]["raft_recovery"].is_null();
+            anyhow::Ok(has_log && servers.len() == self.servers().len() && servers.iter().any(is_voter))
         };
         // The leader may change during a request.
         let voting = eventually("it votes and the one it was is gone", limit, || Ok(votes().unwrap_or(false)));

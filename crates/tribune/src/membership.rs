@@ -22,6 +22,13 @@ const CLIENT_ROLE: &str = "node";
 /// The tag that says where other datacenters reach a server.
 const WAN_ADDRESS_TAG: &str = "wan_address";
 
+/// The tag of a server that cannot vote because it is recovering its Raft log. The value says what it waits for.
+pub(crate) const RECOVERY_TAG: &str = "raft_recovery";
+/// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
+pub(crate) const AWAITS_LOG: &str = "log";
+/// The value of [`RECOVERY_TAG`] while the server waits for the other voters to confirm that the log is current.
+pub(crate) const AWAITS_VOTERS: &str = "voters";
+
 /// The tag that says when a member's certificate ends, in seconds since 1970.
 pub(crate) const CERTIFICATE_END_TAG: &str = "tls_ends";
 

@@ -129,6 +129,17 @@ fn a_whole_datacenter_comes_back_by_itself_and_with_other_addresses() {
         Ok(cluster.voters().is_ok_and(|voters| voters == addresses))
     })
     .unwrap();
+    // Followers answer these from the Raft membership.
+    eventually("every server reports the new addresses", LIMIT, || {
+        Ok(cluster.servers().all(|server| {
+            let text = |target| cluster.get(server, target).map(|response| response.text()).unwrap_or_default();
+            let lists = [text("/v1/status/peers?stale"), text("/v1/operator/raft/configuration?stale")];
+            let leader = text("/v1/status/leader?stale");
+            addresses.iter().all(|address| lists.iter().all(|list| list.contains(address)))
+                && addresses.iter().any(|address| leader.contains(address))
+        }))
+    })
+    .unwrap();
 }
 
 fn has_service(cluster: &TestCluster) -> bool {

@@ -6,15 +6,21 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::sleep;
+use tracing::{debug, info};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_raft::ServerInfo;
+use tribune_raft::{ClusterServer, Replica, ServerInfo};
 
 use crate::membership;
 
 /// How many members that claim to be one and the same server are tried.
 const CLAIMED_ADDRESSES_MAX: usize = 8;
+
+/// Time between two comparisons of the Raft membership with the addresses in use.
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The addresses of all servers. Nothing is kept of those that were never called.
 pub(crate) struct ServerAddresses {
@@ -50,6 +56,40 @@ impl ServerAddresses {
         let first = claimed.next().into_iter().chain(answered).chain([server.address]);
         let known: Vec<SocketAddr> = first.chain(claimed.take(CLAIMED_ADDRESSES_MAX)).collect();
         known[failed % known.len()]
+    }
+
+    /// Writes the current name and address of each server into the Raft membership whenever `own` leads. Never returns.
+    ///
+    /// Gossip alone changes nothing: an address is written only after the server has responded there.
+    pub(crate) async fn update_membership(&self, replica: &Replica, own: &ServerInfo) {
+        let mut own_entry_term = None;
+        loop {
+            sleep(MEMBERSHIP_CHECK_INTERVAL).await;
+            let cluster = replica.cluster();
+            for ClusterServer { server, .. } in cluster.servers.iter().filter(|_| cluster.is_leader) {
+                // The view shows this server as it is now, whatever its entry says, so that is written once per term.
+                let current = match server.id == own.id {
+                    true => Some(own.clone()).filter(|_| own_entry_term != Some(cluster.term)),
+                    false => self.verified_info(&server.id).filter(|current| current != server),
+                };
+                let Some(current) = current else { continue };
+                match replica.admin().add_learner(current.clone()).await {
+                    Ok(()) if server.id == own.id => own_entry_term = Some(cluster.term),
+                    Ok(()) => {
+                        info!(server = %current.name, address = %current.address, "updated a server's raft address")
+                    }
+                    Err(error) => debug!(server = %current.name, %error, "failed to update a server's raft address"),
+                }
+            }
+        }
+    }
+
+    /// Returns the member with this id at whose address the last call was answered.
+    fn verified_info(&self, id: &str) -> Option<ServerInfo> {
+        let answered = self.calls.lock().get(id).filter(|history| history.failed == 0)?.answered?;
+        let members = self.pool.members();
+        let alive = members.iter().filter(|member| member.id == id && member.status == MemberStatus::Alive);
+        alive.filter_map(membership::server_info).find(|server| server.address == answered)
     }
 
     /// Records whether a server was reached at this address.

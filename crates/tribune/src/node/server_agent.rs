@@ -15,7 +15,7 @@ use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
 use tribune_gossip::{CLUSTER_TAG, GossipPool};
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
-use tribune_raft::{ClusterAdminError, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
 use tribune_wan::RpcService;
 
 use super::connection_limits::{NODE_SIXTEENTHS, share_open_files};
@@ -29,6 +29,7 @@ use crate::bootstrap::{BootstrapVoter, Bootstrapper};
 use crate::data_dir::RAFT_FOLDER;
 use crate::leader::sessions::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders};
+use crate::membership;
 use crate::settings::{BootstrapMode, NodeRole, Settings};
 
 /// How long a server that leaves waits to be removed from the Raft configuration.
@@ -115,12 +116,36 @@ impl ServerAgent {
     /// Puts the id of this server's cluster into its tags, as soon as it belongs to one.
     async fn announce_cluster_id(&self) {
         let cluster = self.replica.wait_joined().await.to_owned();
+        self.announce_tag(CLUSTER_TAG, Some(cluster)).await;
+    }
+
+    /// Keeps a tag that says whether this server is recovering its log, for `tribune status`.
+    async fn announce_log_recovery(&self) {
+        let mut stages = self.replica.watch_log_recovery();
+        loop {
+            let awaited = match *stages.borrow_and_update() {
+                LogRecoveryStage::Complete => None,
+                LogRecoveryStage::AwaitingLog => Some(membership::AWAITS_LOG.to_owned()),
+                LogRecoveryStage::AwaitingVoters => Some(membership::AWAITS_VOTERS.to_owned()),
+            };
+            self.announce_tag(membership::RECOVERY_TAG, awaited).await;
+            if stages.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sets or removes one of this server's gossip tags.
+    async fn announce_tag(&self, name: &str, value: Option<String>) {
         let members = self.pool.members();
         let Some(own) = members.iter().find(|member| member.id == self.own_info.id) else { return };
         let mut tags = BTreeMap::clone(&own.tags);
-        tags.insert(CLUSTER_TAG.to_owned(), cluster);
-        if let Err(error) = self.pool.set_tags(tags).await {
-            warn!(%error, "could not announce to the members which cluster this server belongs to");
+        tags.remove(name);
+        tags.extend(value.map(|value| (name.to_owned(), value)));
+        if tags != *own.tags
+            && let Err(error) = self.pool.set_tags(tags).await
+        {
+            warn!(%error, tag = name, "failed to update a gossip tag");
         }
     }
 
@@ -184,9 +209,18 @@ impl ServerAgent {
         }
         let (server, stopped) = (self.clone(), stop.clone());
         tasks.spawn(async move {
-            stopped.run_until_cancelled(server.announce_cluster_id()).await;
+            let announce = async {
+                server.announce_cluster_id().await;
+                server.announce_log_recovery().await;
+            };
+            stopped.run_until_cancelled(announce).await;
             stopped.cancelled().await;
             "the announcement of the cluster"
+        });
+        let (server, stopped) = (self.clone(), stop.clone());
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
+            "the update of server addresses"
         });
         let (replica, stopped) = (self.replica.clone(), stop.clone());
         tasks.spawn(async move {

@@ -16,7 +16,7 @@ use tribune_client::{ApiQuery, Client, catalog, status};
 use tribune_gossip::MemberStatus;
 
 use crate::cli::output::{error_text, request_failed};
-use crate::membership::CERTIFICATE_END_TAG;
+use crate::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 
 /// How long one answer may take. What takes longer is as good as down for whoever depends on it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +67,8 @@ pub(super) struct ServerStatus {
     pub(super) lag: Option<u64>,
     /// Milliseconds since the leader last heard from it.
     pub(super) last_contact_ms: Option<u64>,
+    /// What it waits for before it can vote again: `log` or `voters`. `None` if its Raft log is complete.
+    pub(super) recovery_awaits: Option<String>,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,
 }
@@ -212,6 +214,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             address: member.addr.clone(),
             is_alive: is_alive(member),
             is_healthy: is_alive(member),
+            recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
             certificate_ends: ends.and_then(|seconds| Timestamp::from_second(seconds).ok()),
             ..ServerStatus::default()

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::cluster_status::{AclCopy, ClusterStatus, DatacenterStatus, ServerStatus};
+use crate::membership::AWAITS_LOG;
 
 /// A certificate that ends sooner wants a new one.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
@@ -26,7 +27,10 @@ fn problem(what: String, next: String) -> Problem {
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
     problems.extend(status.servers.iter().filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
-    problems.extend(status.servers.iter().filter(|server| server.is_alive && !server.is_healthy).map(unhealthy));
+    let alive = status.servers.iter().filter(|server| server.is_alive);
+    problems.extend(
+        alive.filter_map(|server| recovering(server).or_else(|| (!server.is_healthy).then(|| unhealthy(server)))),
+    );
     problems.extend(status.datacenters.iter().filter_map(cut_off));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
     problems.extend(blocked_registrations(status));
@@ -72,6 +76,16 @@ fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Prob
     };
     let next = format!("Start it on {}. If it is gone for good: tribune force-leave {}", server.address, server.name);
     problem(format!("Server {} failed{ago}.{outlook}", server.name), next)
+}
+
+fn recovering(server: &ServerStatus) -> Option<Problem> {
+    let awaited = match server.recovery_awaits.as_deref()? {
+        AWAITS_LOG => "a leader has sent it the log",
+        _ => "the other servers confirm that the log it received is current",
+    };
+    let what = format!("Server {} started without its Raft log and cannot vote until {awaited}.", server.name);
+    let next = "Start all other servers. Only if they are lost for good: tribune operator raft recover -h";
+    Some(problem(what, next.to_owned()))
 }
 
 fn unhealthy(server: &ServerStatus) -> Problem {

@@ -184,6 +184,7 @@ mod tests {
     fn server(name: &str, role: &str) -> ServerStatus {
         let day = 24 * 3600;
         ServerStatus {
+            recovery_awaits: None,
             name: name.into(),
             address: "10.0.0.3".into(),
             role: role.into(),
