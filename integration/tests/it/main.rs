@@ -15,6 +15,7 @@ mod chaos;
 mod clients;
 mod cluster;
 mod crash;
+mod damage;
 mod deployment;
 mod disk;
 mod failover;
