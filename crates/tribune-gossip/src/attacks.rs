@@ -148,8 +148,8 @@ async fn a_forged_version_silences_nobody() {
         a.tell(forged.into(), Vec::new()).await;
     }
     let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned())]);
-    a.pool.set_tags(tags.clone()).await.unwrap();
-    b.pool.set_tags(tags.clone()).await.unwrap();
+    a.pool.set_tag("role", Some("consul".to_owned())).await.unwrap();
+    b.pool.set_tag("role", Some("consul".to_owned())).await.unwrap();
     eventually("what each says counts", async || a.sees("b", &tags) && b.sees("a", &tags)).await;
 }
 

@@ -1,6 +1,6 @@
 //! The handle to a pool, how one is started, and who owns what runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ pub(crate) enum EngineCommand {
     HandleRequest { request: GossipRequest, old_key: bool, reply: oneshot::Sender<GossipAnswer> },
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
-    SetTags(BTreeMap<String, String>),
+    SetTag { name: String, value: Option<String>, reply: oneshot::Sender<Result<(), String>> },
     FireEvent { event: UserEvent, reply: oneshot::Sender<Result<UserEvent, UserEventError>> },
 }
 
@@ -295,11 +295,12 @@ impl GossipPool {
         self.shared.commands.send(command).await.is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// Changes the tags of this node. Refuses more than a member may have.
-    pub async fn set_tags(&self, tags: BTreeMap<String, String>) -> Result<(), Error> {
-        check_tags(&tags).map_err(Error::Config)?;
-        let _ = self.shared.commands.send(EngineCommand::SetTags(tags)).await;
-        Ok(())
+    /// Sets or removes one tag of this node, and leaves the others as they are. Fails if the tags would exceed their limits.
+    /// Does nothing once the pool has stopped.
+    pub async fn set_tag(&self, name: &str, value: Option<String>) -> Result<(), Error> {
+        let (reply, answer) = oneshot::channel();
+        let _ = self.shared.commands.send(EngineCommand::SetTag { name: name.to_owned(), value, reply }).await;
+        answer.await.unwrap_or(Ok(())).map_err(Error::Config)
     }
 
     /// Fires an event to all members. Returns it as it was fired, with its Lamport time.

@@ -79,9 +79,8 @@ impl Authorized<ServerContext> {
     {
         let key = object.key();
         self.apply(Command::Acl(Box::new(AclChange::Put { object, is_new }))).await?;
-        let state = self.dc.replica.confirmed_state().await?;
-        let removed = || ApiError::server_error("it was written, and removed again by somebody else");
-        let stored = state.acl().object(&key).ok_or_else(removed)?;
+        let state = self.state_after_write().await;
+        let stored = state.acl().object(&key).ok_or_else(written_but_unreadable)?;
         Ok(render(stored, state.acl(), layout)?.into())
     }
 
@@ -89,6 +88,11 @@ impl Authorized<ServerContext> {
     async fn remove_acl_object(&self, key: AclKey, layout: Layout) -> Result<JsonBody, Error> {
         self.apply_and_confirm(Command::Acl(Box::new(AclChange::Remove(vec![key]))), layout).await
     }
+}
+
+/// The error for an object that was written and then removed, or that this server has not applied yet.
+fn written_but_unreadable() -> ApiError {
+    ApiError::server_error("the write succeeded, but this server cannot read the object back")
 }
 
 /// A query for objects of access control, for those who may read them.

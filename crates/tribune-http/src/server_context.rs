@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, json};
-use tribune_core::{Authority, Command, CommandOutcome, FeatureLevel};
+use tribune_core::{Authority, Command, CommandOutcome, FeatureLevel, State};
 
 use crate::datacenter::DatacenterContext;
 use crate::error::Error;
@@ -36,7 +36,13 @@ impl Authorized<ServerContext> {
         Ok(self.dc.replica.propose(&self.authority, command).await?)
     }
 
-    /// The same, where a refusal is an error.
+    /// Returns the state from which to render a write that is committed. This cannot fail, because a client agent would send
+    /// the write again after an error that says there is no leader.
+    pub(crate) async fn state_after_write(&self) -> Arc<State> {
+        self.dc.replica.confirmed_state().await.unwrap_or_else(|_| self.dc.replica.state())
+    }
+
+    /// Proposes a command, and returns an error if it is refused.
     pub(crate) async fn apply(&self, command: Command) -> Result<(), Error> {
         match self.propose(command).await? {
             CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => Ok(()),

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use crate::error::ReplicaStartError;
-use crate::log::{JOURNAL_FILE, LogDatabase, LogDatabaseError, LogOptions, LogStatus, LogTail, tail};
+use crate::log::{JOURNAL_FILE, LogDatabase, LogDatabaseError, LogOptions, LogTail, tail};
 use crate::snapshot::file::{self, SnapshotReadError};
 use crate::types::{LogId, Snapshot};
 
@@ -80,7 +80,7 @@ impl RaftDataDirectory {
             (disk.recover_log(tail::ENTRIES_MAX), found.join())
         });
         let tail = tail.map_err(|error| database_error(error, &log, path))?;
-        let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status == LogStatus::Complete;
+        let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status.is_none();
         let identity = match identity {
             Some(identity) if identity.used && is_unused => {
                 return Err(missing_error(path, LOG, "the log is empty, yet the file identity says it was used"));

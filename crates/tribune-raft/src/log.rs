@@ -139,8 +139,8 @@ impl LogStore {
         look(&self.0.tail.read().sizes)
     }
 
-    /// Returns the status that the log had when it was opened.
-    pub(crate) fn initial_status(&self) -> LogStatus {
+    /// Returns the status that the log had when it was opened, if one was ever stored.
+    pub(crate) fn initial_status(&self) -> Option<LogStatus> {
         self.0.tail.read().status
     }
 

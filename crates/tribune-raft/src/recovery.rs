@@ -69,7 +69,8 @@ pub fn recover_membership(
     let (last, state) = replay_log(snapshot, entries)?;
     let Some(last) = last else {
         return Err(ReplicaStartError::Config(format!(
-            "{} holds no data of a datacenter; there is nothing to recover",
+            "{} holds no data of a datacenter, so there is nothing to recover; leave this server out of the list, and it \
+             joins the others when it starts",
             directory.display()
         )));
     };

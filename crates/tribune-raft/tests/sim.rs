@@ -41,7 +41,7 @@ use incidents::Incident;
 const SEEDS: u64 = 6;
 
 /// Seeds within which a planted fault must be found.
-const SEEDS_FOR_FAULTS: u64 = 200;
+const SEEDS_FOR_FAULTS: u64 = 60;
 
 /// Returns the incident that brings a planted fault to light, if it needs one.
 fn incident_for(fault: Fault) -> Option<Incident> {

@@ -181,6 +181,11 @@ fn lose_data_on_the_only_follower(lose_data: impl FnOnce(&mut TestCluster, usize
         let has_all = eventually("all keys", LIMIT, || Ok(count_keys(&cluster, server, "consistent") == Some(KEYS)));
         has_all.map_err(|error| error.context(cluster.log_tails())).unwrap();
     }
+    eventually("the follower announces its cluster, and no recovery", LIMIT, || {
+        let tags = &cluster.node(follower).json("/v1/agent/self")?["Member"]["Tags"];
+        Ok(tags["cluster"].is_string() && tags["raft_recovery"].is_null())
+    })
+    .unwrap();
 }
 
 /// Returns `None` if the server cannot answer.

@@ -12,7 +12,7 @@ use tribune_core::FoldedName;
 use super::GossipEngine;
 use super::exchanges::PendingExchange;
 use crate::event::{EVENT_BYTES_MAX, UserEvent, UserEventError};
-use crate::member::{GossipPeer, MemberFacts};
+use crate::member::{GossipPeer, MemberFacts, check_tags};
 use crate::pool::EngineCommand;
 use crate::timer_queue::TimedTask;
 use crate::wire::{GossipBroadcast, GossipRequest, encode_message};
@@ -40,18 +40,25 @@ impl GossipEngine {
             EngineCommand::ForceLeave { name, prune, reply } => {
                 let _ = reply.send(self.force_leave(&name, prune));
             }
-            EngineCommand::SetTags(tags) => self.set_tags(tags),
+            EngineCommand::SetTag { name, value, reply } => {
+                let _ = reply.send(self.set_tag(name, value));
+            }
             EngineCommand::FireEvent { event, reply } => {
                 let _ = reply.send(self.fire_event(event));
             }
         }
     }
 
-    fn set_tags(&mut self, tags: BTreeMap<String, String>) {
+    fn set_tag(&mut self, name: String, value: Option<String>) -> Result<(), String> {
         let facts = MemberFacts::clone(self.broadcasts.lock().own_facts());
+        let mut tags = BTreeMap::clone(&facts.tags);
+        tags.remove(&name);
+        tags.extend(value.map(|value| (name, value)));
+        check_tags(&tags)?;
         if *facts.tags != tags {
             self.update_own_facts(MemberFacts { tags: Arc::new(tags), version: facts.version.next(), ..facts });
         }
+        Ok(())
     }
 
     fn fire_event(&mut self, mut event: UserEvent) -> Result<UserEvent, UserEventError> {

@@ -148,7 +148,7 @@ async fn servers_of_two_clusters_keep_apart() {
     // One that has no cluster yet is taken in, and stays when it says that it belongs to this one.
     let new = start("new", |_| {}).await;
     new.join(&one).await;
-    new.pool.set_tags(cluster_tag("aa")).await.unwrap();
+    new.pool.set_tag(CLUSTER_TAG, Some("aa".into())).await.unwrap();
     let knows_tag = |node: &Node| node.pool.members().iter().any(|it| *it.tags == cluster_tag("aa"));
     eventually("both are there", || one.alive() == 2 && new.alive() == 2 && knows_tag(&one)).await;
     // An agent that joins both brings them together in gossip, and still neither sees the other.
@@ -198,15 +198,19 @@ async fn joining_oneself_and_nobody() {
 async fn tags_travel_small_and_large() {
     let nodes = cluster(&["a", "b", "c"]).await;
     let large: BTreeMap<String, String> = (0..30).map(|n| (format!("tag-{n}"), "v".repeat(60))).collect();
-    for tags in [BTreeMap::from([("role".into(), "consul".into())]), large] {
-        nodes[2].pool.set_tags(tags.clone()).await.unwrap();
+    let mut tags = BTreeMap::new();
+    for added in [BTreeMap::from([("role".into(), "consul".into())]), large] {
+        // No change is lost, although none waits until the one before is published.
+        for (name, value) in &added {
+            nodes[2].pool.set_tag(name, Some(value.clone())).await.unwrap();
+        }
+        tags.extend(added);
         eventually("the tags are known", || {
             nodes.iter().all(|node| node.pool.members().iter().any(|member| member.name == "c" && *member.tags == tags))
         })
         .await;
     }
-    let too_many = (0..65).map(|n| (format!("tag-{n}"), String::new())).collect();
-    assert!(nodes[2].pool.set_tags(too_many).await.is_err());
+    assert!(nodes[2].pool.set_tag("too-long", Some("v".repeat(1 << 16))).await.is_err());
     stop(nodes).await;
 }
 

@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::routing::{get, put};
-use tribune_api::acl::{ACL_NOT_FOUND, BootstrapJson, BootstrapRequest, TokenJson, bootstrap_token, builtin_policies};
+use tribune_api::acl::{BootstrapJson, BootstrapRequest, TokenJson, bootstrap_token, builtin_policies};
 use tribune_api::operator::AclReplicationBody;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, GLOBAL_MANAGEMENT};
@@ -55,10 +55,10 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     if reset.is_some() {
         context.server.remove_bootstrap_reset().await;
     }
-    let state = context.dc.replica.confirmed_state().await?;
+    let state = context.state_after_write().await;
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
-    let stored = stored.ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
+    let stored = stored.ok_or_else(super::written_but_unreadable)?;
     Ok(json::to_vec(&BootstrapJson::new(&secret, stored), query.layout)?.into())
 }
 

@@ -102,9 +102,10 @@ async fn log_in(
         CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
         CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => {}
     }
-    let state = context.dc.replica.confirmed_state().await?;
+    let state = context.state_after_write().await;
     let acl = state.acl();
-    let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true)).ok_or_else(unknown)?;
+    let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
+    let stored = stored.ok_or_else(super::written_but_unreadable)?;
     Ok(json::to_vec(&stored, query.layout)?.into())
 }
 

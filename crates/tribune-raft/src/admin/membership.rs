@@ -14,8 +14,9 @@ use super::{ClusterAdminError, ReplicationProgress, STEP_TIMEOUT_MARGIN};
 use crate::config::ServerInfo;
 use crate::faults::Fault;
 use crate::replica::{Replica, is_settled_voter, unknown_outcome_reason};
+use crate::transport::RaftMethod;
 use crate::types::{Membership, ServerNode, TypeConfig, consensus_id};
-use crate::wire::{AdminCall, AdminReply};
+use crate::wire::{AdminCall, AdminReply, CurrentVoteCall, CurrentVoteReply};
 
 /// Entries that a server may lack and still count as caught up: about what arrives while it gets its vote.
 const PROMOTION_LAG_MAX: u64 = 1000;
@@ -55,6 +56,7 @@ impl Replica {
     }
 
     async fn promote_learner(&self, id: &str) -> Result<(), ClusterAdminError> {
+        let is_recovering = self.is_still_recovering(id).await;
         let standing = self.replication_status()?;
         let number = standing.find_server(id)?;
         if standing.voters.contains(&number) {
@@ -67,13 +69,32 @@ impl Replica {
         }
         let matched = standing.matched_position(number).map_or(0, |(index, _)| index);
         let lag = standing.last_log.saturating_sub(matched);
-        if lag > PROMOTION_LAG_MAX {
+        // A voter that cannot vote yet could leave the cluster without a leader to finish its recovery.
+        if lag > PROMOTION_LAG_MAX || is_recovering {
             return Err(ClusterAdminError::Lags { id: id.to_owned(), lag });
         }
         let mut voters = standing.voters.clone();
         voters.insert(number);
         standing.check_quorum(&voters)?;
         self.change_membership(MembershipChange::AddVoterIds(BTreeSet::from([number])), true).await
+    }
+
+    /// Returns whether a server says that its log is not complete, also after a short wait.
+    async fn is_still_recovering(&self, id: &str) -> bool {
+        let Some(member) = self.cluster().servers.into_iter().find(|member| member.server.id == id) else {
+            return false;
+        };
+        let deadline = Instant::now() + self.0.config.contact_timeout();
+        loop {
+            let until = Instant::now() + self.0.config.contact_timeout();
+            let response = self.0.client.call(&member.server, RaftMethod::CurrentVote, CurrentVoteCall, until).await;
+            // Servers of older versions may not know the request.
+            let is_recovering = response.is_ok_and(|response: CurrentVoteReply| response.is_recovering);
+            if !is_recovering || Instant::now() >= deadline {
+                return is_recovering;
+            }
+            tokio::time::sleep(self.0.config.heartbeat_interval).await;
+        }
     }
 
     /// Makes a voter a learner, or removes the server altogether unless `retain`.

@@ -166,7 +166,7 @@ impl LogDatabase {
         let vote = read_mark::<VoteRecord>(&marks, VOTE)?.map(Into::into);
         let committed = read_mark::<LogIdRecord>(&marks, COMMITTED)?.map(Into::into);
         let purged: Option<LogId> = read_mark::<LogIdRecord>(&marks, PURGED)?.map(Into::into);
-        let status = read_mark::<LogStatus>(&marks, STATUS)?.unwrap_or_default();
+        let status = read_mark::<LogStatus>(&marks, STATUS)?;
         let first = purged.map_or(0, |id| id.index + 1);
         let (mut sizes, mut end) = (EntrySizes::default(), first);
         for row in read.open_table(ENTRIES)?.iter()? {

@@ -17,8 +17,8 @@ pub(super) const BYTES_MAX: u64 = 16 << 20;
 /// What a log holds, with its newest entries.
 #[derive(Debug)]
 pub(crate) struct LogTail {
-    /// The status when the log was opened.
-    pub(crate) status: LogStatus,
+    /// The status when the log was opened, if one was ever stored.
+    pub(crate) status: Option<LogStatus>,
     pub(crate) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     /// The last entry removed from the front.

@@ -58,9 +58,9 @@ impl Replica {
     /// Returns whether a quorum confirms that this server leads, once it has applied everything committed before.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
-        match self.read_index_for_others(true).await {
-            ReadIndexOutcome::From(index) => self.wait_applied(index, deadline).await.is_ok(),
-            ReadIndexOutcome::NoLeader | ReadIndexOutcome::Stopped => false,
+        match tokio::time::timeout_at(deadline, self.read_index_for_others(true)).await {
+            Ok(ReadIndexOutcome::From(index)) => self.wait_applied(index, deadline).await.is_ok(),
+            Ok(ReadIndexOutcome::NoLeader | ReadIndexOutcome::Stopped) | Err(_) => false,
         }
     }
 

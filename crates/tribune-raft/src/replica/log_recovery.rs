@@ -1,24 +1,24 @@
 //! Decides when this server may vote, and recovers a log that it has lost.
 //!
 //! Raft assumes that a server remembers its votes and the entries that it acknowledged. A server with an empty disk cannot
-//! tell whether it is new or was wiped, so it assumes the worst as soon as a leader contacts it:
+//! tell whether it is new or was wiped, so it assumes the worst as soon as an established cluster contacts it:
 //!
 //! ```text
 //!   blank ── votes in the bootstrap election ──────────────────────────────────────▶ Complete
 //!     │                                                                               ▲    │
-//!     ╰─ a leader contacts it ─▶ Lost ── has the leader's whole log ─▶ Refilled ──────╯    │
+//!     ╰─ a cluster contacts it ▶ Lost ── has the leader's whole log ─▶ Refilled ──────╯    │
 //!                                 ▲                               no later leader exists   │
 //!                                 ╰──────── it lacks an entry that it acknowledged ────────╯
 //! ```
 //!
 //! Until its log is `Complete`, a voter neither votes nor counts toward a quorum. The leader's log alone is not enough: that
-//! leader may have been replaced with the help of the vote that this server forgot. So the server asks the other voters for
-//! their terms, until every quorum that it could have been part of has a member that responded. Of three voters, that means
-//! both others, though not at the same time. A learner counts for nothing anyway, and simply catches up with a read index.
+//! leader may have been replaced with the help of the vote that this server forgot. The candidate knows of that election, so
+//! the server asks every other voter for its term. They need not respond at the same time, and the autopilot removes one that
+//! is dead if the others have a quorum. A learner counts for nothing anyway, and simply catches up with a read index.
 //!
 //! The leader's side is [`super::refill`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -49,8 +49,8 @@ pub(super) struct LogRecovery {
     state: Mutex<RecoveryState>,
     stage: watch::Sender<LogRecoveryStage>,
     /// One lease period after the start. Until then, a leader may still rely on a promise that this server made before its
-    /// restart, and an election in which it voted may still be running.
-    settles_at: Instant,
+    /// restart.
+    old_lease_end: Instant,
     /// Whether the server had a vote or a log at its start.
     has_restarted: bool,
 }
@@ -62,15 +62,22 @@ struct RecoveryState {
     incarnation: u64,
     /// Whether the last leader replicated to this server as to a learner. Leaders of older versions always do.
     is_learner: bool,
+    /// Whether the server takes part in the bootstrap election. Its winner may contact it before its vote is stored.
+    is_founder: bool,
 }
 
 impl LogRecovery {
     pub(super) fn new(config: &Config, log: &LogStore) -> Self {
-        let status = log.initial_status();
+        let status = log.initial_status().unwrap_or_default();
         Self {
-            state: Mutex::new(RecoveryState { status, incarnation: random_number(), is_learner: false }),
+            state: Mutex::new(RecoveryState {
+                status,
+                incarnation: random_number(),
+                is_learner: false,
+                is_founder: false,
+            }),
             stage: watch::Sender::new(stage_of(status)),
-            settles_at: Instant::now() + config.election_timeout_max,
+            old_lease_end: Instant::now() + config.election_timeout_max,
             has_restarted: !log.is_blank(),
         }
     }
@@ -79,28 +86,33 @@ impl LogRecovery {
         self.state.lock().status == LogStatus::Complete
     }
 
+    /// Records that this server is about to vote in the bootstrap election, so it has nothing to recover.
+    pub(super) fn mark_founder(&self) {
+        self.state.lock().is_founder = true;
+    }
+
     /// Returns whether this server may still be bound by a leader's lease from before its restart.
     pub(super) fn is_within_old_lease(&self) -> bool {
-        self.has_restarted && Instant::now() < self.settles_at && !Fault::VoteAfterRestart.is_planted()
+        self.has_restarted && Instant::now() < self.old_lease_end && !Fault::VoteAfterRestart.is_planted()
     }
 }
 
 /// Lets the server start elections as soon as it may vote, and recovers its log whenever that is lost.
 pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
     let elections = async {
-        let Some(settles_at) = inner.upgrade().map(|inner| Replica(inner).update_elections()) else { return };
-        sleep_until(settles_at).await;
+        let Some(old_lease_end) = inner.upgrade().map(|inner| Replica(inner).update_elections()) else { return };
+        sleep_until(old_lease_end).await;
         inner.upgrade().map(|inner| Replica(inner).update_elections());
     };
     let recoveries = async {
         while stage.wait_for(|stage| *stage != LogRecoveryStage::Complete).await.is_ok() {
             tracing::info!("this server has no complete raft log; it does not vote until a leader has sent it");
-            let mut responses = BTreeMap::new();
+            let mut terms = BTreeMap::new();
             loop {
                 let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) else {
                     return;
                 };
-                if replica.try_finish_recovery(&mut responses).await {
+                if replica.try_finish_recovery(&mut terms).await {
                     break tracing::info!("the raft log is complete; this server can vote");
                 }
                 drop(replica);
@@ -118,9 +130,11 @@ impl Replica {
         self.0.recovery.stage.subscribe()
     }
 
-    /// Marks the log as lost if it has never held anything. Must be called before a leader's request is processed.
+    /// Marks the log as lost if it has never held anything. Must be called before a request of an established cluster is
+    /// processed.
     pub(super) async fn mark_blank_log_lost(&self) -> Result<(), io::Error> {
-        let is_blank = |state: &RecoveryState| state.status == LogStatus::Complete && self.0.log.is_blank();
+        let is_blank =
+            |state: &RecoveryState| state.status == LogStatus::Complete && !state.is_founder && self.0.log.is_blank();
         self.change_log_status(LogStatus::Lost, is_blank).await.map(drop)
     }
 
@@ -165,6 +179,15 @@ impl Replica {
         self.change_log_status(LogStatus::Refilled(leader), ends_refill).await.map(drop)
     }
 
+    /// Stores the status as it is, which makes the log distinguishable from a new file.
+    pub(super) async fn save_log_status(&self) -> Result<(), io::Error> {
+        let saved = {
+            let state = self.0.recovery.state.lock();
+            self.0.log.save_status(state.status)
+        };
+        saved.await
+    }
+
     /// Sets the status if `condition` holds, and returns whether it did once the status is durable.
     ///
     /// The new status is in force at once. That is safe, because the log's writer stores it before any later vote or entry.
@@ -199,15 +222,15 @@ impl Replica {
     /// Enables elections if this server may vote now. Returns when the lease period after its start ends.
     fn update_elections(&self) -> Instant {
         self.apply_log_status(&self.0.recovery.state.lock());
-        self.0.recovery.settles_at
+        self.0.recovery.old_lease_end
     }
 
     /// Marks the log as complete if it is, and returns whether it did.
-    async fn try_finish_recovery(&self, responses: &mut BTreeMap<u64, CurrentVoteReply>) -> bool {
+    async fn try_finish_recovery(&self, terms: &mut BTreeMap<u64, u64>) -> bool {
         let RecoveryState { status, is_learner, .. } = *self.0.recovery.state.lock();
         let has_recovered = match status {
             _ if is_learner => self.catch_up_as_learner().await,
-            LogStatus::Refilled(leader) => self.verify_leader(leader, responses).await,
+            LogStatus::Refilled(leader) => self.verify_leader(leader, terms).await,
             LogStatus::Lost | LogStatus::Complete => false,
         };
         let is_unchanged = |state: &RecoveryState| state.status == status && state.is_learner == is_learner;
@@ -221,32 +244,23 @@ impl Replica {
         caught_up.is_ok_and(|state| state.is_ok())
     }
 
-    /// Returns whether it is certain that this server has not helped to elect a successor of `leader`. `responses` keeps what
-    /// the other voters have said so far.
-    async fn verify_leader(&self, leader: VoteRecord, responses: &mut BTreeMap<u64, CurrentVoteReply>) -> bool {
-        let Some((configurations, servers)) = self.voter_configurations().await else { return false };
-        // An election that this server voted in may still be running, and be known only to its candidate. Until it must have
-        // ended, only the responses of all voters count, and none is kept.
-        let is_settled = Instant::now() >= self.0.recovery.settles_at;
-        let mut early_responses = BTreeMap::new();
-        let responses = if is_settled { responses } else { &mut early_responses };
-        responses.entry(leader.server).or_insert(CurrentVoteReply { vote: leader, is_recovering: false });
+    /// Returns whether it is certain that this server has not helped to elect a successor of `leader`. `terms` keeps what the
+    /// other voters have reported so far.
+    async fn verify_leader(&self, leader: VoteRecord, terms: &mut BTreeMap<u64, u64>) -> bool {
+        let Some(mut voters) = self.other_voters().await else { return false };
+        terms.entry(leader.server).or_insert(leader.term);
         let until = Instant::now() + self.0.config.contact_timeout();
-        let unknown = servers.iter().filter(|(id, _)| responses.get(id).is_none_or(|known| known.is_recovering));
-        let calls = unknown.map(async |(id, server)| {
-            Some((*id, self.0.client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until).await.ok()?))
+        let calls = voters.iter().filter(|(id, _)| !terms.contains_key(id)).map(async |(id, server)| {
+            let response = self.0.client.call(server, RaftMethod::CurrentVote, CurrentVoteCall, until).await;
+            response.ok().map(|response: CurrentVoteReply| (*id, response.vote.term))
         });
-        let received = future::join_all(calls).await;
-        responses.extend(received.into_iter().flatten());
-        let may_decide = is_settled || servers.keys().all(|id| responses.contains_key(id));
-        if may_decide && rules_out_later_leader(leader.term, self.0.id, &configurations, responses) {
-            return true;
+        let reported = future::join_all(calls).await;
+        terms.extend(reported.into_iter().flatten());
+        voters.retain(|id, _| terms.get(id).is_none_or(|term| *term > leader.term));
+        if !voters.is_empty() {
+            self.report_awaited_voters(voters.values());
         }
-        if is_settled {
-            let is_awaited = |id| responses.get(id).is_none_or(|it| it.is_recovering || it.vote.term > leader.term);
-            self.report_awaited_voters(servers.iter().filter(|(id, _)| is_awaited(*id)).map(|(_, server)| server));
-        }
-        Fault::RefillNotVerified.is_planted()
+        voters.is_empty() || Fault::RefillNotVerified.is_planted()
     }
 
     /// Reports that the recovery cannot finish without these servers, and serves stale reads meanwhile.
@@ -265,37 +279,17 @@ impl Replica {
         }
     }
 
-    /// Returns the voter sets that may be in force, and their members other than this server. Asks Raft itself, because its
-    /// metrics may not show the end of the refill yet.
-    async fn voter_configurations(&self) -> Option<(Vec<BTreeSet<u64>>, BTreeMap<u64, ServerInfo>)> {
-        let memberships = self.0.raft.with_raft_state(|state| {
-            [state.membership_state.committed(), state.membership_state.effective()].map(|it| it.membership().clone())
+    /// Returns the other servers that are voters, or still were in the last committed membership. Asks Raft itself, because
+    /// its metrics may not show the end of the refill yet.
+    async fn other_voters(&self) -> Option<BTreeMap<u64, ServerInfo>> {
+        let own = self.0.id;
+        let voters = self.0.raft.with_raft_state(move |state| {
+            let memberships = [state.membership_state.committed(), state.membership_state.effective()];
+            let others = memberships.into_iter().flat_map(|it| it.voter_ids().map(move |id| (id, it)));
+            others.filter(|(id, _)| *id != own).map(|(id, it)| Some((id, it.get_node(&id)?.server_info()?))).collect()
         });
-        let memberships = memberships.await.ok()?;
-        let configurations = memberships.iter().flat_map(|it| it.get_joint_config()).cloned().collect();
-        let voters =
-            memberships.iter().flat_map(|it| it.voter_ids().map(|id| Some((id, it.get_node(&id)?.server_info()?))));
-        Some((configurations, voters.flatten().filter(|(id, _)| *id != self.0.id).collect()))
+        voters.await.ok()?
     }
-}
-
-/// Returns whether the responses show that no leader after `term` was elected before server `own` lost its log.
-///
-/// Such a leader had a quorum, whose members all know of its term unless they too lost their log. If every voter has
-/// responded there is nobody left to wait for.
-fn rules_out_later_leader(
-    term: u64,
-    own: u64,
-    configurations: &[BTreeSet<u64>],
-    responses: &BTreeMap<u64, CurrentVoteReply>,
-) -> bool {
-    let is_covered = |voters: &BTreeSet<u64>| {
-        let unknown = voters.iter().filter(|id| responses.get(id).is_none_or(|response| response.is_recovering));
-        unknown.count() <= voters.len() / 2 || voters.iter().all(|id| *id == own || responses.contains_key(id))
-    };
-    !configurations.is_empty()
-        && configurations.iter().all(is_covered)
-        && responses.values().all(|response| response.vote.term <= term)
 }
 
 fn stage_of(status: LogStatus) -> LogRecoveryStage {
@@ -303,34 +297,5 @@ fn stage_of(status: LogStatus) -> LogRecoveryStage {
         LogStatus::Complete => LogRecoveryStage::Complete,
         LogStatus::Lost => LogRecoveryStage::AwaitingLog,
         LogStatus::Refilled(_) => LogRecoveryStage::AwaitingVoters,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Server 1 was refilled in term 5. Responses are `(server, term, is_recovering)`.
-    fn check(configurations: &[&[u64]], responses: &[(u64, u64, bool)], expected: bool) {
-        let sets: Vec<_> = configurations.iter().map(|voters| voters.iter().copied().collect()).collect();
-        let reply = |&(server, term, is_recovering): &(u64, u64, bool)| {
-            (server, CurrentVoteReply { vote: VoteRecord { term, server, committed: true }, is_recovering })
-        };
-        let found = rules_out_later_leader(5, 1, &sets, &responses.iter().map(reply).collect());
-        assert_eq!(found, expected, "{configurations:?} {responses:?}");
-    }
-
-    #[test]
-    fn every_quorum_needs_a_member_that_remembers() {
-        check(&[], &[(2, 5, false)], false);
-        check(&[&[1, 2]], &[(2, 5, false)], true);
-        check(&[&[1, 2, 3]], &[(2, 5, false)], false);
-        check(&[&[1, 2, 3]], &[(2, 5, false), (3, 4, false)], true);
-        check(&[&[1, 2, 3]], &[(2, 5, false), (3, 6, false)], false);
-        check(&[&[1, 2, 3]], &[(2, 5, false), (3, 0, true)], true);
-        check(&[&[1, 2, 3, 4, 5]], &[(2, 5, false), (3, 5, false)], false);
-        check(&[&[1, 2, 3, 4, 5]], &[(2, 5, false), (3, 5, false), (4, 5, false)], true);
-        check(&[&[1, 2, 3, 4, 5]], &[(2, 5, false), (3, 5, false), (4, 5, true)], false);
-        check(&[&[1, 2, 3], &[1, 2, 4]], &[(2, 5, false), (3, 5, false)], false);
     }
 }

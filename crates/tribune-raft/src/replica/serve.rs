@@ -130,6 +130,8 @@ impl Replica {
         if self.0.identity.cluster() == cluster {
             return Ok(());
         }
+        // Once the identity names a cluster, an empty log counts as lost data. So the log must not be empty by then.
+        self.save_log_status().await?;
         let (identity, cluster) = (self.0.identity.clone(), cluster.to_owned());
         self.0.offload.run_blocking(move || identity.join_cluster(&cluster)).await?
     }
@@ -180,6 +182,12 @@ impl Replica {
 
     async fn serve_vote(&self, body: &[u8], is_pre_vote: bool) -> Result<VoteReply, ServeError> {
         let RaftEnvelope { cluster, payload: call, .. } = self.open_envelope::<VoteCall>(body)?;
+        // A candidate with more than the initial membership in its log is past the bootstrap election.
+        if call.last.is_some_and(|last| last.index > 0) {
+            self.mark_blank_log_lost().await?;
+        } else if !is_pre_vote {
+            self.0.recovery.mark_founder();
+        }
         if !self.may_vote(&call) {
             let own = self.0.metrics.borrow_watched().vote;
             return Ok(VoteReply { vote: (&own).into(), granted: false, last: None });
@@ -204,8 +212,7 @@ impl Replica {
 
     /// Returns whether this server remembers enough to consider a candidate. See [`super::log_recovery`].
     fn may_vote(&self, candidate: &VoteCall) -> bool {
-        let is_bootstrap = candidate.last.is_none_or(|last| last.index == 0);
-        if !self.0.recovery.is_complete() || (self.0.log.is_blank() && !is_bootstrap) {
+        if !self.0.recovery.is_complete() {
             self.0.client.report_throttled(&self.0.config.server.id, || {
                 tracing::warn!("rejected a vote request because this server has no complete raft log");
             });

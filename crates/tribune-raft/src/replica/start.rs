@@ -385,6 +385,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_server_that_stops_between_joining_and_its_first_vote_starts_again() {
+        let (folder, name) = (tempfile::tempdir().unwrap(), NodeName::new("server").unwrap());
+        let server = ServerInfo { id: "server".into(), name, address: ([127, 0, 0, 1], 8300).into() };
+        let config = Config::new(ReplicaStorage::Directory(folder.path().into()), server);
+        let replica = Replica::start(config.clone()).await.unwrap();
+        replica.join_cluster("cluster").await.unwrap();
+        replica.shutdown().await;
+        Replica::start(config).await.unwrap().shutdown().await;
+    }
+
+    #[tokio::test]
     async fn a_vote_is_stored_without_free_disk_space() {
         let (tables, journal) = (TestFile::default(), TestFile::default());
         let mut log = LogStore::open(open_log(&tables, &journal), BlockingPool::Threads).unwrap();

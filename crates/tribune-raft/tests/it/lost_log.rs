@@ -7,7 +7,7 @@ use crate::harness::cluster::{Cluster, id, server, try_propose, until};
 use crate::harness::{holds, propose, put_key, register};
 use tokio::time::{Instant, sleep};
 use tribune_core::{Index, ReadConsistency, State};
-use tribune_raft::{ClusterAdmin, Config, Error, LogRecoveryStage, RaftMethod, Replica};
+use tribune_raft::{ClusterAdmin, ClusterAdminError, Config, Error, LogRecoveryStage, RaftMethod, Replica};
 
 /// Keys that are written while one server is down.
 const WRITES: u32 = 100;
@@ -253,6 +253,7 @@ async fn a_server_without_data_does_not_help_one_to_lead_that_lacks_what_was_ack
     until("the one that lags has stood for election", || cluster.network.call_count(RaftMethod::PreVote) > asked + 10)
         .await;
     assert_eq!(cluster.get(lagging).cluster().leader, None);
+    assert_eq!(stage(&cluster, wiped), LogRecoveryStage::AwaitingLog);
     cluster.start(leader).await;
     let state = cluster.get(leader).read(ReadConsistency::Consistent).await.unwrap();
     assert!(holds(&state, 1) && holds(&state, 2));
@@ -330,4 +331,34 @@ async fn a_server_that_was_stopped_before_it_had_a_vote_answers_nothing_until_it
     }
     until("it has heard a leader", || new.stale_state().is_some_and(|state| holds(&state, 1))).await;
     cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_is_not_promoted_before_its_log_is_complete() {
+    let mut cluster = Cluster::bootstrap(1).await;
+    let admin = cluster.get(1).admin();
+    cluster.start(2).await.delay_applying(MANY_ELECTIONS);
+    admin.add_learner(server(2)).await.unwrap();
+    assert!(matches!(admin.promote_learner(&id(2)).await, Err(ClusterAdminError::Lags { .. })));
+    cluster.get(2).delay_applying(Duration::ZERO);
+    wait_for_stage(&cluster, 2, LogRecoveryStage::Complete).await;
+    admin.promote_learner(&id(2)).await.unwrap();
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wiped_voter_of_five_waits_for_a_dead_one_until_that_is_removed() {
+    let mut cluster = Cluster::bootstrap(5).await;
+    let leader = cluster.leader().await;
+    let (dead, wiped) = (leader % 5 + 1, (leader + 1) % 5 + 1);
+    cluster.kill(dead).await;
+    cluster.wipe(wiped).await;
+    cluster.start(wiped).await;
+    write_all(cluster.get(leader)).await;
+    sleep(MANY_ELECTIONS).await;
+    assert_eq!(stage(&cluster, wiped), LogRecoveryStage::AwaitingVoters);
+    cluster.get(leader).admin().remove_server(&id(dead)).await.unwrap();
+    wait_for_stage(&cluster, wiped, LogRecoveryStage::Complete).await;
+    cluster.kill(leader).await;
+    assert_nothing_lost(cluster).await;
 }

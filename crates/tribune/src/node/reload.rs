@@ -1,6 +1,5 @@
 //! Reading the configuration again while the node runs: what changes at once, and what needs a restart.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
@@ -71,12 +70,8 @@ impl RunningNode {
 
     /// Tells the other members when the certificate that is used from now on ends.
     async fn announce_certificate_end(&self) {
-        let members = self.parts.lan_pool.members();
-        let Some(own) = members.iter().find(|member| member.id == self.record.id.as_str()) else { return };
-        let mut tags = BTreeMap::clone(&own.tags);
-        tags.extend(self.parts.security.certificate_end_tag());
-        if tags != *own.tags
-            && let Err(error) = self.parts.lan_pool.set_tags(tags).await
+        if let Some((name, ends)) = self.parts.security.certificate_end_tag()
+            && let Err(error) = self.parts.lan_pool.set_tag(&name, Some(ends)).await
         {
             warn!(%error, "could not announce to the members when the new certificate ends");
         }

@@ -80,6 +80,8 @@ impl ServerAddresses {
                     }
                     Err(error) => debug!(server = %current.name, %error, "failed to update a server's raft address"),
                 }
+                // The membership may have changed meanwhile, and a server that was removed must not be added again.
+                break;
             }
         }
     }

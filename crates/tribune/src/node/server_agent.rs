@@ -1,7 +1,6 @@
 //! What only a server has: its Raft replica, its tasks while it leads, and the port on which the datacenter's other
 //! nodes call it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,14 +136,7 @@ impl ServerAgent {
 
     /// Sets or removes one of this server's gossip tags.
     async fn announce_tag(&self, name: &str, value: Option<String>) {
-        let members = self.pool.members();
-        let Some(own) = members.iter().find(|member| member.id == self.own_info.id) else { return };
-        let mut tags = BTreeMap::clone(&own.tags);
-        tags.remove(name);
-        tags.extend(value.map(|value| (name.to_owned(), value)));
-        if tags != *own.tags
-            && let Err(error) = self.pool.set_tags(tags).await
-        {
+        if let Err(error) = self.pool.set_tag(name, value).await {
             warn!(%error, tag = name, "failed to update a gossip tag");
         }
     }

@@ -84,7 +84,7 @@ fn recovering(server: &ServerStatus) -> Option<Problem> {
         _ => "the other servers confirm that the log it received is current",
     };
     let what = format!("Server {} started without its Raft log and cannot vote until {awaited}.", server.name);
-    let next = "Start all other servers. Only if they are lost for good: tribune operator raft recover -h";
+    let next = "Start all other servers. If that is not enough, recover those that have data: tribune operator raft recover -h";
     Some(problem(what, next.to_owned()))
 }
 
