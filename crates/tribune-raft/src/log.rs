@@ -9,6 +9,7 @@
 //! disk in the order they were asked for.
 
 mod database;
+mod discarded;
 mod entry_sizes;
 mod growth;
 mod guarded_file;
@@ -32,6 +33,7 @@ use openraft::{LogState, OptionalSend};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
+use tribune_core::Command;
 
 use crate::blocking_pool::BlockingPool;
 use crate::faults::Fault;
@@ -39,6 +41,7 @@ use crate::telemetry::log_writes::AppendMetrics;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 pub(crate) use database::{LogDatabase, LogDatabaseError, LogOptions};
+use discarded::DiscardedCommands;
 pub(crate) use entry_sizes::EntrySizes;
 pub(crate) use growth::LogGrowth;
 pub(crate) use journal::FILE_NAME as JOURNAL_FILE;
@@ -60,6 +63,7 @@ struct LogStoreInner {
     /// The last committed log id, until it is queued with the next job. By itself it would wake the writer for nothing,
     /// while a client waits.
     unqueued_hint: Mutex<Option<LogId>>,
+    discarded: Mutex<DiscardedCommands>,
     offload: BlockingPool,
     failure: LogFailure,
     growth: LogGrowth,
@@ -112,6 +116,7 @@ impl LogStore {
             writer: Mutex::new(Some(writer)),
             queue,
             unqueued_hint: Mutex::default(),
+            discarded: Mutex::default(),
             offload,
             failure,
             growth,
@@ -158,6 +163,11 @@ impl LogStore {
             queued?;
             outcome.await.map_err(|_| self.0.failure.to_io_error())?
         }
+    }
+
+    /// Returns the log id that a command had, if the last truncation removed it.
+    pub(crate) fn take_discarded(&self, command: &Arc<Command>) -> Option<LogId> {
+        self.0.discarded.lock().take(command)
     }
 
     /// Makes writes to a full disk fail instead of wait, so that they cannot block a shutdown.
@@ -294,7 +304,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let first_removed = last.map_or(0, |last| last.index + 1);
-        self.0.tail.write().truncate(first_removed, last);
+        let removed = self.0.tail.write().truncate(first_removed, last);
+        if !removed.is_empty() {
+            *self.0.discarded.lock() = DiscardedCommands::of(removed.iter());
+        }
         self.write_durably(|done| LogWriteJob::Truncate(first_removed, done)).await
     }
 

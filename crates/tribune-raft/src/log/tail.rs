@@ -55,12 +55,10 @@ impl LogTail {
         }
     }
 
-    /// Removes the entry at `first_removed` and all behind it; `last` is the one before.
-    pub(super) fn truncate(&mut self, first_removed: u64, last: Option<LogId>) {
-        while self.entries.back().is_some_and(|entry| entry.log_id.index >= first_removed) {
-            self.entries.pop_back();
-        }
+    /// Removes the entry at `first_removed` and all behind it; `last` is the one before. Returns those that were in memory.
+    pub(super) fn truncate(&mut self, first_removed: u64, last: Option<LogId>) -> VecDeque<Entry> {
         self.last = self.last.min(last).max(self.purged);
+        self.entries.split_off(self.entries.partition_point(|entry| entry.log_id.index < first_removed))
     }
 
     /// Removes all entries up to `upto`.

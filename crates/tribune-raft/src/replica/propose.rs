@@ -37,7 +37,7 @@ const ANSWER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 pub(super) enum ProposeAttempt {
     /// The entry is committed at this index; 0 if the proposal was refused without an entry.
     Done { index: u64, reply: ApplyResult },
-    /// It certainly did not enter the log: the server asked does not lead, or was not reached.
+    /// It is certainly not committed and never will be: the server asked does not lead, or was not reached.
     NotLeader,
     /// Trying again would not help, or could write twice.
     Failed(Error),
@@ -176,7 +176,15 @@ impl Replica {
             if let Some((raise, permit)) = raise {
                 self.write_to_log(raise, term, permit).await?;
             }
-            self.write_to_log(proposal, claimed.or(term), permit).await
+            match self.write_to_log(proposal.clone(), claimed.or(term), permit).await {
+                // The write has not happened and never will, so it can be sent to the new leader.
+                Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(leader)))
+                    if Box::pin(self.is_discarded_for_good(&proposal)).await =>
+                {
+                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))
+                }
+                written => written,
+            }
         };
         match tokio::time::timeout(timeout, written).await {
             Ok(Ok(written)) => {
@@ -223,6 +231,24 @@ impl Replica {
         };
         request.await.map_err(RaftError::Fatal)?;
         written.await.map_err(|_| RaftError::Fatal(Fatal::Stopped))?.map_err(RaftError::APIError)
+    }
+
+    /// Returns whether a proposal that a later leader has removed from this server's log can never be committed.
+    ///
+    /// Another server may still have the entry and become the leader. That is decided once an entry of a later term is
+    /// committed: every entry of the old term that will ever be committed precedes it.
+    async fn is_discarded_for_good(&self, proposal: &LogProposal) -> bool {
+        let LogProposal::Command(command) = proposal else { return false };
+        let Some(discarded) = self.0.log.take_discarded(command) else { return false };
+        let term = discarded.committed_leader_id().term;
+        if self.0.applied_term.clone().wait_for(|applied| *applied > term).await.is_err() {
+            return false;
+        }
+        let is_replaced = self.0.raft.with_raft_state(move |state| {
+            let is_purged = state.log_ids.purged().is_some_and(|purged| purged.index >= discarded.index);
+            !is_purged && state.log_ids.get(discarded.index) != Some(discarded)
+        });
+        is_replaced.await.unwrap_or(false)
     }
 
     /// Forwards a proposal to the leader. What certainly did not arrive may be tried again.

@@ -57,6 +57,10 @@ impl Cluster {
                 "{bootstrapped:?}"
             );
         }
+        until("the membership on all servers", || {
+            (1..=count).all(|it| cluster.get(it).cluster().servers.len() == count)
+        })
+        .await;
         cluster.leader().await;
         cluster
     }

@@ -11,7 +11,7 @@ use tribune_core::{
 };
 use tribune_raft::{ClusterAdminError, Error, LeaderService};
 
-use crate::harness::cluster::{Cluster, id, try_propose};
+use crate::harness::cluster::{Cluster, id, try_propose, until};
 use crate::harness::{change_sessions, create_session, propose, put_key, register, session_id};
 
 /// Stands in for session renewals.
@@ -82,5 +82,58 @@ async fn a_restarted_follower_helps_nobody_to_lead_within_the_lease() {
         assert!(killed.elapsed() >= lease, "a leader was elected after {:?} of simulated time", killed.elapsed());
         cluster.network.clear_faults();
     }
+    cluster.end().await;
+}
+
+/// A leader that was paused accepts writes until it learns of its successor, who then removes them from its log.
+#[tokio::test(start_paused = true)]
+async fn a_write_that_the_next_leader_discards_is_sent_to_it() {
+    let cluster = Cluster::bootstrap(3).await;
+    let old = cluster.leader().await;
+    propose(cluster.get(old), register(0, "web")).await;
+    let others: Vec<_> = (1..=3).filter(|number| *number != old).collect();
+    others.iter().for_each(|other| cluster.network.cut_link(&id(old), &id(*other)));
+    let writes = futures::future::join_all((1..4).map(|number| try_propose(cluster.get(old), register(number, "web"))));
+    let heal = async {
+        cluster.leader_among(&others).await;
+        cluster.network.clear_faults();
+    };
+    let (outcomes, ()) = tokio::join!(writes, heal);
+    assert_eq!(outcomes, vec![Ok(CommandOutcome::Applied); 3]);
+    cluster.end().await;
+}
+
+/// With five servers, an entry that one leader has discarded can be committed by the next.
+#[tokio::test(start_paused = true)]
+async fn a_discarded_write_that_is_committed_after_all_is_not_sent_again() {
+    let mut cluster = Cluster::bootstrap(5).await;
+    let old = cluster.leader().await;
+    propose(cluster.get(old), register(0, "web")).await;
+    sleep(Duration::from_millis(300)).await;
+    let [holder, second, third, fourth] = [0, 1, 2, 3].map(|step| (old + step) % 5 + 1);
+    let network = cluster.network.clone();
+    network.partition_network(&[&id(old), &id(holder)], &[&id(second), &id(third), &id(fourth)]);
+    let replica = cluster.get(old).clone();
+    let write = try_propose(&replica, put_key("k", "once"));
+    let elections = async {
+        // The second leader reaches only the old one with its first entry, and then fails.
+        sleep(Duration::from_millis(100)).await;
+        network.set_delay(Duration::from_millis(20)..Duration::from_millis(20));
+        let is_leader = |number: &usize| cluster.get(*number).cluster().is_leader;
+        until("a second leader", || [second, third, fourth].iter().any(is_leader)).await;
+        let short_lived = [second, third, fourth].into_iter().find(is_leader).unwrap();
+        let rest: Vec<_> = [second, third, fourth].into_iter().filter(|number| *number != short_lived).collect();
+        rest.iter().for_each(|other| network.cut_link(&id(short_lived), &id(*other)));
+        network.cut_link(&id(rest[0]), &id(rest[1]));
+        network.cut_link(&id(old), &id(holder));
+        network.restore_link(&id(old), &id(short_lived));
+        sleep(Duration::from_millis(1000)).await;
+        cluster.kill(short_lived).await;
+        rest.iter().for_each(|other| network.restore_link(&id(holder), &id(*other)));
+        cluster.leader_among(&[holder, rest[0], rest[1]]).await;
+        network.clear_faults();
+    };
+    let (outcome, ()) = tokio::join!(write, elections);
+    assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
     cluster.end().await;
 }
