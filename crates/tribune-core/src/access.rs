@@ -39,7 +39,7 @@ pub trait Catalog: Send + Sync + 'static {
         authority: &Authority,
     ) -> Result<Arc<State>, CallError>;
 
-    /// The state once `topic` has an index above `after`, or whatever there is after `wait`.
+    /// The state once `topic` has an index above `after`, or whatever there is after `wait`. It may be stale.
     async fn wait_for_change(
         &self,
         topic: &Topic,
@@ -47,6 +47,18 @@ pub trait Catalog: Send + Sync + 'static {
         wait: Duration,
         authority: &Authority,
     ) -> Result<Arc<State>, CallError>;
+
+    /// Like [`Catalog::wait_for_change`], with default consistency: fails instead of returning a stale state.
+    async fn wait_for_current(
+        &self,
+        topic: &Topic,
+        after: Index,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        self.wait_for_change(topic, after, wait, authority).await?;
+        self.read(topic, ReadConsistency::Default, authority).await
+    }
 
     /// Has a command written. An error tells whether that may still happen.
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;

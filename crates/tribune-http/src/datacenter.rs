@@ -1,5 +1,6 @@
 //! Reads and writes of one datacenter on behalf of requests: consistency, blocking queries, cached answers.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -135,13 +136,33 @@ impl DatacenterContext {
     /// A state that is as current as the read requires.
     pub(crate) async fn read_state(&self, read_options: &EffectiveReadOptions) -> Result<Arc<State>, Error> {
         self.reads.increment(1);
+        Ok(self.replica.read(self.required_consistency(read_options)).await?)
+    }
+
+    /// Runs the wait of a blocking query, which ends at `until` at the latest, and returns a state that is as current as
+    /// the read requires by then.
+    pub(crate) async fn read_after_wait(
+        &self,
+        read_options: &EffectiveReadOptions,
+        until: Instant,
+        wait: impl Future<Output: Sized>,
+    ) -> Result<Arc<State>, Error> {
+        let consistency = self.required_consistency(read_options);
+        let state = self.replica.read_after_wait(consistency, until, wait).await?;
+        // `max_stale` may have been exceeded during the wait.
+        if consistency == ReadConsistency::Stale && self.required_consistency(read_options) != consistency {
+            return Ok(self.replica.read(ReadConsistency::Default).await?);
+        }
+        Ok(state)
+    }
+
+    fn required_consistency(&self, read_options: &EffectiveReadOptions) -> ReadConsistency {
         let is_too_stale = |bound| self.replica.leader_status().staleness() > bound;
-        let consistency = match read_options.consistency {
+        match read_options.consistency {
             ReadConsistency::Default if read_options.cached => ReadConsistency::Stale,
             ReadConsistency::Stale if read_options.max_stale.is_some_and(is_too_stale) => ReadConsistency::Default,
             asked => asked,
-        };
-        Ok(self.replica.read(consistency).await?)
+        }
     }
 
     /// Answers a query: at once, or as a blocking query when its answer has changed. Only callers of the same authority
@@ -214,7 +235,11 @@ impl DatacenterContext {
         let until = Instant::now() + self.jitter.add_to(read_options.wait);
         loop {
             let after = answer.index.max(read_options.index);
-            let state = query.topics.wait_for_change(&self.replica, after, until).await;
+            let state = {
+                // Pinned here, so that the futures below hold a pointer to it instead of a copy each.
+                let wait = pin!(query.topics.wait_for_change(&self.replica, after, until));
+                self.read_after_wait(read_options, until, wait).await?
+            };
             let changed = query.topics.latest_index(&state) > after;
             // The entry has the authority of whoever asked first. Their token says nothing of this caller's.
             let caller = self.authorizer.renew(&read_options.authority).await?;
@@ -225,7 +250,7 @@ impl DatacenterContext {
             (answer, _) = self.find_or_render(&entry, query, read_options, state, render).await?;
             // A topic's index may rise without a change of this answer: then the client goes on waiting.
             let is_news = seen.as_ref().is_none_or(|seen| !seen.same_as(&answer.json));
-            if !changed || is_news {
+            if !changed || is_news || Instant::now() >= until {
                 return Ok((entry, answer));
             }
         }

@@ -46,9 +46,11 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
     context.dc.replica.read(ReadConsistency::Stale).await?;
     let filter = parse_filter(&context, &query)?;
     let after = parse_cursor(query.get_non_empty("after"))?;
+    let consistency = query.read_options(context.dc.config.waits)?.consistency.unwrap_or_default();
     if headers.get(ACCEPT).is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes())) {
         let last = headers.get("last-event-id").and_then(|last| last.to_str().ok()).filter(|last| !last.is_empty());
-        return Ok(stream_events(HistoryFollower::new(context, filter, parse_cursor(last)?.or(after), STREAM_PAGE)));
+        let after = parse_cursor(last)?.or(after);
+        return Ok(stream_events(HistoryFollower { context, filter, consistency, after, limit: STREAM_PAGE }));
     }
     let limit = query.parse_change_limit()?;
     let page = if query.has_flag("reverse") {
@@ -63,7 +65,7 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
             None => Duration::ZERO,
         };
         let until = Instant::now() + wait;
-        let mut follower = HistoryFollower::new(context, filter, after, limit);
+        let mut follower = HistoryFollower { context, filter, consistency, after, limit };
         Box::pin(follower.next_page(until)).await?
     };
     respond_page(page, query.layout)
@@ -141,20 +143,13 @@ fn to_body(past: &PastChange) -> PastChangeBody {
 struct HistoryFollower {
     context: Authorized<ServerContext>,
     filter: HistoryFilter,
+    /// Applies to waits only: what is already recorded can be read without a leader.
+    consistency: ReadConsistency,
     after: Option<HistoryCursor>,
     limit: usize,
 }
 
 impl HistoryFollower {
-    fn new(
-        context: Authorized<ServerContext>,
-        filter: HistoryFilter,
-        after: Option<HistoryCursor>,
-        limit: usize,
-    ) -> Self {
-        Self { context, filter, after, limit }
-    }
-
     /// The next changes, as soon as there are some; an empty page when the time is over. What the caller may see is
     /// decided anew for each look.
     async fn next_page(&mut self, until: Instant) -> Result<Result<HistoryPage, HistoryReadError>, Error> {
@@ -174,7 +169,8 @@ impl HistoryFollower {
             }
             if page.is_latest {
                 waiting.get_or_insert_with(|| self.context.dc.count_waiting());
-                history.wait(page.cursor, until).await;
+                let wait = history.wait(page.cursor, until);
+                self.context.dc.replica.read_after_wait(self.consistency, until, wait).await?;
                 sleep_until((looked + LOOK_INTERVAL_MIN).min(until)).await;
             }
         }

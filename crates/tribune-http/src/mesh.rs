@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::HeaderValue;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tribune_api::mesh::{CONFIG_KINDS, CaRoot, CaRoots};
 use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, json};
@@ -112,19 +112,28 @@ async fn check_intention(context: Authorized<ServerContext>, query: Query) -> Re
 
 async fn get_agent_roots(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
     let wait = context.jitter.add_to(query.parse_wait(context.config.waits)?);
-    answer_roots(&query, wait).await
+    if has_current_roots(&query)? {
+        sleep(wait).await;
+    }
+    roots_response(&query)
 }
 
 async fn get_roots(read: DatacenterRead) -> Result<Response, Error> {
-    answer_roots(&read.query, read.options.wait).await
+    if has_current_roots(&read.query)? {
+        let until = Instant::now() + read.options.wait;
+        read.dc.read_after_wait(&read.options, until, sleep_until(until)).await?;
+    }
+    roots_response(&read.query)
 }
 
-/// The roots do not change as long as the process lives.
-async fn answer_roots(query: &Query, wait: Duration) -> Result<Response, Error> {
+/// Whether the request blocks. The roots do not change as long as the process lives.
+fn has_current_roots(query: &Query) -> Result<bool, Error> {
+    let (index, _) = CA_ROOTS.as_ref().map_err(ApiError::clone)?;
+    Ok(query.parse_number("index")? == Some(*index))
+}
+
+fn roots_response(query: &Query) -> Result<Response, Error> {
     let (index, roots) = CA_ROOTS.as_ref().map_err(ApiError::clone)?;
-    if query.parse_number("index")? == Some(*index) {
-        sleep(wait).await;
-    }
     let body = JsonBody::from(json::to_vec(roots, query.layout)?);
     Ok(([(INDEX, HeaderValue::from(*index))], body).into_response())
 }

@@ -11,6 +11,7 @@ mod read;
 mod refill;
 mod serve;
 mod start;
+mod wait;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -135,6 +136,8 @@ impl Replica {
     ///
     /// An index that no state here has reached within half a second is from elsewhere, and is not waited for: it might
     /// take years to come, and the client would stay on its old answer.
+    ///
+    /// The state may be stale. Blocking queries pass this future to [`Replica::read_after_wait`].
     pub async fn changed(&self, topic: &Topic, after: Index, until: Instant) -> Arc<State> {
         let state = self.state();
         if state.index_of(topic) > after {
@@ -247,8 +250,7 @@ impl Replica {
     /// Stops the replica, writes what is queued and closes all files. A leader transfers leadership first. Other clones
     /// of the handle still give the last state, and refuse everything else.
     pub async fn shutdown(&self) {
-        self.0.watches.close();
-        self.history().end_waits();
+        self.end_waits();
         self.transfer_before_shutdown(self.0.config.contact_timeout()).await;
         self.stop_all().await;
     }

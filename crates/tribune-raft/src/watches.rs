@@ -20,6 +20,8 @@ use smol_str::SmolStr;
 use tokio::sync::watch;
 use tribune_core::{KvKey, Topic};
 
+use crate::error::Error;
+
 /// Shards of the registry, each with its own lock, so that watchers of different topics hardly ever contend.
 const SHARDS: usize = 16;
 
@@ -32,6 +34,8 @@ pub(crate) struct TopicWatches {
     shards: [Mutex<Channels>; SHARDS],
     prefixes: Mutex<WatchedPrefixes>,
     is_closed: AtomicBool,
+    /// The last error that ended the waits that need a leader. Each of them holds a receiver.
+    failure: watch::Sender<Option<Error>>,
 }
 
 /// The watched prefixes of keys, with the number of their watchers.
@@ -87,6 +91,29 @@ impl TopicWatches {
     /// Whether there is nothing to wait for any more.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Waits for the next call of [`TopicWatches::fail_waits`].
+    pub(crate) async fn next_failure(&self) -> Error {
+        let mut failure = self.failure.subscribe();
+        loop {
+            // `self` owns the sender, so the channel cannot close.
+            let _ = failure.changed().await;
+            let error = failure.borrow().clone();
+            if let Some(error) = error {
+                return error;
+            }
+        }
+    }
+
+    /// Whether any caller is in [`TopicWatches::next_failure`].
+    pub(crate) fn has_fallible_waits(&self) -> bool {
+        self.failure.receiver_count() > 0
+    }
+
+    /// Ends the current waits that need a leader. Later ones are not affected.
+    pub(crate) fn fail_waits(&self, error: Error) {
+        self.failure.send_replace(Some(error));
     }
 
     fn shard(&self, topic: &Topic) -> &Mutex<Channels> {

@@ -106,7 +106,8 @@ pub(crate) async fn wait_for_change(
     wait: &str,
 ) -> Result<(), ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/history").parameter("after", known).parameter("limit", "1");
-    let path = with_filters(path, chosen).parameter("wait", wait);
+    // Stale, so that pages stay live while there is no leader.
+    let path = with_filters(path, chosen).parameter("wait", wait).parameter("stale", "");
     let waited = api.turn.pause(api.get::<PastChanges>(path)).await;
     // What is gone is no reason not to show what there is.
     waited.map(drop).or_else(|failure| if failure.status == http::StatusCode::GONE { Ok(()) } else { Err(failure) })

@@ -420,7 +420,10 @@ impl RpcService {
         let mut watched = watched_topic(&topic, &state, caller);
         if index > Index(0) && state.index_of(&watched) <= index {
             let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
-            state = self.catalog.wait_for_change(&watched, index, wait, caller).await?;
+            state = match fresh {
+                true => self.catalog.wait_for_current(&watched, index, wait, caller).await?,
+                false => self.catalog.wait_for_change(&watched, index, wait, caller).await?,
+            };
             watched = watched_topic(&topic, &state, caller);
         }
         Ok((state, watched))

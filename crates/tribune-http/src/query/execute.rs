@@ -73,9 +73,9 @@ pub(super) async fn execute_query(read: &DatacenterRead, origin: &QueryOrigin, n
     let seen = read.options.index;
     if seen > Index(0) && query_topics(&query).latest_index(&state) <= seen {
         let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
-        let replica = &read.dc.replica;
-        let _waiting = read.dc.count_waiting();
-        state = query_topics(&query).wait_for_change(replica, seen, until).await;
+        let (topics, _waiting) = (query_topics(&query), read.dc.count_waiting());
+        let wait = topics.wait_for_change(&read.dc.replica, seen, until);
+        state = Box::pin(read.dc.read_after_wait(&read.options, until, wait)).await?;
         query = find_query_for(&state, name, &read.query)?;
     }
     let index = query_topics(&query).latest_index(&state);

@@ -16,6 +16,7 @@ use tribune_core::ReadConsistency;
 
 use super::log_recovery::run_log_recovery;
 use super::refill::serve_refill_requests;
+use super::wait::fail_waits_without_leader;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
 use crate::config::ServerInfo;
@@ -56,8 +57,9 @@ impl RaftBackgroundTasks {
         let recovery = run_log_recovery(inner.clone(), replica.watch_log_recovery());
         let refills = serve_refill_requests(inner.clone(), replica.0.network.lost_logs.clone());
         *self.0.lock() = Some(tokio::spawn(async move {
-            let (readable, maintenance) = (wait_until_readable(inner.clone()), run_maintenance(inner.clone()));
-            let rounds = async { tokio::join!(readable, maintenance, elections, recovery, refills) };
+            let (readable, waits) = (wait_until_readable(inner.clone()), fail_waits_without_leader(inner.clone()));
+            let maintenance = run_maintenance(inner.clone());
+            let rounds = async { tokio::join!(readable, maintenance, elections, waits, recovery, refills) };
             tokio::select! {
                 biased;
                 _ = rounds => {}

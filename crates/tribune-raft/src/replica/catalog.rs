@@ -46,6 +46,18 @@ impl Catalog for Replica {
         Ok(self.changed(topic, after, Instant::now() + wait).await)
     }
 
+    async fn wait_for_current(
+        &self,
+        topic: &Topic,
+        after: Index,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        is_known(authority)?;
+        let until = Instant::now() + wait;
+        Ok(self.read_after_wait(ReadConsistency::Default, until, self.changed(topic, after, until)).await?)
+    }
+
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
         Ok(self.propose(authority, command.into()).await?)
     }

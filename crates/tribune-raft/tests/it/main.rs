@@ -17,3 +17,4 @@ mod members;
 mod recovery;
 mod replica;
 mod storage;
+mod waits;

@@ -129,7 +129,7 @@ impl RpcService {
         }
         drop(state);
         let wait = Duration::from_millis(question.wait_ms).min(WAIT_MAX);
-        self.catalog.wait_for_change(&topic, question.known, wait, &everything).await
+        self.catalog.wait_for_current(&topic, question.known, wait, &everything).await
     }
 }
 

@@ -1,0 +1,79 @@
+//! The consistency of blocking queries: a wait that is not stale fails when a new read would fail.
+//!
+//! Waiters do not poll. While any exist, one task repeats a default read on behalf of all of them and broadcasts its
+//! error. That read waits for a leader for the hold timeout, so an ordinary election fails no wait.
+
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tribune_core::{ReadConsistency, State};
+
+use super::{Replica, ReplicaInner};
+use crate::error::Error;
+
+/// Time between two reads on behalf of the waiters. A wait outlives the hold timeout by about this much.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Replica {
+    /// Runs `wait`, which completes on a change or at `until`, and returns a state that satisfies `consistency`.
+    ///
+    /// Unless it is stale, the wait fails once this server has been without a leader, or behind it, for the hold
+    /// timeout. Every blocking query must wait through this function.
+    pub async fn read_after_wait(
+        &self,
+        consistency: ReadConsistency,
+        until: Instant,
+        wait: impl Future<Output: Sized>,
+    ) -> Result<Arc<State>, Error> {
+        let wait = pin!(wait);
+        if consistency == ReadConsistency::Stale {
+            wait.await;
+            return Ok(self.state());
+        }
+        let read = async {
+            wait.await;
+            // A change has just come from the leader, so waking many watchers needs no further round trip. A timeout
+            // proves nothing.
+            let is_current = Instant::now() < until && self.leader_status().known_leader;
+            if consistency == ReadConsistency::Default && (is_current || self.0.watches.is_closed()) {
+                return Ok(self.state());
+            }
+            Box::pin(self.read(consistency)).await
+        };
+        let result = tokio::select! {
+            biased;
+            error = self.0.watches.next_failure() => Err(error),
+            result = read => result,
+        };
+        // Callers fail over to another server after `NoLeader`, which is also the remedy for a stopped one.
+        result.map_err(|error| if matches!(error, Error::Stopped(_)) { self.leader_lost_error() } else { error })
+    }
+
+    /// Ends all waits because this server is stopping.
+    pub(super) fn end_waits(&self) {
+        if !self.leader_status().known_leader {
+            self.0.watches.fail_waits(self.leader_lost_error());
+        }
+        self.0.watches.close();
+        self.history().end_waits();
+    }
+
+    fn leader_lost_error(&self) -> Error {
+        Error::NoLeader(self.0.config.rpc_hold_timeout)
+    }
+}
+
+/// Fails the waits that are not stale whenever a default read fails.
+pub(super) async fn fail_waits_without_leader(inner: Weak<ReplicaInner>) {
+    loop {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        let Some(replica) = inner.upgrade().map(Replica) else { return };
+        if replica.0.watches.has_fallible_waits()
+            && let Err(error) = replica.read(ReadConsistency::Default).await
+        {
+            replica.0.watches.fail_waits(error);
+        }
+    }
+}
