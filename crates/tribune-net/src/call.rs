@@ -32,7 +32,9 @@ mod timeout_grace;
 
 mod balancer;
 
-pub use answer_marks::{FAILURE_HEADER, NOT_FEDERATED, is_leaderless, mark_leaderless, without_leaderless_mark};
+pub use answer_marks::{
+    FAILURE_HEADER, NOT_FEDERATED, add_no_leader_hint, is_leaderless, mark_leaderless, without_leaderless_mark,
+};
 pub use balancer::{BalancedRequest, Balancer, CONTACT_TIMEOUT, RequestKind};
 pub use client::{NodeClient, NodeClientConfig};
 pub(crate) use connector::{IoStream, NodeTls};

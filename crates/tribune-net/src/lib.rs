@@ -44,8 +44,8 @@ pub use acceptor::{Acceptor, SecuredStream, StreamHandler};
 pub use call::{
     ANSWER_BYTES_MAX, BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery,
     EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport,
-    RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, is_leaderless, mark_leaderless, remote_body,
-    without_leaderless_mark,
+    RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, add_no_leader_hint, is_leaderless, mark_leaderless,
+    remote_body, without_leaderless_mark,
 };
 pub use certificate_verifier::ClientAuth;
 pub use certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, request};
 use http_body::Body;
+use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
 use tribune_api::query_parameters::{PercentEncoded, WaitLimits, may_name, routed_path};
 use tribune_api::{ApiError, QueryParameters, headers};
@@ -205,8 +206,23 @@ impl ForwardedRequest {
     /// The same for a balancer.
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
         let (request, answer_timeout) = (self.to_request()?, self.answer_timeout());
-        Ok(BalancedRequest { request, kind: self.kind, answer_timeout })
+        Ok(BalancedRequest { request, kind: self.kind, answer_timeout, begun: Instant::now(), with_wait })
     }
+}
+
+/// A copy of a blocking query with another `wait` parameter. One that has none is left as it is.
+fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
+    let mut request = request.clone();
+    let raw = request.uri().query().unwrap_or_default();
+    if !QueryParameters::parse(raw).is_ok_and(|query| query.get_non_empty("wait").is_some()) {
+        return request;
+    }
+    // Zero would select the default wait.
+    let query = with_parameter(&without_parameters(raw, &["wait"]), "wait", &format!("{}ms", wait.as_millis().max(1)));
+    if let Ok(uri) = format!("{}?{query}", request.uri().path()).parse() {
+        *request.uri_mut() = uri;
+    }
+    request
 }
 
 /// The ping of a node in datacenter `own`.

@@ -169,6 +169,7 @@ async fn answer_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         };
         response.into_response()
     });
+    gateway.rpc.add_leader_hint(&mut response);
     if let Ok(own) = HeaderValue::from_str(gateway.own.as_str()) {
         response.headers_mut().insert(FROM_HEADER, own);
     }

@@ -24,7 +24,7 @@ use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, Index,
     ReadConsistency, ServiceName, State, Timestamp, TokenAuthority, Topic,
 };
-use tribune_net::{CollectError, collect_body};
+use tribune_net::{CollectError, add_no_leader_hint, collect_body};
 
 use crate::forward_error::{ForwardError, mark_leaderless, text_response};
 use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
@@ -302,6 +302,17 @@ impl RpcService {
         self.authorizer.default_policy().is_some()
     }
 
+    /// Adds a hint to a response for another node if this server has no leader.
+    pub fn add_leader_hint<B>(&self, response: &mut Response<B>) {
+        if !self.has_leader() {
+            add_no_leader_hint(response);
+        }
+    }
+
+    fn has_leader(&self) -> bool {
+        self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted)
+    }
+
     /// Answers a call from a node of this datacenter.
     pub async fn answer_call(
         &self,
@@ -361,8 +372,7 @@ impl RpcService {
             let body = &forwarded.body;
             if call == NodeCall::Ping {
                 let here = text_response(StatusCode::OK, String::new());
-                let is_current = self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted);
-                return Ok(if is_current { here } else { mark_leaderless(here) });
+                return Ok(if self.has_leader() { here } else { mark_leaderless(here) });
             }
             let authorized = self.authorizer.authorize(&forwarded.token()).await;
             if call == NodeCall::Authorize {

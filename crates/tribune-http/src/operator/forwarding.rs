@@ -32,8 +32,16 @@ const FORWARDED_HEADERS: [&str; 5] = ["x-consul-token", "authorization", "conten
 const CALL_FAILED: &str = "rpc error making call: ";
 
 /// Response headers that describe one connection or the server that answered, and are not forwarded.
-const OMITTED_HEADERS: [&str; 7] =
-    ["connection", "content-length", "date", "keep-alive", "transfer-encoding", "vary", "x-tribune-leaderless"];
+const OMITTED_HEADERS: [&str; 8] = [
+    "connection",
+    "content-length",
+    "date",
+    "keep-alive",
+    "transfer-encoding",
+    "vary",
+    "x-tribune-leaderless",
+    "x-tribune-no-leader-hint",
+];
 
 /// An API request that is forwarded to another server.
 #[derive(Debug, Clone)]

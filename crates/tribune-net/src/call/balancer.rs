@@ -6,11 +6,15 @@
 //! one was certainly not sent.
 //!
 //! A server that knows of no leader says so, to a ping at once and to a request after it has waited for one. It has
-//! then done nothing, and another server is asked.
+//! then done nothing, and another server is asked. Stale reads and open blocking queries also move to a server that has a
+//! leader, if there is one.
 //!
 //! A slow answer is not a dead connection: once a read has taken long, its nodes are pinged, and as long as one of them
 //! answers the ping, the read is waited for.
 
+mod wait_monitor;
+
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,12 +31,14 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tribune_core::{CallError, DatacenterName};
 
-use super::answer_marks::{is_leaderless, is_not_federated};
+use super::answer_marks::{has_no_leader_hint, is_leaderless, is_not_federated};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::{EndpointFailure, EndpointHealth, EndpointStatus};
 use super::remote_body::RemoteBody;
 use super::timeout_grace;
 use super::transport::NodeTransport;
+
+use wait_monitor::WaitMonitors;
 
 /// How long a plain request may stay without any answer, be it to a ping, at ordinary distances.
 pub const CONTACT_TIMEOUT: Duration = Duration::from_millis(900);
@@ -55,6 +61,8 @@ const PROBED_FOR: Duration = Duration::from_secs(60);
 const HEDGES_MAX: usize = 256;
 /// Most nodes that one request is tried on.
 const ATTEMPTS_MAX: usize = 3;
+/// A blocking query that is sent within this time of its start keeps its full wait.
+const WAIT_OVERRUN_MAX: Duration = Duration::from_secs(1);
 
 /// What may be done with a request when no answer comes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +87,22 @@ pub struct BalancedRequest {
     pub kind: RequestKind,
     /// How long its answer may take from a node that is reachable.
     pub answer_timeout: Duration,
+    /// When the caller made the request.
+    pub begun: Instant,
+    /// Returns a copy of a blocking query that waits for the given time.
+    pub with_wait: fn(&Request<Bytes>, Duration) -> Request<Bytes>,
+}
+
+impl BalancedRequest {
+    /// The request to send now. A blocking query that is sent again waits only for the time it has left.
+    fn current(&self) -> Cow<'_, Request<Bytes>> {
+        match (self.kind, self.begun.elapsed()) {
+            (RequestKind::Wait(wait), elapsed) if elapsed > WAIT_OVERRUN_MAX => {
+                Cow::Owned((self.with_wait)(&self.request, wait.saturating_sub(elapsed)))
+            }
+            _ => Cow::Borrowed(&self.request),
+        }
+    }
 }
 
 /// Sends requests, and probes ejected nodes until they answer.
@@ -86,6 +110,7 @@ pub struct Balancer {
     transport: Arc<TrackedTransport>,
     probes: Mutex<JoinSet<()>>,
     hedge_permits: Semaphore,
+    wait_monitors: WaitMonitors,
 }
 
 type SendAttempt<'a> = BoxFuture<'a, (NodeEndpoint, Instant, Result<Response<RemoteBody>, CallError>)>;
@@ -98,6 +123,7 @@ impl Balancer {
             transport: Arc::new(TrackedTransport { transport, ping, health: Mutex::default(), rng }),
             probes: Mutex::default(),
             hedge_permits: Semaphore::new(HEDGES_MAX),
+            wait_monitors: WaitMonitors::default(),
         }
     }
 
@@ -146,32 +172,59 @@ impl Balancer {
         request: &BalancedRequest,
         contact_timeout: Duration,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let salt = self.transport.rng.lock().random();
-        let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
-        if order.is_empty() {
-            metrics::counter!("tribune.wan.failed_fast").increment(1);
-            return Err(no_answer());
+        loop {
+            let salt = self.transport.rng.lock().random();
+            let order = self.transport.health.lock().rank(candidates, Instant::now(), salt);
+            if order.is_empty() {
+                metrics::counter!("tribune.wan.failed_fast").increment(1);
+                return Err(no_answer());
+            }
+            if request.kind == RequestKind::Read {
+                return self.send_read(&order, request, contact_timeout).await;
+            }
+            match self.send_one_by_one(order, candidates, request, contact_timeout).await {
+                // The query was moved: see `send_to_endpoint`.
+                Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
+                sent => return sent,
+            }
         }
-        match request.kind {
-            RequestKind::Read => {
-                HedgedRead { balancer: self, request, order, begun: Instant::now(), contact_timeout }.run().await
-            }
-            RequestKind::Wait(_) | RequestKind::Watch(_) | RequestKind::Write => {
-                self.send_one_by_one(order, request, contact_timeout).await
-            }
+    }
+
+    /// Sends a read. If a server without a leader answers it, tries the servers that may have one.
+    async fn send_read(
+        &self,
+        order: &[NodeEndpoint],
+        request: &BalancedRequest,
+        contact_timeout: Duration,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let response = HedgedRead::new(self, request, order, contact_timeout).run().await?;
+        if !has_no_leader_hint(&response) || is_leaderless(&response) {
+            return Ok(response);
+        }
+        let may_have_leader = |it: &&NodeEndpoint| !self.transport.health.lock().lacks_leader(it, Instant::now());
+        let others: Vec<NodeEndpoint> = order.iter().filter(may_have_leader).cloned().collect();
+        if others.is_empty() {
+            return Ok(response);
+        }
+        // The timeout outlasts the pings that eject silent servers, so that they delay only the first read.
+        let retry = Box::pin(HedgedRead::new(self, request, &others, contact_timeout).run());
+        match tokio::time::timeout(contact_timeout + HEDGE_AFTER, retry).await {
+            Ok(Ok(newer)) if !has_no_leader_hint(&newer) && !is_leaderless(&newer) => Ok(newer),
+            _ => Ok(response),
         }
     }
 
     async fn send_one_by_one(
         &self,
         order: Vec<NodeEndpoint>,
+        candidates: &[DiscoveredEndpoint],
         request: &BalancedRequest,
         contact_timeout: Duration,
     ) -> Result<Response<RemoteBody>, CallError> {
         let mut ping_until = Instant::now() + contact_timeout;
         let (mut refusal, mut resort) = (None, None);
         for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
-            // After an answer that there is no leader, another server is asked with the time that is left.
+            // After a response that there is no leader, a write goes to another server with the time that is left.
             let proven = refusal.is_none()
                 && self.transport.health.lock().answered_lately(&endpoint, Instant::now(), PING_EXEMPTION);
             if !proven {
@@ -184,8 +237,11 @@ impl Balancer {
                 }
             }
             let whole = Instant::now() + request.answer_timeout;
-            let deadline = refusal.as_ref().map_or(whole, |(_, deadline)| *deadline);
-            match self.send_to_endpoint(&endpoint, request, deadline).await {
+            let deadline = match (&refusal, request.kind) {
+                (Some((_, deadline)), RequestKind::Write) => *deadline,
+                _ => whole,
+            };
+            match self.send_to_endpoint(&endpoint, candidates, request, deadline).await {
                 Ok(response) if is_leaderless(&response) => refusal = Some((response, deadline)),
                 Err(CallError::NotSent(_)) => {}
                 over => return over,
@@ -197,24 +253,33 @@ impl Balancer {
             (Some((refusal, _)), _) => Ok(refusal),
             // While servers elect, each of them waits for the outcome.
             (None, Some(endpoint)) => {
-                self.send_to_endpoint(&endpoint, request, Instant::now() + request.answer_timeout).await
+                self.send_to_endpoint(&endpoint, candidates, request, Instant::now() + request.answer_timeout).await
             }
             (None, None) => Err(no_answer()),
         }
     }
 
-    /// Sends the request to one node. After `NotSent` it may be sent to another one.
+    /// Sends the request to one node. After `NotSent` it may be sent to another one. A blocking query that has to move
+    /// ends with `Unknown`.
     async fn send_to_endpoint(
         &self,
         endpoint: &NodeEndpoint,
+        candidates: &[DiscoveredEndpoint],
         request: &BalancedRequest,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let (_, sent, result) = self.transport.attempt(endpoint.clone(), &request.request, deadline).await;
+        let (current, blocks) =
+            (request.current(), matches!(request.kind, RequestKind::Wait(_) | RequestKind::Watch(_)));
+        let (_, sent, result) = tokio::select! {
+            biased;
+            attempt = self.transport.attempt(endpoint.clone(), &current, deadline) => attempt,
+            () = self.wait_monitors.wait_for_move(&self.transport, endpoint, candidates), if blocks => {
+                return Err(CallError::Unknown("the server has lost its leader or stopped responding".to_owned()));
+            }
+        };
         match result {
             Ok(response) => {
-                let waited =
-                    matches!(request.kind, RequestKind::Wait(_) | RequestKind::Watch(_)) || is_leaderless(&response);
+                let waited = blocks || is_leaderless(&response);
                 self.transport.note_success(endpoint, (!waited).then(|| sent.elapsed()));
                 Ok(response)
             }
@@ -261,9 +326,7 @@ async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: NodeEndpoin
         let next = reach.health.lock().next_probe(&endpoint, Instant::now(), PROBED_FOR);
         let Some(next) = next else { return };
         tokio::time::sleep_until(next).await;
-        let round_trip = reach.health.lock().measured_round_trip(&endpoint).unwrap_or_default();
-        let until = Instant::now() + CONTACT_TIMEOUT + (round_trip * CONTACT_ROUND_TRIPS).min(LATENCY_ALLOWANCE_MAX);
-        match reach.ping(&endpoint, until).await {
+        match reach.ping(&endpoint, reach.ping_deadline(&endpoint)).await {
             Ok(()) => {
                 tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "a node answers again");
                 return;
@@ -282,6 +345,12 @@ struct TrackedTransport {
 }
 
 impl TrackedTransport {
+    /// The deadline of a ping that is sent now, given the distance to the node.
+    fn ping_deadline(&self, endpoint: &NodeEndpoint) -> Instant {
+        let round_trip = self.health.lock().measured_round_trip(endpoint).unwrap_or_default();
+        Instant::now() + CONTACT_TIMEOUT + (round_trip * CONTACT_ROUND_TRIPS).min(LATENCY_ALLOWANCE_MAX)
+    }
+
     /// Pings the node, and notes the answer.
     async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> Result<(), CallError> {
         let begun = Instant::now();
@@ -308,7 +377,7 @@ impl TrackedTransport {
                     Err(CallError::Refused("it does not know our datacenter".to_owned()))
                 }
                 Ok(response) => {
-                    if is_leaderless(&response) {
+                    if is_leaderless(&response) || has_no_leader_hint(&response) {
                         self.health.lock().note_leader(&to, false, Instant::now());
                     }
                     Ok(response)
@@ -353,12 +422,21 @@ impl TrackedTransport {
 struct HedgedRead<'a> {
     balancer: &'a Balancer,
     request: &'a BalancedRequest,
-    order: Vec<NodeEndpoint>,
+    order: &'a [NodeEndpoint],
     begun: Instant,
     contact_timeout: Duration,
 }
 
 impl<'a> HedgedRead<'a> {
+    fn new(
+        balancer: &'a Balancer,
+        request: &'a BalancedRequest,
+        order: &'a [NodeEndpoint],
+        contact_timeout: Duration,
+    ) -> Self {
+        Self { balancer, request, order, begun: Instant::now(), contact_timeout }
+    }
+
     /// How long the first endpoint has for itself: a few times as long as it usually takes.
     fn hedge_delay(&self) -> Duration {
         let health = self.balancer.transport.health.lock();

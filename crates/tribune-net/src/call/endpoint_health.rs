@@ -161,7 +161,7 @@ impl EndpointHealth {
     }
 
     /// Whether it has said lately that it knows of no leader.
-    fn lacks_leader(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
+    pub(crate) fn lacks_leader(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
         let said = self.scores.get(endpoint).and_then(|score| score.leaderless_at);
         said.is_some_and(|said| now.saturating_duration_since(said) <= LEADERLESS_TIME)
     }

@@ -215,7 +215,12 @@ async fn answer_on_request_runtime(
     request: Request,
 ) -> Result<Response, RpcRefusal> {
     let request_runtime = server.request_runtime.clone();
-    run_on(&request_runtime, async move { server.answer_request(request).await }).await
+    let answer = async move {
+        let mut response = server.answer_request(request).await?;
+        server.rpc_service.add_leader_hint(&mut response);
+        Ok(response)
+    };
+    run_on(&request_runtime, answer).await
 }
 
 /// The body of a request, within a length and a time.
