@@ -15,7 +15,7 @@ use tribune_core::DatacenterName;
 use tribune_net::{BodyError, CollectError};
 
 use crate::forward_cache::{ForwardCache, ForwardedResponse};
-use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
+use crate::forwarded_request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
 use crate::target::NodeCall;
 
@@ -148,7 +148,7 @@ impl EntryRefresher {
         forwarded.query =
             forwarded_request::with_parameter(&forwarded.query, "wait", &format!("{}s", QUERY_WAIT.as_secs()));
         // While it is open, heartbeats confirm the entry; a silent retry on another node would leave a gap.
-        forwarded.kind = RequestKind::Watch(QUERY_WAIT);
+        (forwarded.kind, forwarded.hold) = (RequestKind::Watch(QUERY_WAIT), HoldPolicy::Never);
         let sent = self.transport.send(&self.datacenter, forwarded).await;
         collect_response(sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?).await
     }

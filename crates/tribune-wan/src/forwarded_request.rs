@@ -43,6 +43,8 @@ const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
 /// How long an answer may take from a node that is reachable.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a reachable server may take to resolve a token. Without a leader it gives up after 1.5 seconds.
+const AUTHORIZE_TIME_MAX: Duration = Duration::from_millis(1800);
 /// What a blocking query may take beyond its wait; servers add up to a sixteenth themselves.
 const WAIT_GRACE: Duration = Duration::from_secs(10);
 /// Most header fields of a request that is passed on.
@@ -78,6 +80,20 @@ pub(crate) struct ForwardedRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) kind: RequestKind,
+    pub(crate) hold: HoldPolicy,
+}
+
+/// Whether a client agent holds and retries a request while none of its servers responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HoldPolicy {
+    /// For the hold timeout. For API requests, whose failure the application would have to handle.
+    Always,
+    /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
+    /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
+    /// long outage.
+    WhilePaused,
+    /// The caller has a fallback, or must learn of every gap.
+    Never,
 }
 
 impl ForwardedRequest {
@@ -92,13 +108,21 @@ impl ForwardedRequest {
         let kind = request_kind(&head, &query)?;
         let headers = move_token(&query, strip_hop_headers(head.headers));
         let query = if query.get("token").is_some() { without_parameters(raw, &["token"]) } else { raw.to_owned() };
-        Ok(Self { method: head.method, target, query, headers, body, kind })
+        Ok(Self { method: head.method, target, query, headers, body, kind, hold: HoldPolicy::Always })
     }
 
     /// A request of our own to another node.
     pub(crate) fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
         let (target, query) = (RequestTarget::Call(call), String::new());
-        Self { method: Method::POST, target, query, headers: HeaderMap::new(), body, kind }
+        Self {
+            method: Method::POST,
+            target,
+            query,
+            headers: HeaderMap::new(),
+            body,
+            kind,
+            hold: HoldPolicy::WhilePaused,
+        }
     }
 
     /// Sends the token of whoever asks along, and no other.
@@ -124,6 +148,7 @@ impl ForwardedRequest {
         match self.kind {
             RequestKind::Wait(wait) | RequestKind::Watch(wait) => wait + wait / 16 + WAIT_GRACE,
             RequestKind::Write if self.target.path() == SNAPSHOT_PATH => SNAPSHOT_TIME_MAX,
+            RequestKind::Read if self.target.node_call() == Some(NodeCall::Authorize) => AUTHORIZE_TIME_MAX,
             RequestKind::Read | RequestKind::Write => ANSWER_TIME_MAX,
         }
     }

@@ -52,6 +52,8 @@ mod remote_catalog;
 
 mod prepared_query;
 
+mod server_transport;
+
 mod uplink;
 
 mod uplink_authorizer;

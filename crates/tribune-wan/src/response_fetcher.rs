@@ -19,13 +19,15 @@ use tribune_core::acl::TokenSecret;
 use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
 
 use crate::cache_refresher::{CacheRefresher, QUERY_WAIT};
-use crate::forward_cache::{ForwardCache, ForwardedResponse};
+use crate::forward_cache::{AgedResponse, ForwardCache, ForwardedResponse};
 use crate::forward_error::ForwardError;
-use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
+use crate::forwarded_request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::remote_body;
 use crate::repeated_reads::{CachedRead, RepeatedReads, RequestFingerprint};
 use crate::single_flight::{JoinPolicy, SingleFlight};
 
+/// See [`ForwardingConfig::hold_timeout`].
+pub(crate) const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 /// Longest answer that is shared or kept, in bytes; longer ones are streamed to each client.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// Most bytes of all answers that are being collected: beyond it they are streamed to each client, for clients that ask
@@ -91,6 +93,9 @@ pub struct ForwardingConfig {
     /// Whether answers about other datacenters give the addresses tagged `wan`, and all answers say so
     /// (`translate_wan_addrs`; default no).
     pub translates_addresses: bool,
+    /// How long a client agent holds and retries a request while none of its servers responds
+    /// (`performance.rpc_hold_timeout`; default 7 seconds).
+    pub hold_timeout: Duration,
     /// Seed of the random choices: which of several like nodes is asked, and how long one stays ejected. Random by
     /// default; a simulation sets it.
     pub seed: u64,
@@ -106,6 +111,7 @@ impl Default for ForwardingConfig {
             refreshed_max: 256,
             idle_max: Duration::from_secs(600),
             translates_addresses: false,
+            hold_timeout: HOLD_TIMEOUT_DEFAULT,
             seed: rand::random(),
         }
     }
@@ -314,14 +320,19 @@ impl ResponseFetcher {
         key: &str,
         control: &CacheControl,
     ) -> Option<Response<RemoteBody>> {
-        let (last_contact, age_max) = (self.transport.last_contact(datacenter), self.config.stale_max);
-        let (answer, age) = self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)?;
+        let (answer, age) = self.fallback(datacenter, key, control)?;
         metrics::counter!("tribune.wan.stale_answers").increment(1);
         let mut response = cache_hit(&answer, age);
         let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
         response.headers_mut().insert(headers::KNOWN_LEADER, HeaderValue::from_static("false"));
         Some(response)
+    }
+
+    /// The cached response that the client accepts if no server responds.
+    fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
+        let (last_contact, age_max) = (self.transport.last_contact(datacenter), self.config.stale_max);
+        self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
     }
 
     /// Fetches an answer for all who ask the same; it is kept before anybody has it, if it is to be kept.
@@ -339,11 +350,16 @@ impl ResponseFetcher {
         };
         let is_kept = question.allows_stale || accepts.is_some();
         let cache = is_kept.then(|| self.cache.clone());
-        let (transport, datacenter, forwarded) = (self.transport.clone(), datacenter.clone(), forwarded.clone());
+        let has_fallback = is_kept && self.fallback(datacenter, &key, &accepts.unwrap_or_default()).is_some();
+        let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
+        let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
+        let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
         let room = self.memory_permits.clone();
         // Those who wait for something newer wait with others who know as much.
         let flight_key: Arc<str> = match forwarded.kind {
             RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query).into(),
+            // A caller with a fallback must not join a request that is held.
+            RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
             RequestKind::Read | RequestKind::Write => key.clone(),
         };
         let call = move || async move {

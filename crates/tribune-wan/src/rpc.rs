@@ -226,6 +226,16 @@ pub(crate) async fn call_server<A: DeserializeOwned>(
     authority: &Authority,
 ) -> Result<(A, usize), ForwardError> {
     let forwarded = ForwardedRequest::node_call(call, encode_message(question)?, kind).on_authority_of(authority);
+    send_call(transport, datacenter, forwarded).await
+}
+
+/// Sends a prepared call. Returns the decoded response and its length in bytes.
+pub(crate) async fn send_call<A: DeserializeOwned>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: ForwardedRequest,
+) -> Result<(A, usize), ForwardError> {
+    let kind = forwarded.kind;
     let response = transport.send(datacenter, forwarded).await?;
     let status = response.status();
     let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, COLLECT_MAX).await;

@@ -1,24 +1,27 @@
-//! What a client agent asks the servers of its datacenter, and how it reaches them.
+//! What a client agent asks the servers of its datacenter.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use async_trait::async_trait;
 use http::{Request, Response, Uri};
 use http_body::Body;
-use metrics::Counter;
 use tokio::time::Instant;
-use tribune_core::{CallError, DatacenterName, NodeName};
-use tribune_net::{Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport};
+use tribune_core::{DatacenterName, NodeName};
+use tribune_net::{EndpointDiscovery, NodeTransport};
 
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::dc_layer::remote_datacenter;
 use crate::forward_error::ForwardError;
-use crate::forwarded_request::{self, ForwardedRequest};
+use crate::forwarded_request;
 use crate::remote_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
 use crate::repeated_reads::RequestFingerprint;
-use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher, read_age};
+use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
+use crate::server_transport::ServerTransport;
 use crate::uplink_authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
+
+/// How long an uncached DNS question waits for servers that pause: just under the five seconds of resolvers.
+const SLICE_FETCH_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// A client agent's access to its servers. Clones are cheap and share everything.
 #[derive(Clone)]
@@ -38,15 +41,11 @@ impl Uplink {
         discovery: Arc<dyn EndpointDiscovery>,
         config: ForwardingConfig,
     ) -> Self {
-        let connection = Arc::new(ServerTransport {
-            balancer: Balancer::new(transport, forwarded_request::ping_request(&own), config.seed),
-            own,
-            discovery,
-            requests: metrics::counter!("client.rpc"),
-        });
+        let connection = Arc::new(ServerTransport::new(own, transport, discovery, &config));
         let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
         let exchange = Arc::new(ResponseFetcher::new(connection.clone(), config));
-        let catalogs = CatalogCache::new(connection.clone(), CatalogCacheConfig::default());
+        let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
+        let catalogs = CatalogCache::new(connection.clone(), catalog_config);
         Self { node, transport: connection, fetcher: exchange, catalogs }
     }
 
@@ -97,52 +96,6 @@ impl Uplink {
 
     /// When anything last came from a server; `None` when nothing ever did.
     pub fn last_contact(&self) -> Option<Instant> {
-        self.transport.balancer.last_contact(&self.transport.own)
-    }
-}
-
-/// Sends requests to any server of our own datacenter, which forwards those for others.
-struct ServerTransport {
-    own: DatacenterName,
-    balancer: Balancer,
-    discovery: Arc<dyn EndpointDiscovery>,
-    requests: Counter,
-}
-
-#[async_trait]
-impl DatacenterTransport for ServerTransport {
-    async fn send(
-        &self,
-        datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        self.requests.increment(1);
-        let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
-        let servers = self.discovery.gateways(&self.own);
-        let mut contact_timeout = CONTACT_TIMEOUT + self.balancer.latency_allowance(&servers);
-        if *datacenter != self.own {
-            // The server has a timeout of its own for the other datacenter, and says when that has expired.
-            contact_timeout += CONTACT_TIMEOUT;
-        }
-        let request = forwarded.to_balanced()?;
-        match self.balancer.send(&servers, &request, contact_timeout).await {
-            Ok(response) => match ForwardError::from_response(&response) {
-                Some(failure) => Err(failure),
-                None => {
-                    // A server of our own may have answered for another datacenter from its cache.
-                    let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
-                    if *datacenter == self.own || is_live {
-                        self.balancer.note_contact(datacenter);
-                    }
-                    Ok(response)
-                }
-            },
-            Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
-            Err(CallError::NotSent(_) | CallError::Refused(_)) => Err(ForwardError::NoServers),
-        }
-    }
-
-    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
-        self.balancer.last_contact(datacenter)
+        self.transport.last_contact(&self.transport.own)
     }
 }

@@ -5,6 +5,8 @@
 //!   else ask a server ─▶ answers in time ─▶ as it says, and kept
 //!                     ─▶ nobody does     ─▶ down_policy
 //! ```
+//!
+//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,23 +15,20 @@ use async_trait::async_trait;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tracing::warn;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, DatacenterName, LogThrottle, Timestamp, TokenAuthority,
 };
 
-use crate::forwarded_request::RequestKind;
+use crate::forwarded_request::{ForwardedRequest, HoldPolicy, RequestKind};
 use crate::response_fetcher::DatacenterTransport;
-use crate::rpc::{AuthorizeResponse, CallErrorMessage, call_server};
+use crate::rpc::{AuthorizeResponse, CallErrorMessage, encode_message, send_call};
 use crate::target::NodeCall;
 
 /// How many tokens are kept. An agent has a few clients, but anybody may show it made-up tokens; those are not kept.
 const TOKENS_MAX: u64 = 4096;
-
-/// Within this time a request is decided, whether a server answers or not.
-const DECISION_TIME_MAX: Duration = Duration::from_millis(1800);
 
 /// How many tokens are asked for behind the backs of their bearers at once.
 const REFRESHES_MAX: usize = 64;
@@ -106,10 +105,11 @@ impl KnownAuthority {
 }
 
 impl ServerTokens {
-    async fn ask(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+    async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let (bearer, asked) = (Authority::Bearer(secret.clone()), Instant::now());
-        let call = NodeCall::Authorize;
-        let answer = call_server(&*self.transport, &self.datacenter, call, &(), RequestKind::Read, &bearer).await;
+        let body = encode_message(&()).map_err(CallError::from)?;
+        let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
+        let answer = send_call(&*self.transport, &self.datacenter, ForwardedRequest { hold, ..call }).await;
         let (answer, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
             answer.map_err(|error| CallError::NotSent(error.to_string()))?;
         let authority = answer.map_err(CallError::from)?.into_authority(secret);
@@ -148,7 +148,7 @@ impl UplinkAuthorizer {
         let (servers, secret) = (Arc::clone(&self.servers), secret.clone());
         refreshes.spawn(async move {
             // Without an answer the next request asks that comes after `token_ttl`.
-            let _ = servers.ask(&secret).await;
+            let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;
         });
     }
 
@@ -195,10 +195,12 @@ impl Authorizer for UplinkAuthorizer {
         if let Some(authority) = self.at_hand(secret) {
             return Ok(authority);
         }
-        let why = match timeout(DECISION_TIME_MAX, self.servers.ask(secret)).await {
-            Ok(Err(AuthorizeError::Call(error))) => error.reason().to_owned(),
-            Ok(decided) => return decided,
-            Err(_) => "no answer in time".to_owned(),
+        let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
+        let has_fallback = extends_cache && self.servers.known.contains_key(secret);
+        let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
+        let why = match self.servers.ask(secret, hold).await {
+            Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
+            decided => return decided,
         };
         if self.outage_log.lock().admit((), Instant::now()).is_some() {
             let policy = self.config.down_policy.as_str();

@@ -128,6 +128,7 @@ impl Settings {
         ForwardingConfig {
             use_cache: self.api.use_cache,
             translates_addresses: self.cluster.translate_wan_addrs,
+            hold_timeout: self.raft.rpc_hold_timeout,
             ..ForwardingConfig::default()
         }
     }

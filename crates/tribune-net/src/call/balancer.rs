@@ -12,6 +12,7 @@
 //! A slow answer is not a dead connection: once a read has taken long, its nodes are pinged, and as long as one of them
 //! answers the ping, the read is waited for.
 
+mod recovery;
 mod wait_monitor;
 
 use std::borrow::Cow;
@@ -111,6 +112,8 @@ pub struct Balancer {
     probes: Mutex<JoinSet<()>>,
     hedge_permits: Semaphore,
     wait_monitors: WaitMonitors,
+    /// Held by the caller that pings the nodes while all are ejected.
+    recovery_turn: tokio::sync::Mutex<()>,
 }
 
 type SendAttempt<'a> = BoxFuture<'a, (NodeEndpoint, Instant, Result<Response<RemoteBody>, CallError>)>;
@@ -124,6 +127,7 @@ impl Balancer {
             probes: Mutex::default(),
             hedge_permits: Semaphore::new(HEDGES_MAX),
             wait_monitors: WaitMonitors::default(),
+            recovery_turn: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -403,7 +407,8 @@ impl TrackedTransport {
         let failure = match (error, sent) {
             (CallError::Refused(_), _) => EndpointFailure::NotFederated,
             (CallError::Unknown(_), Some(sent)) => EndpointFailure::AnswerLost(sent),
-            _ => EndpointFailure::Unreachable,
+            (CallError::Unknown(_), None) => EndpointFailure::Silent,
+            (CallError::NotSent(_), _) => EndpointFailure::Unreachable,
         };
         metrics::counter!("tribune.wan.attempts_failed", "datacenter" => endpoint.datacenter.to_string()).increment(1);
         metrics::counter!("client.rpc.failed", "server" => endpoint.address.to_string()).increment(1);

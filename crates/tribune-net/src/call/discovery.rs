@@ -37,6 +37,11 @@ pub trait EndpointDiscovery: Send + Sync + 'static {
     /// The nodes of `datacenter` that take requests, without those that have left; in no particular order.
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint>;
 
+    /// Whether any of those nodes may be alive; `false` once failure detection has declared all of them failed.
+    fn has_live_gateway(&self, _datacenter: &DatacenterName) -> bool {
+        true
+    }
+
     /// All datacenters that are known, our own among them, whether they can be reached or not.
     fn datacenters(&self) -> Vec<DatacenterName>;
 }

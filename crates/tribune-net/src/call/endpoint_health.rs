@@ -62,8 +62,10 @@ pub struct EndpointStatus {
 /// How a request to a node failed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum EndpointFailure {
-    /// It could not be reached, or did not answer a ping.
+    /// Connecting to it failed.
     Unreachable,
+    /// It did not answer a ping in time.
+    Silent,
     /// It was reached, and does not know our datacenter.
     NotFederated,
     /// The answer to a request that was sent at this time did not come, or not all of it.
@@ -85,6 +87,10 @@ struct EndpointScore {
     failures: f64,
     /// Since the last success.
     failures_in_row: u32,
+    /// When the first of them happened.
+    failing_since: Option<Instant>,
+    /// Whether the last failure was anything but a failure to connect.
+    is_silent: bool,
     /// When an answer was lost first since the last success.
     lost_at: Option<Instant>,
     updated: Instant,
@@ -105,6 +111,8 @@ impl EndpointScore {
             round_trip: None,
             failures: 0.0,
             failures_in_row: 0,
+            failing_since: None,
+            is_silent: false,
             lost_at: None,
             updated: now,
             last_success: None,
@@ -202,6 +210,14 @@ impl EndpointHealth {
         last.is_some_and(|last| now.saturating_duration_since(last) <= span)
     }
 
+    /// Since when the node has been failing, or `now` if it is not. `None` if it refuses connections.
+    pub(crate) fn silent_since(&self, endpoint: &NodeEndpoint, now: Instant) -> Option<Instant> {
+        match self.scores.get(endpoint) {
+            Some(EndpointScore { failing_since: Some(since), is_silent, .. }) => is_silent.then_some(*since),
+            _ => Some(now),
+        }
+    }
+
     /// The round trip of a node, if one was measured.
     pub(crate) fn measured_round_trip(&self, endpoint: &NodeEndpoint) -> Option<Duration> {
         self.scores.get(endpoint).and_then(|score| score.round_trip).map(Duration::from_secs_f64)
@@ -232,6 +248,7 @@ impl EndpointHealth {
         score.decay(now);
         (score.failures_in_row, score.ejected_until, score.last_success) = (0, None, Some(now));
         (score.is_probed, score.is_not_federated, score.lost_at) = (false, false, None);
+        score.failing_since = None;
         if let Some(took) = took.map(|took| took.as_secs_f64()) {
             score.round_trip = Some(score.round_trip.map_or(took, |old| old + (took - old) * weight));
         }
@@ -268,6 +285,8 @@ impl EndpointHealth {
         score.decay(now);
         score.failures += 1.0;
         score.is_not_federated = matches!(failure, EndpointFailure::NotFederated);
+        score.is_silent = !matches!(failure, EndpointFailure::Unreachable);
+        score.failing_since.get_or_insert(now);
         let is_first = score.lost_at.is_none();
         if let EndpointFailure::AnswerLost(sent) = failure
             && score.ejected_until.is_none()

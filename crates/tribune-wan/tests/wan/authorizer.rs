@@ -55,9 +55,7 @@ fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Serv
 
 /// Whether the bearer may write `web`.
 async fn ask(authorizer: &UplinkAuthorizer, secret: &str) -> Result<bool, AuthorizeError> {
-    let begun = Instant::now();
     let authority = authorizer.authorize(&TokenSecret::new(secret)).await;
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
     authority.map(|authority| authority.allows(Resource::Service, "web", Access::Write))
 }
 
@@ -95,7 +93,11 @@ async fn the_configuration_decides_while_no_server_answers() {
             assert_eq!(ask(&authorizer, "known").await, Ok(true));
             world.link("dc1", link);
             tokio::time::sleep(TTL).await;
-            let decided = (ask(&authorizer, "known").await, ask(&authorizer, "unknown").await);
+            let begun = Instant::now();
+            let of_known = ask(&authorizer, "known").await;
+            let is_held = link != Link::Closed && matches!(policy, DownPolicy::Deny | DownPolicy::Allow);
+            assert_eq!(begun.elapsed() >= Duration::from_secs(2), is_held, "{policy:?} {link:?}");
+            let decided = (of_known, ask(&authorizer, "unknown").await);
             assert_eq!(decided, (Ok(known), Ok(unknown)), "{policy:?} {default:?} {link:?}");
         }
     }
@@ -110,4 +112,15 @@ async fn nobody_waits_for_what_is_asked_behind_their_back() {
     assert_eq!(ask(&authorizer, "known").await, Ok(true));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_token_is_resolved_after_a_pause() {
+    let (world, _, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
+    world.link("dc1", Link::Cut);
+    let heal = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        world.link("dc1", Link::Up(Duration::ZERO));
+    };
+    assert_eq!(tokio::join!(ask(&authorizer, "known"), heal).0, Ok(true));
 }

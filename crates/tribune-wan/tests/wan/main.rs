@@ -5,6 +5,7 @@
 mod authorizer;
 mod cached;
 mod gateway;
+mod hold;
 mod leader_loss;
 mod roads;
 mod seeker;

@@ -50,6 +50,10 @@ impl EndpointDiscovery for LanDiscovery {
         servers.into_iter().filter_map(to_gateway).collect()
     }
 
+    fn has_live_gateway(&self, _: &DatacenterName) -> bool {
+        self.pool.members().iter().any(|member| member.status == MemberStatus::Alive && membership::is_server(member))
+    }
+
     fn datacenters(&self) -> Vec<DatacenterName> {
         vec![self.own_datacenter.clone()]
     }

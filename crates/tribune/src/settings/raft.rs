@@ -16,7 +16,7 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     config.read_within("raft_trailing_logs", 1..=i64::MAX, &mut raft.trailing_logs, about);
     let about = "multiplies the Raft timeouts, for slow machines";
     config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, about);
-    let about = "how long a request waits for a leader before it fails";
+    let about = "how long a request waits for a leader, or on a client agent for a server, before it fails";
     config.read("performance.rpc_hold_timeout", &mut raft.rpc_hold_timeout, about);
     config.read("history_max_age", &mut raft.history_age_max, "how long servers remember what has happened");
     let about = "bytes that each server keeps of what has happened; the oldest is forgotten first";
