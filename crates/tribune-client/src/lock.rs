@@ -106,11 +106,16 @@ pub enum LockError {
 
 /// Watches the keys of a lock until it is not held any more, or until they cannot be watched. Returns the reason, which
 /// is `gone` in the first case.
-async fn watch_until_lost<T>(mut changes: Watch<T>, retries: u32, holds: impl Fn(&T) -> bool, gone: &str) -> String
+async fn watch_until_lost<T>(
+    watch: impl Fn() -> Watch<T>,
+    retries: u32,
+    holds: impl Fn(&T) -> bool,
+    gone: &str,
+) -> String
 where
     T: DeserializeOwned + Send + 'static,
 {
-    let mut failures = 0;
+    let (mut changes, mut failures) = (watch(), 0);
     while let Some(change) = changes.next().await {
         match change {
             Ok(answer) if holds(&answer.value) => failures = 0,
@@ -119,6 +124,8 @@ where
             Err(_) => {
                 failures += 1;
                 tokio::time::sleep(RETRY_PAUSE).await;
+                // A new watch reports its first response even if nothing has changed, which resets the count.
+                changes = watch();
             }
         }
     }
@@ -165,13 +172,20 @@ impl DistributedLock {
         self.lease.id()
     }
 
-    /// Waits until the lock is held.
+    /// Waits until the lock is held. Outlasts an outage of the agent or its servers for as long as the session does.
     pub async fn acquire(&mut self) -> Result<(), LockError> {
         let session = self.lease.id().to_owned();
         let acquired = async {
-            match &self.kind {
-                LockKind::Mutex(mutex) => mutex.acquire(&self.client, &session).await,
-                LockKind::Semaphore(semaphore) => semaphore.acquire(&self.client, &session).await,
+            loop {
+                let attempt = match &self.kind {
+                    LockKind::Mutex(mutex) => mutex.acquire(&self.client, &session).await,
+                    LockKind::Semaphore(semaphore) => semaphore.acquire(&self.client, &session).await,
+                };
+                // Repeating is safe after an unknown outcome too: an attempt first reads who holds the lock.
+                if !matches!(attempt, Err(LockError::Client(Error::Unavailable { .. } | Error::OutcomeUnknown(_)))) {
+                    return attempt;
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
         tokio::select! {

@@ -49,9 +49,9 @@ impl KvMutex {
 
     /// Watches the key until the session holds it no more, or until it cannot be watched.
     pub(super) async fn wait_until_lost(&self, client: &Client, session: &str, retries: u32) -> String {
-        let changes = client.watch(kv::get(&self.key).consistent());
+        let watch = || client.watch(kv::get(&self.key).consistent());
         let holds = |found: &KvLookup| found.0.as_ref().is_some_and(|pair| pair.session == session);
-        watch_until_lost(changes, retries, holds, "another holds the lock, or nobody").await
+        watch_until_lost(watch, retries, holds, "another holds the lock, or nobody").await
     }
 
     /// Releases the key, and removes it unless somebody holds it by then.

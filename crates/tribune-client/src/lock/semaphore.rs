@@ -87,10 +87,10 @@ impl KvSemaphore {
 
     /// Watches all keys until the session is on the list no more, or until they cannot be watched.
     pub(super) async fn wait_until_lost(&self, client: &Client, session: &str, retries: u32) -> String {
-        let changes = client.watch(kv::get_tree(&self.prefix).consistent());
+        let watch = || client.watch(kv::get_tree(&self.prefix).consistent());
         let holds =
             |pairs: &Vec<KvPair>| self.read_holders(pairs).is_ok_and(|listed| listed.holders.contains_key(session));
-        watch_until_lost(changes, retries, holds, "this holder is no longer on the list of holders").await
+        watch_until_lost(watch, retries, holds, "this holder is no longer on the list of holders").await
     }
 
     /// Removes the session from the holders, then its contender key, and the list when nobody is on it.

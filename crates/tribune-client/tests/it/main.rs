@@ -4,6 +4,7 @@
 
 mod fake_agent;
 mod fallback;
+mod locks;
 mod responses;
 mod retries;
 mod secure;

@@ -1,0 +1,38 @@
+//! Locks against an agent whose servers are unavailable now and then.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tribune_client::lock::{DistributedLock, LOCK_FLAGS, LockSettings};
+
+use crate::fake_agent::{FakeAgent, Reply};
+
+/// An agent that answers the reads of a lock's key with these holders in turn; `None` is an outage.
+async fn agent_reporting(holders: &'static [Option<&'static str>]) -> FakeAgent {
+    let reads = AtomicUsize::new(0);
+    FakeAgent::start(move |_, uri| {
+        if uri.starts_with("/v1/session/") {
+            return Reply::Json(1, r#"{"ID":"own"}"#.into());
+        }
+        match holders.get(reads.fetch_add(1, Ordering::Relaxed)) {
+            Some(Some(id)) => Reply::Json(1, format!(r#"[{{"Key":"a/.lock","Flags":{LOCK_FLAGS},"Session":"{id}"}}]"#)),
+            Some(None) => Reply::Status(500, "No cluster leader"),
+            None => Reply::Silence,
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_contender_keeps_waiting_through_an_outage() {
+    let agent = agent_reporting(&[Some("other"), None, Some("own")]).await;
+    let mut lock = DistributedLock::prepare(agent.client(), LockSettings::new("a")).await.unwrap();
+    assert_eq!(lock.acquire().await, Ok(()));
+}
+
+#[tokio::test]
+async fn failures_of_separate_outages_do_not_add_up() {
+    let agent = agent_reporting(&[Some("own"), None, Some("own"), None, Some("other")]).await;
+    let settings = LockSettings { monitor_retries: 1, ..LockSettings::new("a") };
+    let mut lock = DistributedLock::prepare(agent.client(), settings).await.unwrap();
+    assert_eq!(lock.wait_until_lost().await, "another holds the lock, or nobody");
+}
