@@ -32,6 +32,13 @@ impl Default for BreakerThresholds {
     }
 }
 
+impl BreakerThresholds {
+    /// Thresholds that are never reached. For a client of a single agent that must notice at once when it recovers.
+    pub fn disabled() -> Self {
+        Self { failures_max: u32::MAX, ..Self::default() }
+    }
+}
+
 /// Permission to send one request. It is handed back with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BreakerPermit {

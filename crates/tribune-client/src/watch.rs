@@ -6,7 +6,8 @@
 //! - The next request waits at the index of the last response, or at its hash where responses have no index. When the index goes backwards (an agent was restored
 //!   from a snapshot, or another agent answers), the next request starts from the beginning.
 //! - A response with the same contents as the one before is no change and is not reported.
-//! - Errors, and responses that come early without a change, are followed by exponential backoff.
+//! - Errors, and responses that come early without a change, are followed by exponential backoff. During an outage
+//!   the delay stays short, so that the watch resumes promptly.
 
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ use crate::retry::RetryPolicy;
 /// After a change the next request is delayed by a random time up to this, so that a thousand watchers woken by one
 /// change do not all return in the same instant. What changes meanwhile is not missed.
 const JITTER_MAX: Duration = Duration::from_millis(20);
+
+/// Longest delay between two attempts while the agent or its servers are unavailable.
+const OUTAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The present value and then each change of it. Never ends by itself.
 ///
@@ -92,7 +96,7 @@ impl WatchLoop {
                 }
                 Ok(None) => self.pacing = self.pacing.after_unchanged(asked.elapsed() >= wait / 2),
                 Err(error) => {
-                    self.pacing = self.pacing.after_failure();
+                    self.pacing = self.pacing.after_error(&error);
                     debug!(%error, "watch request failed, retrying after a delay");
                     return Err(error);
                 }
@@ -144,17 +148,27 @@ enum WatchPacing {
     Waited,
     /// This often in a row there was an error, or a response without a change that came early.
     BackingOff(u32),
+    /// The same, and the last error was an outage.
+    Outage(u32),
 }
 
 impl WatchPacing {
     fn after_unchanged(self, waited: bool) -> Self {
-        if waited { Self::Waited } else { self.after_failure() }
+        if waited { Self::Waited } else { Self::BackingOff(self.next_attempt()) }
     }
 
-    fn after_failure(self) -> Self {
+    fn after_error(self, error: &Error) -> Self {
+        let is_overloaded = matches!(error.error_response(), Some((429, _)));
+        match error {
+            Error::Unavailable { .. } if !is_overloaded => Self::Outage(self.next_attempt()),
+            _ => Self::BackingOff(self.next_attempt()),
+        }
+    }
+
+    fn next_attempt(self) -> u32 {
         match self {
-            Self::BackingOff(times) => Self::BackingOff(times.saturating_add(1)),
-            _ => Self::BackingOff(1),
+            Self::BackingOff(times) | Self::Outage(times) => times.saturating_add(1),
+            _ => 1,
         }
     }
 
@@ -163,6 +177,7 @@ impl WatchPacing {
             Self::First | Self::Waited => Duration::ZERO,
             Self::Changed => JITTER_MAX.mul_f64(chance),
             Self::BackingOff(times) => policy.backoff_delay(times, chance),
+            Self::Outage(times) => policy.backoff_delay(times, 1.0).min(OUTAGE_DELAY_MAX).mul_f64(chance),
         }
     }
 }
@@ -180,6 +195,17 @@ mod tests {
         assert_eq!(cursor.index, 0);
         assert!(!cursor.advance_to(5, "b".into()));
         assert_eq!(cursor.index, 5);
+    }
+
+    #[test]
+    fn only_an_outage_keeps_the_delay_short() {
+        let longest_delay = |status| {
+            let last = crate::AttemptFailure::ErrorResponse { status, message: String::new() };
+            let error = Error::Unavailable { attempts: 1, last };
+            let pacing = (0..20).fold(WatchPacing::First, |pacing, _| pacing.after_error(&error));
+            pacing.next_delay(&RetryPolicy::default(), 1.0)
+        };
+        assert_eq!([500, 429].map(longest_delay), [OUTAGE_DELAY_MAX, RetryPolicy::default().delay_max]);
     }
 
     #[test]

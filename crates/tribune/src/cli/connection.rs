@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use anyhow::Context;
 use serde::de::DeserializeOwned;
+use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
@@ -107,6 +108,7 @@ impl ConnectionArguments {
     }
 
     /// The settings of a client. It does not retry: a person at a terminal decides whether to try again.
+    /// Commands that keep running, such as `watch` and `lock`, pace themselves and need no circuit breaker.
     pub(super) fn build_config(&self) -> anyhow::Result<Config> {
         Ok(Config {
             addresses: vec![self.agent_address(is_env_true("CONSUL_HTTP_SSL"))?],
@@ -114,6 +116,7 @@ impl ConnectionArguments {
             credentials: parse_credentials(std::env::var("CONSUL_HTTP_AUTH").ok().as_deref()),
             tls: self.read_tls_config(std::env::var("CONSUL_HTTP_SSL_VERIFY").ok().as_deref())?,
             retry: retry::RetryPolicy::without_retries(),
+            breaker: BreakerThresholds::disabled(),
             request_timeout: REQUEST_TIMEOUT,
             fallback_responses_max: 0,
             ..Config::default()

@@ -151,7 +151,7 @@ fn agent_client(http: SocketAddr) -> Result<Client, tribune_client::Error> {
     Client::new(Config {
         addresses: vec![http.to_string().parse()?],
         retry: RetryPolicy::without_retries(),
-        breaker: BreakerThresholds { failures_max: u32::MAX, ..BreakerThresholds::default() },
+        breaker: BreakerThresholds::disabled(),
         fallback_responses_max: 0,
         ..Config::default()
     })

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::timeout;
+use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{Client, InProcessAgent, SecretString};
 use tribune_core::Index;
 use tribune_local::{ProbeCredentials, run_program};
@@ -57,6 +58,7 @@ impl WatchDefinition {
     pub(super) fn build_client(&self, agent: InProcessAgent) -> Result<Client, tribune_client::Error> {
         let config = tribune_client::Config {
             token: self.token.clone(),
+            breaker: BreakerThresholds::disabled(),
             fallback_responses_max: 0,
             ..tribune_client::Config::default()
         };
