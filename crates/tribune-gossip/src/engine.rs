@@ -321,12 +321,7 @@ impl GossipEngine {
         match timer {
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 self.lifeguard.probe_failed = true;
-                // The health before this probe counts: the failure of a member alone must not lengthen the timeout.
                 self.suspect_member(member_id, incarnation, now);
-                // While this node is isolated, a missing answer says nothing more about its health.
-                if !self.is_isolated(now) {
-                    self.lifeguard.awareness.increase_score();
-                }
             }
             // The member list decides which members are removed, and when.
             Timer::RemoveDown(_) => {}

@@ -36,7 +36,7 @@ impl Awareness {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// A probe was not answered, directly or through others, or this node had to refute a suspicion.
+    /// This node suspected a member that is alive, or had to refute a suspicion.
     pub(crate) fn increase_score(&mut self) {
         self.score = (self.score + 1).min(SCORE_MAX);
     }

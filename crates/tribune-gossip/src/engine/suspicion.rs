@@ -104,6 +104,9 @@ impl GossipEngine {
             Ok(answered) if answered.key == peer.key => {
                 self.lifeguard.isolation.record_contact(now);
                 self.lifeguard.suspects.remove(&peer.key);
+                // Only a false suspicion counts against this node's health. If dead members did too, losing many at once
+                // would slow down the detection of each.
+                self.lifeguard.awareness.increase_score();
                 // It raised its incarnation above the suspected one before it answered.
                 let state = Member::new(answered, incarnation.saturating_add(1), State::Alive);
                 self.apply_changes([state], true, now);
