@@ -5,6 +5,8 @@
 //! removed with its member; nodes without that check were registered by somebody else and are left alone. Once the
 //! commands of [`reconcile_members`] are applied, it returns none.
 
+mod mass_failure;
+
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +16,8 @@ use crate::ids::{CheckId, FoldedName, InstanceId, InvalidName, NodeName, Service
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
+
+pub use mass_failure::{KEPT_OUTPUT, MassFailure};
 
 /// The name of the liveness check, for people.
 pub const LIVENESS_NAME: &str = "Serf Health Status";
@@ -85,6 +89,10 @@ pub fn reconcile_members(
                     .is_some_and(|name| living.get(&name).is_some_and(|it| it.node.id == member.node.id)) => {}
             Liveness::Alive => {
                 commands.extend(release_name(member, known, members, strangers)?);
+                // The mass-failure guard adds checks only to nodes that are not simply alive.
+                if let Some(known) = known.filter(|known| !is_marked_alive(known)) {
+                    commands.extend(mass_failure::remove_marks(known, known.checks().map(|it| &it.check.value)));
+                }
                 commands.extend(register_member(member, known)?);
             }
             Liveness::Failed => {
@@ -151,10 +159,7 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
         known.and_then(|known| known.instance(SERVER_INSTANCE)).is_some_and(|it| it.service.value == *service)
     });
     // The check of another node with the same name says nothing about this one.
-    let same_check = known
-        .filter(|known| known.node().value.id == member.node.id)
-        .and_then(|known| known.check(LIVENESS_CHECK))
-        .is_some_and(|it| it.check.value.status == HealthStatus::Passing);
+    let same_check = known.is_some_and(|known| known.node().value.id == member.node.id && is_marked_alive(&known));
     if same_node && same_service && same_check {
         return Ok(None);
     }
@@ -165,6 +170,11 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
         service: service.filter(|_| !same_service),
         checks: if same_check { Vec::new() } else { vec![check] },
     })))
+}
+
+fn is_marked_alive(node: &NodeView<'_>) -> bool {
+    let check = node.check(LIVENESS_CHECK).map(|it| &it.check.value);
+    check.is_some_and(|check| check.status == HealthStatus::Passing && *check.output != *KEPT_OUTPUT)
 }
 
 /// A failed node keeps its services; the critical check removes them from the answers. A node that is not in the

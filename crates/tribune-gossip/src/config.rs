@@ -45,6 +45,9 @@ pub struct Config {
     pub reconnect_timeout: Duration,
     /// After what time a member that left is forgotten. Default: 24 h.
     pub left_timeout: Duration,
+    /// Whether this node probes all members when several fail together. For the few nodes that act on failures.
+    /// Default: false.
+    pub sweeps: bool,
     /// The generation of this node; it must be higher than before the last restart. Default: milliseconds since 1970.
     pub generation: u64,
     /// The seed of the random numbers. Random by default; a simulation sets it.
@@ -74,6 +77,7 @@ impl Config {
             rejoin_after_leave: false,
             reconnect_timeout: RECONNECT_TIMEOUT,
             left_timeout: Duration::from_secs(24 * 3600),
+            sweeps: false,
             generation: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX / 2),
             seed: rand::random(),
         }
@@ -102,10 +106,6 @@ pub struct GossipTiming {
     pub reconnect_interval: Duration,
     /// How long a probe over a stream may take.
     pub stream_timeout: Duration,
-    /// Failures within this time count as one mass failure (see [`MassFailureGuard`](crate::MassFailureGuard)).
-    pub mass_failure_window: Duration,
-    /// How long the guard stays on at most.
-    pub mass_failure_time_max: Duration,
 }
 
 impl GossipTiming {
@@ -121,8 +121,6 @@ impl GossipTiming {
             push_pull_interval: Duration::from_secs(30),
             reconnect_interval: Duration::from_secs(10),
             stream_timeout: Duration::from_secs(1),
-            mass_failure_window: Duration::from_secs(10),
-            mass_failure_time_max: Duration::from_secs(180),
         }
     }
 
@@ -138,8 +136,6 @@ impl GossipTiming {
             push_pull_interval: Duration::from_secs(60),
             reconnect_interval: Duration::from_secs(3),
             stream_timeout: Duration::from_secs(5),
-            mass_failure_window: Duration::from_secs(60),
-            mass_failure_time_max: Duration::from_secs(300),
             ..Self::lan()
         }
     }
@@ -153,8 +149,6 @@ impl GossipTiming {
             gossip_interval: Duration::from_millis(50),
             push_pull_interval: Duration::from_secs(5),
             reconnect_interval: Duration::from_secs(1),
-            mass_failure_window: Duration::from_secs(2),
-            mass_failure_time_max: Duration::from_secs(20),
             ..Self::lan()
         }
     }

@@ -20,6 +20,7 @@ mod push_pull;
 mod refutation;
 mod requests;
 mod suspicion;
+mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -40,7 +41,7 @@ use tribune_core::LogThrottle;
 
 use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, FACTS_BYTES_IN_PACKET};
 use crate::config::{Config, GossipTiming};
-use crate::lifeguard::{Awareness, IsolationDetector, MassFailureDetector};
+use crate::lifeguard::{Awareness, IsolationDetector};
 use crate::member::{GossipPeer, MemberFacts, MemberKey};
 use crate::member_list::{MemberList, VisibleMembers};
 use crate::pool::{EngineCommand, PoolShared};
@@ -53,6 +54,7 @@ use exchanges::CompletedExchange;
 use packets::decode_header;
 pub(crate) use push_pull::CHANGES_PER_REQUEST_MAX;
 use refutation::Refutation;
+use sweep::FailureSweep;
 
 /// Largest packet of the protocol; encrypted, it fits [`PACKET_BYTES_MAX`](crate::PACKET_BYTES_MAX).
 const BODY_BYTES_MAX: usize = 1180;
@@ -81,7 +83,6 @@ pub(crate) struct EngineChannels {
 struct LifeguardState {
     awareness: Awareness,
     isolation: IsolationDetector,
-    failures: MassFailureDetector<MemberKey>,
     suspects: BTreeMap<MemberKey, suspicion::Suspicion>,
     /// The current probe failed.
     probe_failed: bool,
@@ -124,6 +125,7 @@ pub(crate) struct GossipEngine {
     member_list: MemberList,
     timers: TimerQueue,
     lifeguard: LifeguardState,
+    sweep: FailureSweep,
     refutation: Refutation,
     /// Versions beyond it are not accepted.
     horizon: VersionHorizon,
@@ -186,7 +188,8 @@ impl GossipEngine {
             broadcasts,
             member_list,
             timers: TimerQueue::default(),
-            lifeguard: LifeguardState::new(now, &timing),
+            lifeguard: LifeguardState::new(now),
+            sweep: FailureSweep::new(config.sweeps),
             refutation: Refutation::default(),
             horizon,
             without_facts: 0,
@@ -356,7 +359,6 @@ impl GossipEngine {
     fn handle_member_up(&mut self, peer: GossipPeer, now: Instant) {
         let before = self.member_list.mark_up(peer, now);
         self.adapt_to_pool_size();
-        self.lifeguard.failures.clear_failure(peer.key, self.member_list.active_count());
         self.dirty = true;
         if let Some(more) = self.throttles.joined.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member joined");
@@ -388,7 +390,6 @@ impl GossipEngine {
             warn!(member = %self.member_name(peer.key), address = %peer.address, more, "member failed");
         }
         metrics::counter!("serf.member.failed", "network" => self.shared.network).increment(1);
-        self.lifeguard.failures.record_failure(now, peer.key, self.member_list.active_count());
     }
 
     /// At the end of each turn of the loop: acts on received broadcasts and publishes what changed.
@@ -459,8 +460,8 @@ impl GossipEngine {
     fn publish_members(&mut self, now: Instant) {
         self.published = now;
         self.dirty = false;
+        self.publish_suspicions();
         let VisibleMembers { conflicts, other_clusters: strangers, .. } = self.store_visible_members();
-        self.shared.mass_failure_guard.store(Arc::new(self.lifeguard.failures.guard()));
         self.shared.changes.send_modify(|count| *count += 1);
         for conflict in conflicts {
             if let Some(more) = self.conflict_throttle.admit((), now) {
@@ -500,11 +501,10 @@ impl EngineLogThrottles {
 }
 
 impl LifeguardState {
-    fn new(now: Instant, timing: &GossipTiming) -> Self {
+    fn new(now: Instant) -> Self {
         Self {
             awareness: Awareness::default(),
             isolation: IsolationDetector::new(now),
-            failures: MassFailureDetector::new(timing.mass_failure_window, timing.mass_failure_time_max),
             suspects: BTreeMap::new(),
             probe_failed: false,
             current_probe: None,

@@ -5,7 +5,7 @@
 //! joins, leaves, fires [`UserEvent`]s and rotates keys. Behind it one loop drives the membership protocol (foca, an
 //! implementation of SWIM) and adds what memberlist and Serf have beyond it: push-pull of the full state over a stream,
 //! on joining and at intervals, tags, encryption, a final probe over a stream before a member is declared failed, the
-//! awareness of Lifeguard, a guard against mass failures, and the known members kept over restarts.
+//! awareness of Lifeguard, a sweep of all members when several fail, and the known members kept over restarts.
 //!
 //! Nothing outside this crate names foca. The bytes go over a [`GossipTransport`].
 
@@ -40,8 +40,7 @@ pub use consul::{ConsulAgentFound, is_consul_agent};
 pub use error::Error;
 pub use event::{UserEvent, UserEventError};
 pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
-pub use lifeguard::MassFailureGuard;
-pub use member::{CLUSTER_TAG, GossipMember, MemberStatus};
+pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_wan_pool};
 pub use rotation::{KeyringError, KeyringReport};
 pub use transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress, PACKET_BYTES_MAX};

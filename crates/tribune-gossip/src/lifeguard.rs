@@ -4,10 +4,7 @@
 //!   timeouts.
 //! * [`IsolationDetector`] is whether it receives anything at all: an isolated node waits longer before it
 //!   declares others failed.
-//! * [`MassFailureDetector`] sees when many members fail at once, which is more often a fault of the network
-//!   than of all of them, and turns on the [`MassFailureGuard`].
 
-use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,12 +14,6 @@ const SCORE_MAX: u32 = 8;
 
 /// The most by which the suspicion timeout is multiplied.
 const SUSPICION_FACTOR_MAX: u32 = 3;
-
-/// Fewer failures than this are never a mass failure.
-const MASS_FAILURES_MIN: usize = 3;
-
-/// Most failures that are remembered.
-const RECENT_FAILURES_MAX: usize = 16_384;
 
 /// The local health score of Lifeguard: 0 is healthy.
 #[derive(Debug, Default)]
@@ -79,99 +70,9 @@ impl IsolationDetector {
     }
 }
 
-/// The mass-failure guard: whether the catalog should follow the status of the members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MassFailureGuard {
-    /// Members fail one by one, if at all.
-    Off,
-    /// Many members failed at once: more than a quarter of them, at least three, within seconds. The catalog keeps its
-    /// last good answers until the members return or the guard is released.
-    On {
-        /// Since when.
-        since: Instant,
-        /// How many of those members are still failed.
-        failed: usize,
-    },
-}
-
-/// Members that failed recently, and whether that is a mass failure.
-#[derive(Debug)]
-pub(crate) struct MassFailureDetector<K> {
-    window: Duration,
-    duration_max: Duration,
-    recent: VecDeque<(Instant, K)>,
-    /// Members that failed together, while the guard is on.
-    still_failed: BTreeSet<K>,
-    since: Option<Instant>,
-}
-
-impl<K: Ord + Copy> MassFailureDetector<K> {
-    pub(crate) fn new(window: Duration, bound: Duration) -> Self {
-        Self { window, duration_max: bound, recent: VecDeque::new(), still_failed: BTreeSet::new(), since: None }
-    }
-
-    /// A member failed; `active` members, this node included, are left.
-    pub(crate) fn record_failure(&mut self, now: Instant, who: K, active: usize) {
-        self.drop_old_failures(now);
-        if self.recent.len() < RECENT_FAILURES_MAX {
-            self.recent.push_back((now, who));
-        }
-        if self.since.is_some() {
-            self.still_failed.insert(who);
-        } else if is_mass_failure(self.recent.len(), active) {
-            self.since = Some(now);
-            self.still_failed = self.recent.iter().map(|(_, who)| *who).collect();
-        }
-    }
-
-    /// A member is back, has left, or was removed.
-    pub(crate) fn clear_failure(&mut self, who: K, active: usize) {
-        self.recent.retain(|(_, failed)| *failed != who);
-        if self.still_failed.remove(&who) && !is_mass_failure(self.still_failed.len(), active) {
-            self.release_guard();
-        }
-    }
-
-    /// Drops old failures, and releases the guard once it has been on for too long.
-    pub(crate) fn tick(&mut self, now: Instant) {
-        self.drop_old_failures(now);
-        if self.since.is_some_and(|since| now.duration_since(since) >= self.duration_max) {
-            self.release_guard();
-        }
-    }
-
-    pub(crate) fn guard(&self) -> MassFailureGuard {
-        match self.since {
-            Some(since) => MassFailureGuard::On { since, failed: self.still_failed.len() },
-            None => MassFailureGuard::Off,
-        }
-    }
-
-    fn release_guard(&mut self) {
-        self.since = None;
-        self.still_failed.clear();
-        // Members that are still failed were counted already; they do not turn on the guard again.
-        self.recent.clear();
-    }
-
-    fn drop_old_failures(&mut self, now: Instant) {
-        while self.recent.front().is_some_and(|(at, _)| now.duration_since(*at) > self.window) {
-            self.recent.pop_front();
-        }
-    }
-}
-
-/// Whether more than a quarter of the members failed.
-fn is_mass_failure(failed: usize, active: usize) -> bool {
-    failed >= MASS_FAILURES_MIN && failed * 4 > active + failed
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const WINDOW: Duration = Duration::from_secs(10);
-    const BOUND: Duration = Duration::from_secs(180);
 
     fn second(start: Instant, seconds: u64) -> Instant {
         start + Duration::from_secs(seconds)
@@ -203,49 +104,5 @@ mod tests {
         assert!(!isolation.is_isolated(second(start, 3), 2, interval), "with two others it may well be them");
         isolation.record_contact(second(start, 3));
         assert!(!isolation.is_isolated(second(start, 4), 5, interval));
-    }
-
-    #[test]
-    fn single_failures_do_not_brake() {
-        let start = Instant::now();
-        let mut failures = MassFailureDetector::new(WINDOW, BOUND);
-        for number in 0..20 {
-            failures.record_failure(second(start, number * 11), number, 20);
-            assert_eq!(failures.guard(), MassFailureGuard::Off);
-        }
-        let mut failures = MassFailureDetector::new(WINDOW, BOUND);
-        failures.record_failure(start, 1, 2);
-        failures.record_failure(start, 2, 1);
-        assert_eq!(failures.guard(), MassFailureGuard::Off, "two of three: the number says nothing yet");
-    }
-
-    #[test]
-    fn many_failures_at_once_brake_until_enough_return() {
-        let start = Instant::now();
-        let mut failures = MassFailureDetector::new(WINDOW, BOUND);
-        for number in 0..5 {
-            failures.record_failure(second(start, number), number, 15 - number as usize);
-        }
-        assert_eq!(failures.guard(), MassFailureGuard::On { since: second(start, 4), failed: 5 });
-        failures.record_failure(second(start, 5), 5, 10);
-        failures.clear_failure(0, 11);
-        assert!(matches!(failures.guard(), MassFailureGuard::On { failed: 5, .. }));
-        failures.clear_failure(1, 12);
-        assert_eq!(failures.guard(), MassFailureGuard::Off, "a quarter and no more is away");
-    }
-
-    #[test]
-    fn the_brake_does_not_hold_for_ever() {
-        let start = Instant::now();
-        let mut failures = MassFailureDetector::new(WINDOW, BOUND);
-        for number in 0..8 {
-            failures.record_failure(start, number, 15 - number as usize);
-        }
-        failures.tick(second(start, 179));
-        assert!(matches!(failures.guard(), MassFailureGuard::On { .. }));
-        failures.tick(second(start, 180));
-        assert_eq!(failures.guard(), MassFailureGuard::Off);
-        failures.clear_failure(3, 9);
-        assert_eq!(failures.guard(), MassFailureGuard::Off);
     }
 }

@@ -51,6 +51,15 @@ pub struct GossipMember {
     pub round_trip: Option<Duration>,
 }
 
+/// The members that are still listed as alive but did not answer a probe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Suspicions {
+    /// Their names.
+    pub names: Vec<String>,
+    /// Whether a sweep is running, which may add more.
+    pub is_incomplete: bool,
+}
+
 /// The status of a member, with the number that stands for it in the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberStatus {

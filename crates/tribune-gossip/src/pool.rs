@@ -24,8 +24,7 @@ use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
 use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
-use crate::lifeguard::MassFailureGuard;
-use crate::member::{GossipMember, MemberFacts, MemberStatus, check_name_and_id, check_tags};
+use crate::member::{GossipMember, MemberFacts, MemberStatus, Suspicions, check_name_and_id, check_tags};
 use crate::packet_sender::send_packets;
 use crate::rotation::KeyringChallenges;
 use crate::state_file::StateFile;
@@ -102,7 +101,7 @@ pub(crate) struct PoolShared {
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) events: ArcSwap<Arc<[Arc<UserEvent>]>>,
     pub(crate) event_changes: watch::Sender<u64>,
-    pub(crate) mass_failure_guard: ArcSwap<MassFailureGuard>,
+    pub(crate) suspicions: ArcSwap<Suspicions>,
     pub(crate) stream_client: StreamClient,
     pub(crate) network: &'static str,
     pub(crate) stop: CancellationToken,
@@ -194,7 +193,7 @@ async fn start_pool(
         changes: watch::Sender::new(0),
         events: ArcSwap::from_pointee(Arc::from([])),
         event_changes: watch::Sender::new(0),
-        mass_failure_guard: ArcSwap::from_pointee(MassFailureGuard::Off),
+        suspicions: ArcSwap::default(),
         stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto), network },
         network,
         stop: stop.clone(),
@@ -244,14 +243,14 @@ impl GossipPool {
         stay.map(|member| member.datacenter.clone()).collect()
     }
 
-    /// Changes whenever the members or the mass-failure guard do.
+    /// Changes whenever the members do.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
-    /// Whether many members failed at once, so that their status should not be believed yet.
-    pub fn mass_failure_guard(&self) -> MassFailureGuard {
-        **self.shared.mass_failure_guard.load()
+    /// The suspected members. A change of these alone is not signaled.
+    pub fn suspicions(&self) -> Arc<Suspicions> {
+        self.shared.suspicions.load_full()
     }
 
     /// Joins through these addresses, with a push-pull to each.

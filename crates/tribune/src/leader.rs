@@ -13,6 +13,7 @@ mod datacenter_links;
 mod gossip_quorum;
 #[cfg(test)]
 mod isolated_leader;
+mod mass_failure_guard;
 mod restored_nodes;
 pub(crate) mod sessions;
 
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::membership::{Member, UnknownNodes, reconcile_members};
 use tribune_core::{Authority, Command, CommandOutcome, Index, Node, State, Topic};
-use tribune_gossip::{GossipPool, MassFailureGuard};
+use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
 
@@ -41,6 +42,7 @@ use autopilot::AutopilotLoop;
 use certified_servers::CertifiedServers;
 pub(crate) use certified_servers::{IDENTITY_PATH, confirms_identity};
 use gossip_quorum::GossipQuorum;
+use mass_failure_guard::{GuardState, MassFailureGuard};
 use restored_nodes::RestoredNodes;
 
 /// Time between two rounds in which nothing changed.
@@ -79,7 +81,7 @@ impl LeaderLoop {
         ));
         let autopilot = AutopilotLoop {
             replica: replica.clone(),
-            pool: pool.clone(),
+            mass_failure_guard: Arc::new(MassFailureGuard::new(settings.mass_failure_timeout)),
             certified_servers: certified_servers.clone(),
             bootstrap_expect: settings.cluster.bootstrap_expect(),
             initial_config: settings.autopilot.clone(),
@@ -128,6 +130,7 @@ impl LeaderLoop {
             RaftRole::Other => {
                 info!("this server does not lead");
                 self.autopilot.health_report.store(None);
+                self.autopilot.mass_failure_guard.reset();
             }
         }
         metrics::gauge!("server.isLeader").set(f64::from(u8::from(role != RaftRole::Other)));
@@ -139,18 +142,27 @@ impl LeaderLoop {
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
         loop {
             changes.borrow_and_update();
-            let mut members = self.catalog_members();
-            let unknown_nodes = self.judge_unknown_nodes(&mut quorum, &members);
+            let gossiped = self.certified_servers.trusted_members();
+            let guard = self.autopilot.mass_failure_guard.update(&gossiped, &self.pool.suspicions(), Instant::now());
+            let mut members = self.catalog_members(&gossiped);
+            let unknown_nodes = self.judge_unknown_nodes(&mut quorum, &members, &guard);
             let state = self.replica.state();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
             for command in restored_nodes.retire_servers(state.view(&self.authority)) {
                 self.propose_command(term, command).await;
             }
+            for command in self.apply_guard(&guard, &mut members, &state) {
+                self.propose_command(term, command).await;
+            }
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
             // An old state is not kept while nothing happens.
             drop(state);
             sleep(ROUND_PAUSE).await;
+            // The guard also changes with time.
+            if guard != GuardState::Off {
+                continue;
+            }
             tokio::select! {
                 () = self.wait_for_change(&members, seen) => {}
                 () = self.certified_servers.newly_certified.notified() => {}
@@ -159,20 +171,30 @@ impl LeaderLoop {
         }
     }
 
-    fn catalog_members(&self) -> Vec<Member> {
-        let is_confirmed = self.pool.mass_failure_guard() == MassFailureGuard::Off;
+    fn catalog_members(&self, gossiped: &[GossipMember]) -> Vec<Member> {
         let read = |member| {
-            let read = membership::catalog_member(member, &self.own_record, is_confirmed);
+            let read = membership::catalog_member(member, &self.own_record);
             read.inspect_err(|error| warn!(member = member.name, %error, "a member cannot be shown in the catalog"))
         };
-        self.certified_servers.trusted_members().iter().filter_map(|member| read(member).ok()).collect()
+        gossiped.iter().filter_map(|member| read(member).ok()).collect()
     }
 
-    fn judge_unknown_nodes(&self, quorum: &mut GossipQuorum, members: &[Member]) -> UnknownNodes {
+    fn judge_unknown_nodes(&self, quorum: &mut GossipQuorum, members: &[Member], guard: &GuardState) -> UnknownNodes {
         let view = self.replica.cluster();
         let voters = view.servers.iter().filter(|server| server.voter).map(|server| server.server.id.as_str());
         let unknown_nodes = quorum.judge_unknown_nodes(members, voters, Instant::now());
-        if self.pool.mass_failure_guard() == MassFailureGuard::Off { unknown_nodes } else { UnknownNodes::Keep }
+        if *guard == GuardState::Off { unknown_nodes } else { UnknownNodes::Keep }
+    }
+
+    /// Exempts the members that the guard keeps from being marked as failed; returns the commands that record this.
+    fn apply_guard(&self, guard: &GuardState, members: &mut [Member], state: &State) -> Vec<Command> {
+        let (GuardState::Deciding(failure) | GuardState::Engaged(failure)) = guard else { return Vec::new() };
+        match failure.keep_last_instances(members, state.view(&self.authority)) {
+            Ok(commands) if matches!(guard, GuardState::Engaged(_)) => return commands,
+            Ok(_) => {}
+            Err(error) => warn!(%error, "failed to apply the mass-failure guard"),
+        }
+        Vec::new()
     }
 
     /// Reconciles the catalog with the members once; returns the index of the state that was compared.

@@ -166,13 +166,12 @@ pub(crate) fn server_info(member: &Gossiped) -> Option<ServerInfo> {
     Some(ServerInfo { id: member.id.clone(), name, address: rpc_address(member)? })
 }
 
-/// A member as the leader reconciles it with the catalog. Failures are confirmed unless too many members seem to fail
-/// at once: then a failed one stays in the catalog as it was.
-pub(crate) fn catalog_member(member: &Gossiped, own: &Node, is_confirmed: bool) -> Result<Member, InvalidName> {
+/// A member as the leader reconciles it with the catalog.
+pub(crate) fn catalog_member(member: &Gossiped, own: &Node) -> Result<Member, InvalidName> {
     let node = if member.id == own.id.as_str() { own.clone() } else { node_record(member)? };
     Ok(Member {
         node,
-        liveness: member_liveness(member.status, is_confirmed),
+        liveness: member_liveness(member.status, true),
         server: is_server(member).then(|| server_registration(member)),
     })
 }

@@ -90,6 +90,8 @@ pub struct Settings {
     pub raft: RaftSettings,
     /// How long nodes of a restored state stay in the catalog while their agents are not back.
     pub restored_node_timeout: Duration,
+    /// How long the mass-failure guard keeps a failed node in service; zero disables the guard.
+    pub mass_failure_timeout: Duration,
     /// Initial configuration of Autopilot.
     pub autopilot: autopilot::Config,
     /// Metrics.
@@ -174,6 +176,7 @@ impl Settings {
             alerts: checks::resolve_alerts(config),
             raft: raft::resolve_raft(config),
             restored_node_timeout: raft::resolve_restored_node_timeout(config),
+            mass_failure_timeout: cluster::resolve_mass_failure_timeout(config),
             autopilot: raft::resolve_autopilot(config),
             telemetry: logging::resolve_telemetry(config, &identity),
             logging: logging::resolve_logging(config),

@@ -109,7 +109,6 @@ impl GossipEngine {
         if self.member_list.force_leave(peer.key, peer.generation, now) {
             metrics::counter!("serf.member.left", "network" => self.shared.network).increment(1);
         }
-        self.lifeguard.failures.clear_failure(peer.key, self.member_list.active_count());
         if prune {
             // The protocol remembers this generation for a while, so that no old broadcast revives it.
             self.member_list.remove(peer.key);

@@ -41,6 +41,8 @@ pub(super) enum PendingExchange {
     PushPull { peer: GossipPeer },
     /// Probe of a suspected member.
     ProbeSuspect { peer: GossipPeer, incarnation: u16, last: bool },
+    /// Probe of a member during a sweep.
+    Sweep { peer: GossipPeer },
     /// Probe of the member that holds the name or id with which another agent wants to join.
     ProbeHolder { holder: GossipPeer, held: Box<PendingPushPull>, last: bool },
     /// Request for missing facts.
@@ -94,6 +96,7 @@ impl GossipEngine {
             PendingExchange::ProbeSuspect { peer, incarnation, last } => {
                 self.finish_suspect_probe((peer, incarnation, last), expect_pong(answer), now);
             }
+            PendingExchange::Sweep { peer } => self.finish_sweep_probe(peer, expect_pong(answer).is_ok(), now),
             PendingExchange::ProbeHolder { holder, held, last } => {
                 let lives = expect_pong(answer).is_ok_and(|peer| peer == holder);
                 self.finish_holder_probe((holder, last), lives, *held, now);

@@ -10,7 +10,6 @@ use tokio::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::{BROADCASTS_MAX, GossipEngine, protocol_config};
-use crate::lifeguard::MassFailureGuard;
 use crate::member::GossipPeer;
 use crate::state_file::{SavedMember, SavedPoolState, StateFile};
 use crate::timer_queue::TimedTask;
@@ -58,8 +57,8 @@ impl GossipEngine {
 
     pub(super) fn tick(&mut self, now: Instant) {
         self.ticks += 1;
-        self.lifeguard.failures.tick(now);
-        self.report_mass_failure();
+        self.sweep_if_due(now);
+        self.publish_suspicions();
         self.fetch_missing_facts();
         self.recount_without_facts();
         if self.broadcasts.lock().len() > self.member_list.len() + UNKNOWN_MEMBERS_MAX {
@@ -82,31 +81,6 @@ impl GossipEngine {
         self.record_gauges();
         self.store_visible_members();
         self.write_state();
-    }
-
-    /// Logs when the mass-failure guard turns on and off.
-    fn report_mass_failure(&mut self) {
-        let guard = self.lifeguard.failures.guard();
-        let before = **self.shared.mass_failure_guard.load();
-        if guard == before {
-            return;
-        }
-        match (before, guard) {
-            (MassFailureGuard::Off, MassFailureGuard::On { failed, .. }) => {
-                let active = self.member_list.active_count();
-                warn!(
-                    failed,
-                    active,
-                    "many members failed at once: more likely the network than all of them; the catalog keeps its last good answers"
-                );
-                metrics::counter!("tribune.gossip.brake", "network" => self.shared.network).increment(1);
-            }
-            (MassFailureGuard::On { .. }, MassFailureGuard::Off) => {
-                info!("the mass failure is over or has lasted: the catalog follows the members again")
-            }
-            _ => {}
-        }
-        self.dirty = true;
     }
 
     /// Adapts the protocol to the number of members.
@@ -137,7 +111,6 @@ impl GossipEngine {
     pub(super) fn remove_member(&mut self, peer: GossipPeer) {
         self.member_list.remove(peer.key);
         self.broadcasts.lock().forget_member(peer.key);
-        self.lifeguard.failures.clear_failure(peer.key, self.member_list.active_count());
         self.lifeguard.suspects.remove(&peer.key);
         let _ = self.foca.handle_timer(Timer::RemoveDown(peer), &mut self.runtime);
         self.dirty = true;

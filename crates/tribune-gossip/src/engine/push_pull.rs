@@ -218,7 +218,7 @@ impl GossipEngine {
         }
     }
 
-    fn member_status(&self, key: MemberKey) -> Option<MemberStatus> {
+    pub(super) fn member_status(&self, key: MemberKey) -> Option<MemberStatus> {
         let leaving = self.broadcasts.lock().facts(key).is_some_and(|facts| facts.leaving);
         self.member_list.get(key).map(|entry| entry.status(leaving))
     }

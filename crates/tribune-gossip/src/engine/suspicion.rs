@@ -9,13 +9,15 @@
 //! The probe names the suspected incarnation: the member refutes it and answers, and only then is the higher
 //! incarnation broadcast from here. An isolated node waits longer before it declares anybody failed.
 
+use std::sync::Arc;
+
 use foca::{Member, State};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::GossipEngine;
 use super::exchanges::PendingExchange;
-use crate::member::GossipPeer;
+use crate::member::{GossipPeer, Suspicions};
 use crate::timer_queue::TimedTask;
 use crate::wire::GossipRequest;
 
@@ -120,6 +122,16 @@ impl GossipEngine {
             }
             Ok(_) | Err(_) => {}
         }
+    }
+
+    /// The members that this node or another one suspects.
+    pub(super) fn suspected_peers(&self) -> impl Iterator<Item = GossipPeer> {
+        self.foca.iter_members().filter(|member| member.state() == State::Suspect).map(|member| *member.id())
+    }
+
+    pub(super) fn publish_suspicions(&self) {
+        let names = self.suspected_peers().map(|peer| self.member_name(peer.key)).collect();
+        self.shared.suspicions.store(Arc::new(Suspicions { names, is_incomplete: self.sweep.is_running() }));
     }
 
     fn is_suspect(&self, peer: GossipPeer, incarnation: u16) -> bool {

@@ -108,6 +108,8 @@ impl SimulatedNetwork {
         let mut config = Config::new(&name, format!("id-{number}"), dc("dc1"), address);
         config.timing = timing;
         config.seed = u64::from(number);
+        // The first three stand for the servers.
+        config.sweeps = number < 3;
         config.generation = 1_000 + u64::from(number);
         config.keyring = self.0.lock().keyring.clone();
         let tags = [("role", "consul"), ("dc", "dc1"), ("port", "8300"), ("vsn", "2"), ("build", "1.8.7:abcdef12")];

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tribune_gossip::{GossipTiming, Keyring, MassFailureGuard, MemberStatus, UserEvent};
+use tribune_gossip::{GossipTiming, Keyring, MemberStatus, UserEvent};
 
 use crate::network::{Host, SimulatedNetwork};
 use crate::support::{KEY_32, alive, eventually_within, status};
@@ -112,7 +112,6 @@ async fn one_packet_in_ten_lost_takes_nobody_for_dead() {
     network.set_loss(0.1);
     let seen = false_failures(&hosts, Duration::from_secs(240)).await;
     assert_eq!(seen, BTreeSet::new());
-    assert!(hosts.iter().all(|host| host.pool.mass_failure_guard() == MassFailureGuard::Off));
     stop(hosts).await;
 }
 
@@ -203,7 +202,7 @@ async fn a_link_cut_between_two_of_many_harms_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_split_puts_on_the_brake_and_heals() {
+async fn a_split_is_detected_and_heals() {
     let network = SimulatedNetwork::new(7);
     let hosts = network.hosts(20, &GossipTiming::lan()).await;
     settled(&hosts, 10).await;
@@ -213,17 +212,11 @@ async fn a_split_puts_on_the_brake_and_heals() {
             network.cut(two.address, one.address);
         }
     }
-    eventually_within(Duration::from_secs(60), "both sides turn on the mass-failure guard", || {
-        hosts.iter().all(|host| matches!(host.pool.mass_failure_guard(), MassFailureGuard::On { .. }))
-    })
-    .await;
+    let is_split = || all_know(&hosts[..8], 8) && all_know(&hosts[8..], 12);
+    eventually_within(Duration::from_secs(60), "each side has lost the other", is_split).await;
     sleep(Duration::from_secs(30)).await;
     network.heal();
     settled(&hosts, 60).await;
-    eventually_within(Duration::from_secs(5), "the guard is released", || {
-        hosts.iter().all(|host| host.pool.mass_failure_guard() == MassFailureGuard::Off)
-    })
-    .await;
     stop(hosts).await;
 }
 
@@ -350,4 +343,24 @@ async fn members_restart_one_after_the_other_with_a_clock_that_was_set_back() {
     }
     settled(&hosts, 30).await;
     stop(hosts).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_detects_a_lost_zone_within_ten_seconds() {
+    for (count, survivors, seeds) in [(6, 3, 20), (9, 6, 20), (8, 3, 20), (30, 20, 3), (90, 60, 1)] {
+        for seed in 0..seeds {
+            let network = SimulatedNetwork::new(seed);
+            let mut hosts = network.hosts(count, &GossipTiming::lan()).await;
+            settled(&hosts, 20).await;
+            sleep(Duration::from_millis(5000 + 370 * seed)).await;
+            hosts[survivors..].iter_mut().for_each(|host| network.kill(host));
+            let (server, deadline) = (&hosts[0].pool, Instant::now() + Duration::from_secs(10));
+            eventually_within(deadline - Instant::now(), "one has failed", || alive(server) < hosts.len()).await;
+            // The mass-failure guard must know the extent of a failure before the first member is marked as failed.
+            let suspicions = server.suspicions();
+            assert!(suspicions.is_incomplete || alive(server) - suspicions.names.len() == survivors, "{count} {seed}");
+            eventually_within(deadline - Instant::now(), "all have failed", || alive(server) == survivors).await;
+            stop(hosts).await;
+        }
+    }
 }

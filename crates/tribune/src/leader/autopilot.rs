@@ -12,10 +12,11 @@ use tribune_core::autopilot::{
     Config, RemovalReason,
 };
 use tribune_core::{Authority, Command, Timestamp};
-use tribune_gossip::{GossipMember as Gossiped, GossipPool, MassFailureGuard, MemberStatus};
+use tribune_gossip::{GossipMember as Gossiped, MemberStatus};
 use tribune_raft::{ClusterAdmin, ClusterAdminError, Replica, ReplicationProgress, ServerInfo};
 
 use super::certified_servers::CertifiedServers;
+use super::mass_failure_guard::MassFailureGuard;
 use crate::membership;
 
 /// Time between two rounds.
@@ -27,7 +28,8 @@ pub(crate) type SharedHealthReport = Arc<ArcSwapOption<AutopilotReport>>;
 /// Runs the autopilot on a server that leads.
 pub(crate) struct AutopilotLoop {
     pub(crate) replica: Replica,
-    pub(crate) pool: GossipPool,
+    /// Failed servers are not removed while the guard applies.
+    pub(super) mass_failure_guard: Arc<MassFailureGuard>,
     pub(crate) certified_servers: Arc<CertifiedServers>,
     /// How many servers the datacenter is meant to start with.
     pub(crate) bootstrap_expect: usize,
@@ -71,7 +73,7 @@ impl AutopilotLoop {
         let members: Vec<AutopilotMember> = servers
             .iter()
             .filter(stays)
-            .map(|member| autopilot_member(member, self.pool.mass_failure_guard()))
+            .map(|member| autopilot_member(member, self.mass_failure_guard.is_off()))
             .collect();
         let cluster = AutopilotCluster {
             term: view.term,
@@ -135,7 +137,7 @@ fn departure_reason(departure: RemovalReason) -> &'static str {
     }
 }
 
-fn autopilot_member(member: &Gossiped, brake: MassFailureGuard) -> AutopilotMember {
+fn autopilot_member(member: &Gossiped, is_confirmed: bool) -> AutopilotMember {
     let address = membership::rpc_address(member).map_or_else(String::new, |address| address.to_string());
     AutopilotMember {
         id: member.id.as_str().into(),
@@ -144,7 +146,7 @@ fn autopilot_member(member: &Gossiped, brake: MassFailureGuard) -> AutopilotMemb
         version: member.tags.get("build").map_or("", String::as_str).into(),
         release: membership::release(member).into(),
         feature_level: membership::feature_level(member),
-        liveness: membership::member_liveness(member.status, brake == MassFailureGuard::Off),
+        liveness: membership::member_liveness(member.status, is_confirmed),
         read_replica: !membership::is_voter(member),
     }
 }

@@ -47,7 +47,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
     let certified_servers = Arc::new(CertifiedServers::new(pool.clone(), replica.clone(), None, datacenter));
     let autopilot = AutopilotLoop {
         replica: replica.clone(),
-        pool: pool.clone(),
+        mass_failure_guard: Arc::new(MassFailureGuard::new(Duration::ZERO)),
         certified_servers: certified_servers.clone(),
         bootstrap_expect: 1,
         initial_config: Default::default(),

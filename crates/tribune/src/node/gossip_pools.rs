@@ -28,6 +28,7 @@ pub(crate) async fn start_lan_pool(
     config.tags.extend(security.certificate_end_tag());
     // In the tags from the first message on, so that nobody of another cluster joins while the log is read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
+    config.sweeps = settings.cluster.is_server();
     config.keyring = settings.cluster.gossip_key.clone();
     if settings.cluster.persists_keyring {
         config.keyring_file = state_file_path(data_dir, "local.keyring")?;

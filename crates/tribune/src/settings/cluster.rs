@@ -12,6 +12,9 @@ const RECONNECT_TIMEOUT_USUAL: Duration = Duration::from_secs(8 * 3600);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Outlasts most network faults, without sending traffic to dead hosts for long.
+const MASS_FAILURE_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// How this node takes part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -112,6 +115,11 @@ pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
         ),
         measures_distances: !config.get("disable_coordinates", false, about),
     }
+}
+
+pub(super) fn resolve_mass_failure_timeout(config: &mut Config) -> Duration {
+    let about = "how long a service keeps its last instances when more than half of the members fail; 0s disables this";
+    config.get("mass_failure_timeout", MASS_FAILURE_TIMEOUT, about)
 }
 
 fn resolve_role(config: &mut Config) -> NodeRole {

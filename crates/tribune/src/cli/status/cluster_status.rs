@@ -13,6 +13,7 @@ use tribune_client::agent::{self, MemberBody};
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
 use tribune_client::{ApiQuery, Client, catalog, status};
+use tribune_core::membership::KEPT_OUTPUT;
 use tribune_gossip::MemberStatus;
 
 use crate::cli::output::{error_text, request_failed};
@@ -38,6 +39,8 @@ pub(super) struct ClusterStatus {
     pub(super) servers: Vec<ServerStatus>,
     pub(super) datacenters: Vec<DatacenterStatus>,
     pub(super) critical_checks: Vec<CriticalCheck>,
+    /// Failed nodes that the mass-failure guard keeps in service.
+    pub(super) kept_nodes: Vec<String>,
     /// The copy of the primary datacenter's access control; `None` where there is none.
     pub(super) acl_copy: Option<AclCopy>,
     /// What access control keeps this agent from registering, and why.
@@ -122,7 +125,7 @@ impl ClusterStatus {
         let blocked_by_acls = own.stats.remove("blocked_by_acls").unwrap_or_default();
         let left_out = own.stats.remove("left_out").unwrap_or_default();
         let own = own.config;
-        let (leader, members, wan, autopilot, names, checks, since, acl_copy) = tokio::join!(
+        let (leader, members, wan, autopilot, names, checks, kept, since, acl_copy) = tokio::join!(
             ask(client, status::leader()),
             ask(client, agent::members()),
             ask(client, agent::members().wan()),
@@ -130,6 +133,7 @@ impl ClusterStatus {
             ask(client, catalog::datacenters()),
             // Whoever has no leader wants to see them too.
             ask(client, health::state("critical").stale()),
+            ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}"))),
             ask(client, operator::status_since()),
             ask(client, operator::acl_replication()),
         );
@@ -138,6 +142,7 @@ impl ClusterStatus {
         let members = or_note(members, "the members", &mut unanswered);
         let names = or_note(names, "the datacenters", &mut unanswered);
         let checks = or_note(checks, "the critical checks", &mut unanswered);
+        let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
         // Nobody makes a report without a leader, and a new one has none for a moment.
         let autopilot = has_leader.then(|| or_note(autopilot, "the health of the servers", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
@@ -149,6 +154,7 @@ impl ClusterStatus {
             servers: server_statuses(&members, autopilot.as_ref()),
             datacenters: query_datacenters(client, &own.datacenter, names, &members, &wan.unwrap_or_default()).await,
             critical_checks: critical_checks(checks, &since),
+            kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // Without access control the question is refused.
             blocked_by_acls,
             left_out,
@@ -181,7 +187,7 @@ fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut V
 }
 
 async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> Result<T, String> {
-    // On the heap, for eight of them are waited for at once.
+    // On the heap, for nine of them are waited for at once.
     match timeout(ANSWER_TIMEOUT, Box::pin(client.query(&question))).await {
         Ok(Ok(answer)) => Ok(answer.value),
         Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),

@@ -26,6 +26,7 @@ fn problem(what: String, next: String) -> Problem {
 /// Everything that is wrong. All is well if there is nothing.
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
+    problems.extend(mass_failure(status));
     problems.extend(status.servers.iter().filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
     let alive = status.servers.iter().filter(|server| server.is_alive);
     problems.extend(
@@ -64,6 +65,17 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     };
     let what = format!("{} has no leader: nothing can be written, and only stale reads work.", status.datacenter);
     Some(problem(what, next))
+}
+
+fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
+    let (first, more) = (status.kept_nodes.first()?, and_more(status.kept_nodes.len()));
+    let what = format!(
+        "More than half of the members failed. The mass-failure guard keeps {first}{more} in DNS for services that have \
+         no other instance."
+    );
+    let next =
+        "Check the network with tribune members. The guard ends when they return, or after mass_failure_timeout.";
+    Some(problem(what, next.to_owned()))
 }
 
 fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Problem {

@@ -210,6 +210,7 @@ mod tests {
 
     fn well() -> ClusterStatus {
         ClusterStatus {
+            kept_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),
             has_leader: true,

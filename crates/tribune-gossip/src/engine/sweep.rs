@@ -1,0 +1,94 @@
+//! Sweeps: when several members fail together, a server probes all others over streams.
+//!
+//! SWIM probes one random member per interval and spreads the result by gossip. With a whole zone lost, both steps have
+//! a long tail. A sweep shows a server the extent of the failure within seconds, without relying on other members.
+
+use foca::{Member, State};
+use tokio::time::Instant;
+use tracing::info;
+
+use super::GossipEngine;
+use super::exchanges::PendingExchange;
+use crate::member::{GossipPeer, MemberStatus};
+use crate::wire::GossipRequest;
+
+/// Most probes of a sweep at a time: a quarter of all exchanges, which leaves room for the probes of suspects.
+const SWEEP_PROBES_MAX: usize = 32;
+
+/// Least time between two sweeps, in probe intervals. A failure counts as recent for as long.
+const SWEEP_PAUSE_INTERVALS: u32 = 10;
+
+/// A sweep starts when one in this many members is failing, within the bounds below.
+const MEMBERS_PER_FAILING: usize = 20;
+/// One failure is no sign of a common cause.
+const FAILING_MIN: usize = 2;
+/// A server that is cut off raises this many suspicions by itself before it declares the first member failed.
+const FAILING_MAX: usize = 8;
+
+/// The progress of the current sweep.
+#[derive(Debug, Default)]
+pub(super) struct FailureSweep {
+    is_enabled: bool,
+    pending: Vec<GossipPeer>,
+    in_flight: usize,
+    last_probe: Option<Instant>,
+}
+
+impl FailureSweep {
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, ..Self::default() }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.in_flight > 0 || !self.pending.is_empty()
+    }
+}
+
+impl GossipEngine {
+    /// Starts a sweep if one is due, and continues the current one.
+    pub(super) fn sweep_if_due(&mut self, now: Instant) {
+        if self.sweep.is_enabled && !self.sweep.is_running() && self.is_sweep_due(now) {
+            self.sweep.pending = self.foca.iter_members().map(|member| *member.id()).collect();
+            info!(members = self.sweep.pending.len(), "several members are failing: probing all members");
+        }
+        self.send_sweep_probes(now);
+    }
+
+    fn is_sweep_due(&self, now: Instant) -> bool {
+        let is_recent = |at: Instant| now.duration_since(at) < self.timing.probe_interval * SWEEP_PAUSE_INTERVALS;
+        if self.sweep.last_probe.is_some_and(is_recent) {
+            return false;
+        }
+        let gone = self.member_list.iter().filter(|entry| !entry.active && is_recent(entry.since));
+        let failed = gone.filter(|entry| self.member_status(entry.peer.key) == Some(MemberStatus::Failed));
+        let threshold = (self.member_list.active_count() / MEMBERS_PER_FAILING).clamp(FAILING_MIN, FAILING_MAX);
+        failed.count() + self.suspected_peers().count() >= threshold
+    }
+
+    fn send_sweep_probes(&mut self, now: Instant) {
+        while self.sweep.in_flight < SWEEP_PROBES_MAX
+            && let Some(&peer) = self.sweep.pending.last()
+        {
+            let request = GossipRequest::Ping { target: peer.key, suspected: None };
+            let (to, timeout) = (self.member_address(peer), self.timing.stream_timeout);
+            if self.start_exchange(PendingExchange::Sweep { peer }, to, request, timeout).is_some() {
+                return;
+            }
+            self.sweep.pending.pop();
+            self.sweep.in_flight += 1;
+            self.sweep.last_probe = Some(now);
+        }
+    }
+
+    /// Suspects a member that did not answer. The suspicion is broadcast, so that the member can refute it if only the
+    /// link to this node is down.
+    pub(super) fn finish_sweep_probe(&mut self, peer: GossipPeer, has_answered: bool, now: Instant) {
+        self.sweep.in_flight -= 1;
+        let silent = self.foca.iter_members().find(|member| !has_answered && *member.id() == peer);
+        if let Some(incarnation) = silent.map(Member::incarnation) {
+            self.apply_changes([Member::new(peer, incarnation, State::Suspect)], true, now);
+            self.suspect_member(peer, incarnation, now);
+        }
+        self.send_sweep_probes(now);
+    }
+}
