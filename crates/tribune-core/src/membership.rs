@@ -65,6 +65,8 @@ pub struct ServerRegistration {
 pub enum UnknownNodes {
     /// They are removed.
     Remove,
+    /// They are kept, but marked as failed if a member has their name.
+    FailReplaced,
     /// They are kept: the list of members may not be complete yet, as after a start.
     Keep,
 }
@@ -99,17 +101,19 @@ pub fn reconcile_members(
                 // Another node may have its name by now.
                 let same = known.filter(|known| known.node().value.id == member.node.id);
                 commands.extend(mark_failed(member, same)?);
+                commands.extend(release_name(member, known, members, strangers)?);
             }
             Liveness::Left => {
                 let is_it = |known: &NodeView<'_>| {
                     known.check(LIVENESS_CHECK).is_some() && known.node().value.id == member.node.id
                 };
                 commands.extend(known.filter(is_it).map(|_| deregister_node(&member.node.name)));
+                commands.extend(release_name(member, known, members, strangers)?);
             }
             Liveness::Unconfirmed => {}
         }
     }
-    if strangers == UnknownNodes::Keep {
+    if strangers != UnknownNodes::Remove {
         return Ok(commands);
     }
     let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
@@ -129,7 +133,7 @@ fn other_holder(member: &Member, view: View<'_>) -> Option<FoldedName> {
 
 /// A node that lost its data comes back with another id, often before its failure was detected, and the catalog
 /// reserves a name for a holder that seems to be alive. When no member has the old id any more, it is marked as failed,
-/// which frees the name.
+/// which frees the name. That also applies if its replacement has failed or left in the meantime.
 fn release_name(
     member: &Member,
     known: Option<NodeView<'_>>,
@@ -142,7 +146,7 @@ fn release_name(
     let is_lively = |other: &Member| matches!(other.liveness, Liveness::Alive | Liveness::Unconfirmed);
     let lives = || members.iter().any(|other| other.node.id == holder.id && is_lively(other));
     // While not all members may be known yet, only the same address proves that the old holder is gone.
-    let is_certain = strangers == UnknownNodes::Remove || holder.address == member.node.address;
+    let is_certain = strangers != UnknownNodes::Keep || holder.address == member.node.address;
     // Searching all members comes last: it is hardly ever needed, and this function runs for each of them.
     if !is_other || !is_certain || known.check(LIVENESS_CHECK).is_none() || lives() {
         return Ok(None);
@@ -350,7 +354,22 @@ mod tests {
         settle(&mut state, &[member("a", Liveness::Alive)]);
         let mut namesake = member("a", Liveness::Left);
         namesake.node.id = "another".into();
-        assert_eq!(settle(&mut state, &[namesake]), 0);
+        assert_eq!(settle(&mut state, &[member("a", Liveness::Alive), namesake]), 0);
         assert_eq!(status(&state, "a"), Some(HealthStatus::Passing));
+    }
+
+    #[test]
+    fn a_replaced_node_is_marked_as_failed_whatever_becomes_of_its_replacement() {
+        let (mut state, all) = (State::default(), Authority::unrestricted());
+        let (replaced, absent) = (member("a", Liveness::Alive), member("b", Liveness::Alive));
+        settle(&mut state, &[replaced.clone(), absent]);
+        let failure = mark_failed(&replaced, state.view(&all).node("a")).unwrap();
+        for liveness in [Liveness::Alive, Liveness::Failed, Liveness::Left] {
+            let node = Node { id: "another".into(), address: "10.0.0.2".into(), ..node("a") };
+            let members = [Member { node, liveness, server: None }];
+            let commands = reconcile_members(&members, UnknownNodes::FailReplaced, state.view(&all)).unwrap();
+            assert_eq!(commands.first(), failure.as_ref(), "{liveness:?}");
+            assert!(!commands.contains(&deregister_node(&NodeName::new("b").unwrap())));
+        }
     }
 }

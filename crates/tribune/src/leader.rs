@@ -159,8 +159,8 @@ impl LeaderLoop {
             // An old state is not kept while nothing happens.
             drop(state);
             sleep(ROUND_PAUSE).await;
-            // The guard also changes with time.
-            if guard != GuardState::Off {
+            // The guard and the first seconds of a quorum end with time, which no event signals.
+            if guard != GuardState::Off || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority()) {
                 continue;
             }
             tokio::select! {
@@ -183,7 +183,10 @@ impl LeaderLoop {
         let view = self.replica.cluster();
         let voters = view.servers.iter().filter(|server| server.voter).map(|server| server.server.id.as_str());
         let unknown_nodes = quorum.judge_unknown_nodes(members, voters, Instant::now());
-        if *guard == GuardState::Off { unknown_nodes } else { UnknownNodes::Keep }
+        match unknown_nodes {
+            UnknownNodes::Remove if *guard != GuardState::Off => UnknownNodes::FailReplaced,
+            judged => judged,
+        }
     }
 
     /// Exempts the members that the guard keeps from being marked as failed; returns the commands that record this.

@@ -10,6 +10,10 @@ use tribune_core::membership::{Liveness, Member, UnknownNodes};
 /// gone: two full exchanges, after which a pool knows everybody who can be reached.
 const QUORUM_TIME_MIN: Duration = Duration::from_secs(60);
 
+/// The same before a node counts as replaced by a member with its name. Gossip admits such a member only after probing
+/// the holder of the name, so this only has to cover a server that has just started and is still joining.
+const REPLACEMENT_TIME_MIN: Duration = Duration::from_secs(5);
+
 /// What one leader has seen of the voters since it leads.
 #[derive(Debug, Default)]
 pub(super) struct GossipQuorum {
@@ -34,8 +38,14 @@ impl GossipQuorum {
         self.majority_since = (living * 2 > all).then(|| self.majority_since.unwrap_or(now));
         match self.majority_since {
             Some(since) if now.duration_since(since) >= QUORUM_TIME_MIN => UnknownNodes::Remove,
+            Some(since) if now.duration_since(since) >= REPLACEMENT_TIME_MIN => UnknownNodes::FailReplaced,
             _ => UnknownNodes::Keep,
         }
+    }
+
+    /// Whether a majority of the voters were alive at the last judgement.
+    pub(super) fn has_majority(&self) -> bool {
+        self.majority_since.is_some()
     }
 }
 
@@ -60,7 +70,7 @@ mod tests {
         assert_eq!(look(&["a", "agent"], 0), UnknownNodes::Keep);
         assert_eq!(look(&["a", "agent"], 3600), UnknownNodes::Keep, "a leader that sees no other voter");
         assert_eq!(look(&["a", "c"], 3601), UnknownNodes::Keep, "the others may follow");
-        assert_eq!(look(&["a", "b", "c"], 3660), UnknownNodes::Keep);
+        assert_eq!(look(&["a", "b", "c"], 3660), UnknownNodes::FailReplaced);
         assert_eq!(look(&["a", "b"], 3661), UnknownNodes::Remove);
         assert_eq!(look(&["a"], 3662), UnknownNodes::Keep);
         assert_eq!(look(&["a", "b"], 3663), UnknownNodes::Keep, "counted anew");
