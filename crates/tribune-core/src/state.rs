@@ -12,6 +12,7 @@ mod change_recorder;
 mod command_permissions;
 mod comparison;
 mod coordinate;
+mod degradation;
 mod instance_counts;
 mod kv;
 mod prepared_query;

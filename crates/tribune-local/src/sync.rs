@@ -5,6 +5,8 @@
 //! by [`AgentState::push_changes`]. That compares again when a command is applied: what was changed or removed meanwhile is sent
 //! again, whichever of two commands the catalog applied last.
 
+mod failing_checks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -113,7 +115,8 @@ impl AgentState {
         }
     }
 
-    /// Has a command written by the one whose token it is. What the agent's own token may remove needs no other.
+    /// Has a command written by the one whose token it is. If that is denied, the agent's own token still removes
+    /// registrations and reports failing checks.
     async fn propose_with_token(&self, sync: &SyncCommand) -> Result<CommandOutcome, CallError> {
         let denied = match self.propose(&sync.command, &sync.token).await {
             Err(error) if error.is_denied() => error,
@@ -123,6 +126,10 @@ impl AgentState {
             AgentCommand::Deregister { .. } if sync.token != SyncToken::Agent => {
                 self.propose(&sync.command, &SyncToken::Agent).await
             }
+            AgentCommand::Register(registration) => match Box::pin(self.report_failing_checks(registration)).await {
+                Err(error) if !error.is_denied() => Err(error),
+                _ => Err(denied),
+            },
             _ => Err(denied),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, AuthorizeError, CheckDefinition, CheckId, CheckSpec};
+use tribune_core::{Authority, AuthorizeError, CheckDefinition, CheckId, CheckSpec, HealthStatus};
 use tribune_local::{Config, FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation, SyncAuthorizer, SyncToken};
 
 use crate::datacenter::{Datacenter, node};
@@ -95,6 +95,31 @@ async fn what_is_denied_is_tried_again_with_everything_else_and_not_before() {
     agent.deregister_service(&instance("web")).await.unwrap();
     assert_eq!(proposals(&catalog), ["bad: -web", "agent: -web"]);
     assert!(!catalog.has_service("web"));
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_agent_token_reports_failures_but_no_recovery_and_nothing_new() {
+    use HealthStatus::{Critical, Passing, Warning};
+    let catalog = Datacenter::new();
+    let (agent, running) = start(memory(), &catalog).await;
+    let (owner, id) = (bearer(&agent, "revoked"), CheckId::new("c").unwrap());
+    owner.register_service(service("web"), vec![ttl("c", 3600)], false).await.unwrap();
+    agent.update_ttl(&id, Passing, "").await.unwrap();
+    catalog.eventually("the check passes", |catalog| catalog.status("c") == Some(Passing)).await;
+    catalog.denied.lock().unwrap().insert("revoked");
+    for (local, expected) in [(Warning, Warning), (Critical, Critical), (Warning, Critical), (Passing, Critical)] {
+        agent.update_ttl(&id, local, "").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(catalog.status("c"), Some(expected), "after {local:?}");
+    }
+    owner.set_maintenance(Some(&instance("web")), true, "").await.unwrap();
+    owner.register_service(service("new"), vec![ttl("of-new", 3600)], false).await.unwrap();
+    owner.register_check(of_service(ttl("of-web", 3600), "web")).await.unwrap();
+    owner.register_check(ttl("of-node", 3600)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(300)).await;
+    let statuses = ["_service_maintenance:web", "of-new", "of-web", "of-node"].map(|check| catalog.status(check));
+    assert_eq!((statuses, catalog.has_service("new")), ([Some(Critical), None, None, None], false));
     running.stop().await;
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::time::Instant;
+use tribune_core::acl::{Access, Resource};
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, CommandOutcome, FoldedName, Index, ReadConsistency, State, Timestamp,
-    Topic,
+    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FoldedName, Index, ReadConsistency,
+    Registration, State, Timestamp, Topic,
 };
 
 use super::Replica;
@@ -59,7 +60,18 @@ impl Catalog for Replica {
     }
 
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
-        Ok(self.propose(authority, command.into()).await?)
+        let failing = match &command {
+            AgentCommand::Register(registration) if registration.has_only_failing_checks() => {
+                Some(registration.clone())
+            }
+            _ => None,
+        };
+        match (self.propose(authority, command.into()).await, failing) {
+            (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
+                Ok(self.propose(&Authority::Unrestricted, Command::Register(failing)).await?)
+            }
+            (outcome, _) => Ok(outcome?),
+        }
     }
 
     fn note_requests(&self, service: &FoldedName, client: (IpAddr, &str), count: u32, now: Timestamp) {
@@ -67,6 +79,15 @@ impl Catalog for Replica {
             asked.note_requests(client, count, now);
         }
     }
+}
+
+/// Whether an agent may write these checks without a token for their services: it may write their node, and they only get
+/// worse. The state is current, because the denial has just been decided by a default read.
+fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
+    state.view(&Authority::Unrestricted).node(failing.node.name.as_str()).is_some_and(|node| {
+        failing.checks.iter().all(|check| node.is_degraded_by(check))
+            && agent.allows(Resource::Node, node.name().as_str(), Access::Write)
+    })
 }
 
 /// Whoever has the whole state must know what the caller may see of it.

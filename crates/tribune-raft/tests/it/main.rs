@@ -6,6 +6,7 @@ mod harness;
 
 mod cluster;
 mod damage;
+mod degradation;
 mod divergence;
 mod elections;
 mod faults;

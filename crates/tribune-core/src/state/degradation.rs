@@ -1,0 +1,35 @@
+//! Degradations: registrations that only make the health of what a node already runs worse.
+//!
+//! An agent may write these with its own token when the token of a registration no longer works. That grants nothing
+//! new: a token that may write a node may already remove everything on it.
+
+use super::NodeView;
+use crate::check::SERVICE_MAINTENANCE_PREFIX;
+use crate::command::Registration;
+use crate::model::{Check, HealthStatus};
+
+impl Registration {
+    /// Whether this writes nothing but checks that do not pass, as a degradation must.
+    pub fn has_only_failing_checks(&self) -> bool {
+        let is_failing = |check: &Check| check.status != HealthStatus::Passing;
+        self.skip_node_update && self.service.is_none() && !self.checks.is_empty() && self.checks.iter().all(is_failing)
+    }
+}
+
+impl NodeView<'_> {
+    /// Whether writing `check` to this node only makes the status of a check worse, with a new output, or puts one of
+    /// its instances into maintenance.
+    pub fn is_degraded_by(&self, check: &Check) -> bool {
+        match self.check(check.id.as_str()).map(|stored| &stored.check.value) {
+            Some(stored) => {
+                check.status > stored.status
+                    && *check == Check { status: check.status, output: check.output.clone(), ..stored.clone() }
+            }
+            None => check.service_id.as_ref().is_some_and(|instance| {
+                check.status == HealthStatus::Critical
+                    && check.id.as_str().strip_prefix(SERVICE_MAINTENANCE_PREFIX) == Some(instance.as_str())
+                    && self.instance(instance.as_str()).is_some()
+            }),
+        }
+    }
+}
