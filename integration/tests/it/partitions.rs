@@ -1,6 +1,9 @@
 //! Networks that are there only in part: one link cut, a chain, one direction, flapping, a side of two. Each server
 //! is a machine of its own; where there can be none the tests are skipped.
 
+mod client_agent;
+mod zones;
+
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};

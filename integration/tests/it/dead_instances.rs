@@ -1,0 +1,102 @@
+//! Dead instances leave DNS after a mass failure, after their agent was replaced, and after their token was deleted.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use hickory_proto::rr::RecordType;
+use serde_json::{Value, json};
+use tribune_integration::{DnsProbe, Host, Member, Program, Request, TestCluster, eventually};
+
+use crate::LIMIT;
+use crate::outages::start_secured;
+
+/// Half of the minute after which a periodic reconciliation would hide the bug.
+const DETECTION_LIMIT: Duration = Duration::from_secs(30);
+
+pub(crate) fn register(cluster: &TestCluster, node: usize, service: &str) {
+    cluster.node(node).put("/v1/agent/service/register", &json!({"Name": service, "Port": 1000 + node})).unwrap();
+}
+
+/// The numbers of the nodes on which the DNS server of `agent` finds a service that [`register`] added.
+pub(crate) fn nodes_in_dns(cluster: &TestCluster, agent: usize, service: &str) -> Vec<usize> {
+    let probe = DnsProbe::new(cluster.node(agent).dns());
+    let answer = probe.query_tcp(&format!("{service}.service.consul."), RecordType::SRV).unwrap();
+    let port = |text: String| text.split(' ').nth(2).unwrap().parse::<usize>().unwrap();
+    let mut nodes: Vec<usize> = answer.answers.iter().map(|record| port(record.data.to_string()) - 1000).collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+fn status_output(cluster: &TestCluster) -> String {
+    let mut command = Command::new(Program::under_test().path().unwrap());
+    let output = command.args(["status", "-format=json", &format!("-http-addr={}", cluster.http(0))]).output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
+#[test]
+fn a_mass_failure_keeps_only_the_instances_of_services_that_would_have_none() {
+    let mut federation = start_secured(vec![Member::new("dc1", 1, 4)], &json!({}));
+    let cluster = federation.dc_mut(0);
+    let failing = [2, 3, 4];
+    (1..=4).for_each(|node| register(cluster, node, "web"));
+    [2, 3].into_iter().for_each(|node| register(cluster, node, "db"));
+    failing.into_iter().try_for_each(|node| cluster.kill(node)).unwrap();
+    eventually("only the surviving instance is in DNS", DETECTION_LIMIT, || {
+        assert_eq!(nodes_in_dns(cluster, 0, "db"), [2, 3]);
+        Ok(nodes_in_dns(cluster, 0, "web") == [1])
+    })
+    .unwrap();
+    assert_eq!(nodes_in_dns(cluster, 0, "db"), [2, 3]);
+    assert!(cluster.node(0).log().contains("mass-failure guard engaged"));
+    assert!(cluster.get(0, "/v1/agent/metrics").unwrap().text().contains("mass_failure_guard\",\"Value\":1"));
+    let status = status_output(cluster);
+    assert!(status.contains("The mass-failure guard keeps dc1-client-1 and 1 more"), "{status}");
+
+    failing.into_iter().try_for_each(|node| cluster.restart(node)).unwrap();
+    eventually("all instances are back", DETECTION_LIMIT, || Ok(nodes_in_dns(cluster, 0, "web").len() == 4)).unwrap();
+    eventually("the guard is released", LIMIT, || Ok(!status_output(cluster).contains("mass-failure guard"))).unwrap();
+}
+
+#[test]
+fn a_replaced_agent_takes_over_from_its_dead_address() {
+    let mut federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
+    let cluster = federation.dc_mut(0);
+    let host = Host::loopback();
+    let address = json!(host.address);
+    cluster.kill(1).unwrap();
+    fs::remove_dir_all(cluster.node(1).data_dir()).unwrap();
+    cluster.move_to(1, host).unwrap();
+    cluster.restart(1).unwrap();
+    eventually("the catalog has the new address", DETECTION_LIMIT, || {
+        Ok(cluster.node(0).json(&format!("/v1/catalog/node/{}", cluster.name(1)))?["Node"]["Address"] == address)
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_failing_check_reaches_the_catalog_after_its_token_was_deleted() {
+    let federation = start_secured(vec![Member::new("dc1", 1, 1)], &json!({}));
+    let cluster = federation.dc(0);
+    let create_token = |body: Value| cluster.node(0).put("/v1/acl/token", &body).unwrap().json().unwrap();
+    for node in [0, 1] {
+        let (agent, name) = (cluster.node(node), cluster.name(node));
+        let own = create_token(json!({"NodeIdentities": [{"NodeName": name, "Datacenter": "dc1"}]}));
+        agent.put("/v1/agent/token/agent", &json!({"Token": own["SecretID"]})).unwrap();
+        let token = create_token(json!({"ServiceIdentities": [{"ServiceName": "web"}]}));
+        let service = json!({"Name": "web", "Check": {"TTL": "10m", "Status": "passing"}});
+        let register = Request::new("PUT", "/v1/agent/service/register").body(service.to_string());
+        cluster.send_until_ok(node, &register.header("X-Consul-Token", token["SecretID"].as_str().unwrap())).unwrap();
+        let delete = Request::new("DELETE", &format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap()));
+        cluster.send_until_ok(0, &delete).unwrap();
+
+        for (verb, status) in [("warn", "warning"), ("fail", "critical")] {
+            agent.put(&format!("/v1/agent/check/{verb}/service:web"), &Value::Null).unwrap();
+            eventually(&format!("the check on {name} is {status}"), DETECTION_LIMIT, || {
+                let checks = agent.json(&format!("/v1/health/node/{name}?filter=ServiceName==web"))?;
+                Ok(checks[0]["Status"] == status)
+            })
+            .unwrap();
+        }
+    }
+}
