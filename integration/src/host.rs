@@ -47,10 +47,13 @@ impl Host {
     /// A loopback address that no other host of this process has.
     pub fn loopback() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let at = std::process::id().wrapping_mul(PER_PROCESS).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        // The last byte is never 0 or 255, which look like a network's and a broadcast's address.
-        let at = at % LOOPBACK_COUNT;
-        let address = LOOPBACK_FROM + (at & !0xff) + (at & 0xff).clamp(1, 254);
+        let address = loop {
+            let at = std::process::id().wrapping_mul(PER_PROCESS).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
+            // The last byte is never 0 or 255, which look like a network's and a broadcast's address.
+            if (1..=254).contains(&(at & 0xff)) {
+                break LOOPBACK_FROM + at % LOOPBACK_COUNT;
+            }
+        };
         Self { address: Ipv4Addr::from(address), wrapper: Vec::new() }
     }
 }
