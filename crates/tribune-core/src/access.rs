@@ -14,7 +14,7 @@ use crate::call_error::CallError;
 use crate::command::CommandOutcome;
 use crate::dns::DnsSubject;
 use crate::ids::{DatacenterName, FoldedName, Index};
-use crate::prepared_query::PreparedQueryDefinition;
+use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic};
 use crate::time::Timestamp;
 
@@ -58,6 +58,12 @@ pub trait Catalog: Send + Sync + 'static {
     ) -> Result<Arc<State>, CallError> {
         self.wait_for_change(topic, after, wait, authority).await?;
         self.read(topic, ReadConsistency::Default, authority).await
+    }
+
+    /// A state that knows which service has an instance at `address`; it may be stale. No topic covers less than the
+    /// whole catalog for this, so a remote catalog overrides it.
+    async fn read_address(&self, _address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
+        self.read(&Topic::Catalog, ReadConsistency::Stale, authority).await
     }
 
     /// Has a command written. An error tells whether that may still happen.
@@ -160,14 +166,21 @@ pub enum ReadConsistency {
 #[async_trait]
 pub trait RemoteLookup: Send + Sync + 'static {
     /// The result of [`RemoteLookup::fetch`], if it is here already; neither waits nor asks.
-    fn at_hand(&self, datacenter: &DatacenterName, subject: &DnsSubject, authority: &Authority)
-    -> Option<FoundRecords>;
+    fn at_hand(
+        &self,
+        datacenter: &DatacenterName,
+        subject: &DnsSubject,
+        origin: &QueryOrigin,
+        authority: &Authority,
+    ) -> Option<FoundRecords>;
 
-    /// What `datacenter` knows of `subject`. [`CallError::Refused`] when there is no such datacenter.
+    /// What `datacenter` knows of `subject`. `origin` matters for prepared queries only. [`CallError::Refused`] when
+    /// there is no such datacenter.
     async fn fetch(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError>;
 }

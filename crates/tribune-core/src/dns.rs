@@ -17,10 +17,13 @@ mod record;
 mod subject;
 mod zone;
 
+use std::net::IpAddr;
+
 pub use answer::{DnsAnswer, DnsRequest, DnsTransport, Edns, UDP_BYTES_MAX};
-pub use answer_draft::{AnswerDraft, DraftDependencies, MessageSection, RecordBundle};
+pub use answer_draft::{AnswerDraft, COPIED_RECORDS_MAX, DraftDependencies, MessageSection, RecordBundle};
 pub use domain_name::{DomainName, NAME_WIRE_BYTES_MAX};
 pub use encoded_draft::EncodedDraft;
+pub use lookup::ALIAS_DEPTH_MAX;
 pub use record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode, SoaData};
 pub use subject::DnsSubject;
 pub use zone::{ServiceTtls, SoaTimes, Zone};
@@ -68,7 +71,20 @@ pub enum DnsResolution {
 
 /// Decides how to answer `question` from what `view` shows of the zone's datacenter.
 pub fn resolve_question(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
-    resolve_at_depth(question, view, zone, (0, &AliasBudget::default()))
+    resolve_at_depth(question, view, zone, (0, Some(&AliasBudget::default())))
+}
+
+/// The same from the slice of [`needed_topic`]. The targets of aliases are left to the caller, as
+/// [`AnswerDraft::external_names`].
+pub fn resolve_from_slice(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
+    resolve_at_depth(question, view, zone, (0, None))
+}
+
+/// Returns the address whose name a reverse question asks for.
+pub fn reverse_address(question: &DnsQuestion) -> Option<IpAddr> {
+    let arpa = DomainName::from_labels([&b"arpa"[..]])?;
+    let asks_for_name = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
+    subject::parse_reverse_labels(&question.name.labels_within(&arpa)?).filter(|_| asks_for_name)
 }
 
 /// The topic whose slice is needed to answer `question` about the zone's own datacenter; none when the answer needs no
@@ -76,10 +92,7 @@ pub fn resolve_question(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> 
 pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
     let servers = || Some(Topic::Service(FoldedName::new(lookup::SERVER_SERVICE)));
     let Some((_, labels)) = zone.split_name(&question.name) else {
-        let asks_for_name = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
-        let arpa = DomainName::from_labels([&b"arpa"[..]])?;
-        let labels = question.name.labels_within(&arpa)?;
-        return subject::parse_reverse_labels(&labels).filter(|_| asks_for_name).map(|_| Topic::Nodes);
+        return reverse_address(question).map(|_| Topic::Nodes);
     };
     match question.record_type {
         RecordType::AXFR | RecordType::IXFR => None,
@@ -107,27 +120,26 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     };
     let nothing = State::default();
     let everyone = Authority::unrestricted();
-    let lookup =
-        DnsLookup { question, domain, zone, view: nothing.view(&everyone), depth: 0, budget: &AliasBudget::default() };
+    let lookup = DnsLookup { question, domain, zone, view: nothing.view(&everyone), depth: 0, budget: None };
     let unknown = lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
     Some(DnsResolution::AskDatacenter { datacenter, subject: target.subject, unknown })
 }
 
 /// Answers a question from the slice that was fetched for it ([`DnsResolution::AskDatacenter`]), in the zone of the datacenter that sent
-/// it, whichever one the name mentions. For a prepared query, `query` is its definition. `None` when no slice is ever
-/// fetched for such a question.
+/// it, whichever one the name mentions. For a prepared query, `query` is its definition, and `client` is the address
+/// to sort by for `_ip`. `None` when no slice is ever fetched for such a question.
 pub fn draft_from_slice(
     question: &DnsQuestion,
     query: Option<&PreparedQueryDefinition>,
     view: View<'_>,
     zone: &Zone,
+    client: IpAddr,
 ) -> Option<AnswerDraft> {
     let (domain, labels) = zone.split_name(&question.name)?;
     let target = subject::parse_subject(&labels, question.record_type)?;
-    let budget = AliasBudget::default();
-    let lookup = DnsLookup { question, domain, zone, view, depth: 0, budget: &budget };
+    let lookup = DnsLookup { question, domain, zone, view, depth: 0, budget: None };
     Some(match (&target.subject, query) {
-        (DnsSubject::Query(_), Some(query)) => lookup.answer_selected(query),
+        (DnsSubject::Query(_), Some(query)) => lookup.answer_selected(query, Some(client)),
         (subject, _) => lookup.answer_subject(subject),
     })
 }
@@ -137,7 +149,7 @@ fn resolve_at_depth(
     question: &DnsQuestion,
     view: View<'_>,
     zone: &Zone,
-    (depth, budget): (usize, &AliasBudget),
+    (depth, budget): (usize, Option<&AliasBudget>),
 ) -> DnsResolution {
     let Some((domain, labels)) = zone.split_name(&question.name) else {
         return resolve_reverse(question, view, zone);
@@ -172,14 +184,11 @@ fn resolve_at_depth(
 /// Answers questions for the name of an address; always in the primary domain.
 fn resolve_reverse(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
     let arpa = DomainName::from_labels([&b"arpa"[..]]);
-    let Some(labels) = arpa.as_ref().and_then(|arpa| question.name.labels_within(arpa)) else {
+    if arpa.is_none_or(|arpa| question.name.labels_within(&arpa).is_none()) {
         return DnsResolution::OutsideZone;
-    };
-    let budget = AliasBudget::default();
-    let lookup = DnsLookup { question, domain: &zone.domain, zone, view, depth: 0, budget: &budget };
-    let asks_for_name = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
-    let found = subject::parse_reverse_labels(&labels).filter(|_| asks_for_name).and_then(|ip| lookup.answer_ptr(ip));
-    match found {
+    }
+    let lookup = DnsLookup { question, domain: &zone.domain, zone, view, depth: 0, budget: None };
+    match reverse_address(question).and_then(|ip| lookup.answer_ptr(ip)) {
         Some(draft) => DnsResolution::Answer(draft),
         None => {
             DnsResolution::UnknownAddress(AnswerDraft::empty(ResponseCode::NxDomain, DraftDependencies::Everything))

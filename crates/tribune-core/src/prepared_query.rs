@@ -15,8 +15,14 @@ use smol_str::SmolStr;
 
 use crate::model::SmallMap;
 
-pub use select::{NearNode, failover_datacenters, has_match, select_instances};
+pub use select::{NearNode, QueryOrigin, failover_datacenters, has_match, select_instances};
 pub use template::QueryTemplate;
+
+/// As `near`: the agent at which the request entered.
+pub const NEAR_AGENT: &str = "_agent";
+
+/// As `near`: the node that has the client's address.
+pub const NEAR_CLIENT: &str = "_ip";
 
 /// Most text that a query may hold, before and after its template is rendered, in bytes. Services, tags and nodes have
 /// short names; a template that repeats a long one would make hundreds of megabytes of a small request.
@@ -133,7 +139,7 @@ impl ServiceQuery {
 
     /// The node to sort by, when it is the same for all clients.
     pub fn near_node(&self) -> Option<&str> {
-        Some(self.near.as_str()).filter(|near| !["", "_agent", "_ip"].contains(near))
+        Some(self.near.as_str()).filter(|near| !["", NEAR_AGENT, NEAR_CLIENT].contains(near))
     }
 }
 

@@ -4,7 +4,7 @@
 //! it cannot read either is answered with FORMERR.
 
 use std::borrow::Cow;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
@@ -146,6 +146,17 @@ impl<'p> DnsQuery<'p> {
     /// The question for core; `None` when the name is not well-formed after all.
     pub(crate) fn to_question(&self) -> Option<DnsQuestion> {
         Some(DnsQuestion { name: DomainName::from_wire(self.wire_name())?, record_type: self.kind })
+    }
+
+    /// Returns the address in the client subnet option, if there is one.
+    pub(crate) fn subnet_address(&self) -> Option<IpAddr> {
+        let (head, prefix) = self.edns.as_ref()?.subnet.as_deref()?.split_first_chunk::<4>()?;
+        let mut bytes = [0; 16];
+        bytes.get_mut(..prefix.len())?.copy_from_slice(prefix);
+        match head[1] {
+            1 => Some(IpAddr::from(*bytes.first_chunk::<4>()?)),
+            _ => Some(IpAddr::from(bytes)),
+        }
     }
 
     /// The request for core.

@@ -1,18 +1,23 @@
 //! From a packet to an answer. What this node knows is answered at once; a question for others is deferred: the caller
 //! runs it beside its loop as a [`DeferredQuery`].
 
+mod aliases;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use metrics::Histogram;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tribune_core::dns::{
-    AnswerDraft, DnsAnswer, DnsQuestion, DnsResolution, DnsSubject, DnsTransport, DomainName, EncodedDraft, RecordType,
-    ResponseCode, Zone, draft_from_slice, needed_topic, resolve_prepared_query, resolve_question,
+    AnswerDraft, DnsAnswer, DnsQuestion, DnsResolution, DnsSubject, DnsTransport, DomainName, DraftDependencies,
+    EncodedDraft, RecordType, ResponseCode, Zone, draft_from_slice, needed_topic, resolve_from_slice,
+    resolve_prepared_query, resolve_question, reverse_address,
 };
+use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords, ReadConsistency, State, Timestamp, Topic};
 
+use self::aliases::resolvable_names;
 use crate::cache::{DnsAnswerCache, DnsCacheKey};
 use crate::config::{Config, LiveDnsConfig};
 use crate::convert::{DnsQuery, UnreadableQuery, unreadable_request};
@@ -28,10 +33,13 @@ const LOOKUPS_MAX: usize = 1024;
 const RECURSIONS_MAX: usize = 256;
 /// How long a client waits for an answer before it asks again; a later answer is useless.
 const DEFERRED_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most host names outside our zone that are resolved for one answer: about as many as a datagram has room for.
+/// Most host names that are resolved for one answer: about as many as a datagram has room for.
 const RESOLVED_NAMES_MAX: usize = 16;
-/// How long an answer of ours waits for recursors to resolve names in it, so that it comes in time without them.
-const RESOLVE_NAMES_TIMEOUT: Duration = Duration::from_secs(4);
+/// What an answer from a slice depends on. A slice is also replaced when the token's rights change, which the index of
+/// its topic does not show.
+const SLICE_DEPENDENCIES: DraftDependencies = DraftDependencies::Everything;
+/// How long a client agent waits for a server to say which service has an address, so that recursors still have time.
+const ADDRESS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers questions; shared by all workers.
 pub(crate) struct DnsHandler {
@@ -76,6 +84,8 @@ pub(crate) struct DeferredQuery {
     config: Arc<Config>,
     /// Whether recursors may be asked.
     recurses: bool,
+    /// The address that prepared queries sort by.
+    source: IpAddr,
     lookup: DeferredLookup,
     permit: DnsPermit,
 }
@@ -87,7 +97,7 @@ enum DeferredLookup {
     AskServers { question: DnsQuestion, topic: Topic },
     /// Ask another datacenter, or have a prepared query executed.
     AskDatacenter { question: DnsQuestion, datacenter: DatacenterName, subject: DnsSubject, unknown: AnswerDraft },
-    /// Resolve host names outside our zone that an answer of ours contains.
+    /// Resolve host names that an answer of ours contains: by recursors, or in other slices if they are in our zone.
     ResolveNames { draft: AnswerDraft, names: Vec<DomainName>, kind: RecordType },
 }
 
@@ -200,6 +210,7 @@ impl DnsHandler {
             transport,
             config: context.config.clone(),
             recurses: reply.recurses(),
+            source: reply.source(),
             lookup: *lookup,
             permit: permits.acquire(peer.ip()),
         }))
@@ -251,7 +262,10 @@ impl DnsHandler {
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let Config { zone, authority, .. } = &*reply.context.config;
-        let plan = resolve_question(&question, state.view(authority), zone);
+        let plan = match self.sources.has_whole_catalog {
+            true => resolve_question(&question, state.view(authority), zone),
+            false => resolve_from_slice(&question, state.view(authority), zone),
+        };
         self.execute_plan(plan, reply, kept, question, state, out)
     }
 
@@ -267,27 +281,27 @@ impl DnsHandler {
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let (context, recurses) = (reply.context, reply.recurses());
         match plan {
-            DnsResolution::Answer(draft) => {
-                let names = draft.external_names();
+            DnsResolution::Answer(mut draft) => {
                 if let Some(service) = draft.dependencies.service() {
                     self.note_questions(service, reply, 1);
                 }
-                if context.config.recursors.is_empty() || names.is_empty() {
-                    let prepared = Arc::new(EncodedDraft::from(&draft));
-                    cache.insert(key, prepared.clone(), draft.dependencies, state);
-                    return Ok(reply.write_prepared(&prepared, out));
+                if !self.sources.has_whole_catalog {
+                    draft.dependencies = SLICE_DEPENDENCIES;
                 }
-                if !recurses {
-                    return Ok(reply.write_prepared(&EncodedDraft::from(&draft), out));
-                }
-                Err(Box::new(DeferredLookup::resolve_names(draft, question.record_type)))
+                reply.write_draft(draft, question.record_type, Some((cache, key, state)), out)
             }
             DnsResolution::AskDatacenter { datacenter, subject, unknown } => {
-                let authority = &context.config.authority;
-                let Some(found) = self.sources.remote.at_hand(&datacenter, &subject, authority) else {
+                let Config { zone, authority, .. } = &*context.config;
+                let origin = query_origin(zone, &datacenter, reply.source());
+                let Some(found) = self.sources.remote.at_hand(&datacenter, &subject, &origin, authority) else {
                     return Err(Box::new(DeferredLookup::AskDatacenter { question, datacenter, subject, unknown }));
                 };
                 self.answer_from_fetched(reply, (cache, key), question, (&subject, &found), out)
+            }
+            DnsResolution::UnknownAddress(_)
+                if !self.sources.has_whole_catalog && reverse_address(&question).is_some() =>
+            {
+                Err(Box::new(DeferredLookup::AskServers { question, topic: Topic::Nodes }))
             }
             DnsResolution::UnknownAddress(_) | DnsResolution::OutsideZone if recurses => {
                 Err(Box::new(DeferredLookup::Forward))
@@ -317,18 +331,11 @@ impl DnsHandler {
         if is_kept && let Some(cached) = cache.get(&key, &found.state) {
             return Ok(reply.write_prepared(&cached.prepared, out));
         }
-        let Some(draft) = draft_from_fetched(config, &question, found) else {
+        let Some(draft) = draft_from_fetched(config, &question, found, reply.source()) else {
             return Ok(reply.write_code(ResponseCode::ServFail, out));
         };
-        let names = draft.external_names();
-        if !names.is_empty() && reply.recurses() {
-            return Err(Box::new(DeferredLookup::resolve_names(draft, question.record_type)));
-        }
-        let prepared = Arc::new(EncodedDraft::from(&draft));
-        if is_kept && (names.is_empty() || config.recursors.is_empty()) {
-            cache.insert(&key, prepared.clone(), draft.dependencies, &found.state);
-        }
-        Ok(reply.write_prepared(&prepared, out))
+        let draft = AnswerDraft { dependencies: SLICE_DEPENDENCIES, ..draft };
+        reply.write_draft(draft, question.record_type, is_kept.then_some((cache, &key, &*found.state)), out)
     }
 
     /// Runs a deferred query to its answer; `None` when the packet cannot be answered after all.
@@ -360,12 +367,9 @@ impl DnsHandler {
             DeferredLookup::Forward => self.forward_packet(deferred).await,
             DeferredLookup::AskServers { question, topic } => self.ask_servers(deferred, question, topic).await,
             DeferredLookup::AskDatacenter { question, datacenter, subject, unknown } => {
-                let authority = &deferred.config.authority;
-                match self.sources.remote.fetch(datacenter, subject, authority).await {
-                    Ok(found) => match draft_from_fetched(&deferred.config, question, &found) {
-                        Some(draft) => finish_or_resolve(deferred, draft, question.record_type),
-                        None => DeferredOutcome::Failed,
-                    },
+                match self.ask_datacenter(deferred, question, datacenter, subject).await {
+                    Ok(Some(draft)) => finish_or_resolve(deferred, draft, question.record_type),
+                    Ok(None) => DeferredOutcome::Failed,
                     // There is no such datacenter.
                     Err(CallError::Refused(_)) => DeferredOutcome::Draft(unknown.clone()),
                     Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
@@ -393,20 +397,18 @@ impl DnsHandler {
         }
     }
 
-    /// Resolves host names outside our zone, as many as time permits.
-    async fn resolve_names(
+    /// Drafts the answer from what a datacenter returns for `subject`.
+    async fn ask_datacenter(
         &self,
         deferred: &DeferredQuery,
-        mut draft: AnswerDraft,
-        names: &[DomainName],
-        kind: RecordType,
-    ) -> DeferredOutcome {
-        let until = Instant::now() + RESOLVE_NAMES_TIMEOUT;
-        for name in names {
-            let resolved = timeout_at(until, self.recursors.resolve_addresses(&deferred.config, name, kind)).await;
-            draft.add_external_records(name, &resolved.unwrap_or_default());
-        }
-        DeferredOutcome::Draft(draft)
+        question: &DnsQuestion,
+        datacenter: &DatacenterName,
+        subject: &DnsSubject,
+    ) -> Result<Option<AnswerDraft>, CallError> {
+        let config = &deferred.config;
+        let origin = query_origin(&config.zone, datacenter, deferred.source);
+        let found = self.sources.remote.fetch(datacenter, subject, &origin, &config.authority).await?;
+        Ok(draft_from_fetched(config, question, &found, deferred.source))
     }
 
     /// Answers from what a server of our own datacenter sends.
@@ -414,7 +416,17 @@ impl DnsHandler {
         let Config { zone, authority, .. } = &*deferred.config;
         let fetched = self.sources.catalog.read(topic, ReadConsistency::Stale, authority).await;
         let Ok(state) = fetched else { return DeferredOutcome::Failed };
-        match resolve_question(question, state.view(authority), zone) {
+        let mut plan = resolve_from_slice(question, state.view(authority), zone);
+        if let (DnsResolution::UnknownAddress(_), Some(address)) = (&plan, reverse_address(question)) {
+            // The slice has all nodes, but the address may be that of an instance.
+            match timeout(ADDRESS_LOOKUP_TIMEOUT, self.sources.catalog.read_address(address, authority)).await {
+                Ok(Ok(state)) => plan = resolve_from_slice(question, state.view(authority), zone),
+                // Reverse lookups of foreign addresses must keep working without servers.
+                _ if deferred.recurses => {}
+                _ => return DeferredOutcome::Failed,
+            }
+        }
+        match plan {
             DnsResolution::Answer(draft) => finish_or_resolve(deferred, draft, question.record_type),
             DnsResolution::UnknownAddress(_) if deferred.recurses => {
                 DeferredOutcome::Recurse(Box::new(DeferredLookup::Forward))
@@ -447,9 +459,9 @@ enum DeferredOutcome {
 
 impl DeferredLookup {
     /// Resolves only names that the client gets: one question must not become hundreds.
-    fn resolve_names(mut draft: AnswerDraft, kind: RecordType) -> Self {
+    fn resolve_names(mut draft: AnswerDraft, kind: RecordType, zone: &Zone, recurses: bool) -> Self {
         draft.choose_set(rand::random_range(0..usize::MAX));
-        let mut names = draft.external_names();
+        let mut names = resolvable_names(&draft, zone, recurses);
         names.truncate(RESOLVED_NAMES_MAX);
         Self::ResolveNames { draft, names, kind }
     }
@@ -467,24 +479,34 @@ impl DeferredLookup {
     }
 }
 
-/// The answer, unless it contains names outside our zone and this client may use recursion.
+/// The answer, unless it contains names that have to be resolved first.
 fn finish_or_resolve(deferred: &DeferredQuery, draft: AnswerDraft, kind: RecordType) -> DeferredOutcome {
-    let names = draft.external_names();
-    if names.is_empty() || !deferred.recurses {
+    let (zone, recurses) = (&deferred.config.zone, deferred.recurses);
+    if resolvable_names(&draft, zone, recurses).is_empty() {
         return DeferredOutcome::Draft(draft);
     }
-    DeferredOutcome::Recurse(Box::new(DeferredLookup::resolve_names(draft, kind)))
+    DeferredOutcome::Recurse(Box::new(DeferredLookup::resolve_names(draft, kind, zone, recurses)))
+}
+
+/// The origin of a question from `client`, for a prepared query that `datacenter` executes.
+fn query_origin(zone: &Zone, datacenter: &DatacenterName, client: IpAddr) -> QueryOrigin {
+    QueryOrigin { node: zone.node.clone().filter(|_| *datacenter == zone.datacenter), client: Some(client) }
 }
 
 /// The answer from fetched records, in the zone of the datacenter that they are of: names in the answer belong to it.
-fn draft_from_fetched(config: &Config, question: &DnsQuestion, found: &FoundRecords) -> Option<AnswerDraft> {
+fn draft_from_fetched(
+    config: &Config,
+    question: &DnsQuestion,
+    found: &FoundRecords,
+    client: IpAddr,
+) -> Option<AnswerDraft> {
     let view = found.state.view(&found.authority);
     if found.datacenter == config.zone.datacenter {
-        return draft_from_slice(question, found.query.as_deref(), view, &config.zone);
+        return draft_from_slice(question, found.query.as_deref(), view, &config.zone, client);
     }
     let (datacenter, prefers_wan) = (found.datacenter.clone(), config.translate_wan_addrs);
-    let zone = Zone { datacenter, prefers_wan, ..config.zone.clone() };
-    draft_from_slice(question, found.query.as_deref(), view, &zone)
+    let zone = Zone { datacenter, node: None, prefers_wan, ..config.zone.clone() };
+    draft_from_slice(question, found.query.as_deref(), view, &zone, client)
 }
 
 /// One question and the context in which its answer is written.
@@ -500,6 +522,32 @@ impl DnsReply<'_> {
     /// Whether recursors may be asked: the client wants it, and is one that we do it for.
     fn recurses(&self) -> bool {
         self.query.recursion_desired && self.context.config.allows_recursion_for(self.client)
+    }
+
+    /// The address that prepared queries sort by: that in the client subnet option, else that of the sender.
+    fn source(&self) -> IpAddr {
+        self.query.subnet_address().unwrap_or(self.client).to_canonical()
+    }
+
+    /// Writes the answer of a draft, or returns the lookup of the names in it. It is stored in `cache`, as made from
+    /// that state, if no client needs such a lookup.
+    fn write_draft(
+        &self,
+        draft: AnswerDraft,
+        kind: RecordType,
+        cache: Option<(&mut DnsAnswerCache, &DnsCacheKey, &State)>,
+        out: &mut Vec<u8>,
+    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
+        let Config { zone, recursors, .. } = &*self.context.config;
+        let is_complete = resolvable_names(&draft, zone, !recursors.is_empty()).is_empty();
+        if !is_complete && !resolvable_names(&draft, zone, self.recurses()).is_empty() {
+            return Err(Box::new(DeferredLookup::resolve_names(draft, kind, zone, self.recurses())));
+        }
+        let prepared = Arc::new(EncodedDraft::from(&draft));
+        if let Some((cache, key, state)) = cache.filter(|_| is_complete) {
+            cache.insert(key, prepared.clone(), draft.dependencies, state);
+        }
+        Ok(self.write_prepared(&prepared, out))
     }
 
     fn render<'p>(&'p self, prepared: &'p EncodedDraft) -> DnsAnswer<'p> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tribune_core::dns::DnsSubject;
+use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoundRecords, RemoteLookup};
 
 /// Where the answers come from.
@@ -17,17 +18,24 @@ pub struct DnsSources {
     pub remote: Arc<dyn RemoteLookup>,
 }
 
-/// For a datacenter that is not federated: there are no others.
+/// For a catalog on its own: there are no other datacenters, and no prepared query is executed with its own token or
+/// for a client's address.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoOtherDatacenters;
 
 #[async_trait]
 impl RemoteLookup for NoOtherDatacenters {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &Authority) -> Option<FoundRecords> {
+    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
-    async fn fetch(&self, _: &DatacenterName, _: &DnsSubject, _: &Authority) -> Result<FoundRecords, CallError> {
+    async fn fetch(
+        &self,
+        _: &DatacenterName,
+        _: &DnsSubject,
+        _: &QueryOrigin,
+        _: &Authority,
+    ) -> Result<FoundRecords, CallError> {
         Err(CallError::Refused("there are no other datacenters".to_owned()))
     }
 }

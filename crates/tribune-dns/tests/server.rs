@@ -15,6 +15,7 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, RecordType};
 use socket2::{Domain, Socket, Type};
 use tribune_core::dns::DnsSubject;
+use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{Authority, CallError, Catalog as _, DatacenterName, FoundRecords, RemoteLookup};
 use tribune_dns::{DnsRateLimit, NoOtherDatacenters};
 
@@ -473,7 +474,7 @@ struct Elsewhere;
 
 #[async_trait::async_trait]
 impl RemoteLookup for Elsewhere {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &Authority) -> Option<FoundRecords> {
+    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
@@ -481,6 +482,7 @@ impl RemoteLookup for Elsewhere {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        _: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
         match datacenter.as_str() {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tribune_core::dns::DnsSubject;
+use tribune_core::prepared_query::{NEAR_CLIENT, QueryOrigin};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, RemoteLookup, State, Topic};
 
@@ -91,8 +92,8 @@ pub(crate) struct SliceKey {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum SliceSubject {
     Topic(Topic),
-    /// What the prepared query of this id or name finds.
-    Query(FoldedName),
+    /// What the prepared query of this id or name finds. The origin has a client only for a query that sorts by it.
+    Query(FoldedName, QueryOrigin),
 }
 
 impl SliceKey {
@@ -102,13 +103,28 @@ impl SliceKey {
         Self { datacenter: datacenter.clone(), subject, authority: authority.to_bearer() }
     }
 
-    /// The slice for a DNS question; none when no records are needed for it.
-    fn of_subject(datacenter: &DatacenterName, subject: &DnsSubject, authority: &Authority) -> Option<Self> {
+    /// The slice for a DNS question that all clients share; none when no records are needed for it.
+    fn of_subject(
+        datacenter: &DatacenterName,
+        subject: &DnsSubject,
+        origin: &QueryOrigin,
+        authority: &Authority,
+    ) -> Option<Self> {
         let subject = match subject {
-            DnsSubject::Query(name) => SliceSubject::Query(FoldedName::new(name)),
+            DnsSubject::Query(name) => {
+                SliceSubject::Query(FoldedName::new(name), QueryOrigin { node: origin.node.clone(), client: None })
+            }
             subject => SliceSubject::Topic(subject.topic()?),
         };
         Some(Self { datacenter: datacenter.clone(), subject, authority: authority.to_bearer() })
+    }
+
+    /// Returns the key of the client's own slice, if `shared`, the slice of this key, is of a query that sorts by the
+    /// client's address.
+    fn for_client(&self, shared: &FoundRecords, origin: &QueryOrigin) -> Option<Self> {
+        let SliceSubject::Query(name, _) = &self.subject else { return None };
+        shared.query.as_ref().filter(|query| query.service.near == NEAR_CLIENT)?;
+        Some(Self { subject: SliceSubject::Query(name.clone(), origin.clone()), ..self.clone() })
     }
 }
 
@@ -266,9 +282,15 @@ impl RemoteLookup for CatalogCache {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        origin: &QueryOrigin,
         authority: &Authority,
     ) -> Option<FoundRecords> {
-        Some(self.peek(&SliceKey::of_subject(datacenter, subject, authority)?)?.records)
+        let key = SliceKey::of_subject(datacenter, subject, origin, authority)?;
+        let shared = self.peek(&key)?.records;
+        match key.for_client(&shared, origin) {
+            Some(own) => Some(self.peek(&own)?.records),
+            None => Some(shared),
+        }
     }
 
     /// A server of `datacenter` executes a prepared query, which may fail over to other datacenters.
@@ -276,14 +298,18 @@ impl RemoteLookup for CatalogCache {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
-        match SliceKey::of_subject(datacenter, subject, authority) {
-            Some(key) => self.get(key).await,
-            None => {
-                let (datacenter, authority) = (datacenter.clone(), authority.clone());
-                Ok(FoundRecords { datacenter, state: Arc::default(), authority, query: None })
-            }
+        let Some(key) = SliceKey::of_subject(datacenter, subject, origin, authority) else {
+            let (datacenter, authority) = (datacenter.clone(), authority.clone());
+            return Ok(FoundRecords { datacenter, state: Arc::default(), authority, query: None });
+        };
+        let shared = self.get(key.clone()).await?;
+        match key.for_client(&shared, origin) {
+            // Without the client's own slice the instances are still right, only not sorted.
+            Some(own) => Ok(self.get(own).await.unwrap_or(shared)),
+            None => Ok(shared),
         }
     }
 }
@@ -363,7 +389,9 @@ async fn fetch_slice(transport: &dyn DatacenterTransport, key: &SliceKey, known:
             let (after, wait) = newer.unwrap_or_default();
             request_slice(transport, key, topic, after, wait, false).await
         }
-        SliceSubject::Query(name) => request_query(transport, key, name, known.and_then(|(_, version)| version)).await,
+        SliceSubject::Query(name, origin) => {
+            request_query(transport, key, name, origin, known.and_then(|(_, version)| version)).await
+        }
     }
 }
 
@@ -377,7 +405,8 @@ pub(crate) async fn request_slice(
     wait: Duration,
     fresh: bool,
 ) -> Fetched {
-    let question = SliceRequest { topic: topic.clone(), index: after, wait_ms: rpc::wait_ms(wait), fresh };
+    let question =
+        SliceRequest { topic: topic.clone(), index: after, wait_ms: rpc::wait_ms(wait), fresh, address: None };
     let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };
     let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &question, kind, authority).await?;
     let (answer, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
@@ -393,10 +422,12 @@ async fn request_query(
     transport: &dyn DatacenterTransport,
     SliceKey { datacenter, authority, .. }: &SliceKey,
     name: &FoldedName,
+    origin: &QueryOrigin,
     known: Option<QueryResultVersion>,
 ) -> Fetched {
     let kind = if known.is_some() { RequestKind::Wait(QUERY_WAIT) } else { RequestKind::Read };
-    let question = PreparedQueryRequest { name: name.as_str().to_owned(), known, wait_ms: rpc::wait_ms(QUERY_WAIT) };
+    let (name, origin) = (name.as_str().to_owned(), origin.clone());
+    let question = PreparedQueryRequest { name, origin, known, wait_ms: rpc::wait_ms(QUERY_WAIT) };
     let called = rpc::call_server(transport, datacenter, NodeCall::Query, &question, kind, authority).await?;
     let (answer, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
     Ok(answer.map_err(CallError::from).and_then(|answer| {
@@ -407,7 +438,7 @@ async fn request_query(
     }))
 }
 
-fn state_from_records(records: Vec<SnapshotRecord>) -> Result<Arc<State>, CallError> {
+pub(crate) fn state_from_records(records: Vec<SnapshotRecord>) -> Result<Arc<State>, CallError> {
     let state = State::from_records(records).map(Arc::new);
     state.map_err(|error| CallError::Refused(format!("another node sent an invalid slice: {error}")))
 }

@@ -11,6 +11,7 @@
 //! instances does not answer, it is unknown whether there are any, which is an error and not an empty answer.
 
 use std::collections::HashMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +19,12 @@ use async_trait::async_trait;
 use futures::future::select_all;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tribune_core::acl::TokenSecret;
 use tribune_core::dns::DnsSubject;
-use tribune_core::prepared_query::{PreparedQueryDefinition, failover_datacenters, has_match};
+use tribune_core::prepared_query::{
+    NEAR_AGENT, NEAR_CLIENT, PreparedQueryDefinition, QueryOrigin, failover_datacenters, has_match,
+};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
     Authority, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, Index, RemoteLookup, State, Topic,
@@ -44,6 +47,8 @@ const CONCURRENT_DATACENTERS: usize = 4;
 const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(5);
 /// How soon those who watch a query learn of changes in other datacenters.
 const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two results that are sent only because ACLs, nodes or coordinates have changed.
+const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
 
 /// Executes prepared queries. Clones are cheap and share everything.
 #[derive(Clone)]
@@ -117,6 +122,7 @@ impl PreparedQueryExecutor {
     pub(crate) async fn execute_when_changed(
         &self,
         name: &str,
+        origin: &QueryOrigin,
         known: Option<&QueryResultVersion>,
         until: Instant,
         authority: &Authority,
@@ -127,15 +133,18 @@ impl PreparedQueryExecutor {
             let before = self.0.newest_state(authority)?;
             let result = self.execute(name, authority).await?;
             let topics = query_topics(result.query.as_deref(), &before);
-            let mark = self.result_version(&result, &topics);
+            let context = context_topics(result.query.as_deref(), authority);
+            let context_index = context.iter().map(|topic| before.index_of(topic)).max().unwrap_or_default();
+            let mark = self.result_version(&result, &topics, context_index);
             let is_news = known.is_none_or(|known| {
                 // Servers may see the other datacenters differently: that alone is reported only after a wait. A server
                 // that is behind another has no news.
-                let is_elsewhere = mark.elsewhere != known.elsewhere && has_waited;
-                mark.index > known.index || (mark.index == known.index && is_elsewhere)
+                let has_new_context = known.context.is_some_and(|index| context_index > index);
+                let differs = (mark.elsewhere != known.elsewhere || has_new_context) && has_waited;
+                mark.index > known.index || (mark.index == known.index && differs)
             });
             if is_news || Instant::now() >= until {
-                return Ok(build_response(result, mark));
+                return Ok(build_response(result, mark, origin));
             }
             let mut wait = until.saturating_duration_since(Instant::now());
             if !self.is_final(&result) {
@@ -143,9 +152,28 @@ impl PreparedQueryExecutor {
             }
             let catalog = &self.0.catalog;
             let changes = topics.iter().map(|(topic, after)| catalog.wait_for_change(topic, *after, wait, authority));
-            select_all(changes).await.0?;
+            let seen = known.filter(|known| known.index == mark.index).and_then(|known| known.context);
+            tokio::select! {
+                (changed, ..) = select_all(changes) => drop(changed?),
+                changed = self.wait_for_context(&context, seen, wait, authority) => changed?,
+            }
             has_waited = true;
         }
+    }
+
+    /// Returns once one of `topics` has an index above `seen`, but no sooner than after [`CONTEXT_PAUSE`]. Never
+    /// returns if there is nothing to compare.
+    async fn wait_for_context(
+        &self,
+        topics: &[Topic],
+        seen: Option<Index>,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<(), CallError> {
+        let Some(seen) = seen.filter(|_| !topics.is_empty()) else { return pending().await };
+        sleep(CONTEXT_PAUSE).await;
+        let changes = topics.iter().map(|topic| self.0.catalog.wait_for_change(topic, seen, wait, authority));
+        select_all(changes).await.0.map(drop)
     }
 
     /// Whether other datacenters cannot change what was found.
@@ -155,11 +183,12 @@ impl PreparedQueryExecutor {
         self.0.remotes.is_none() || !query.service.fails_over() || is_here
     }
 
-    fn result_version(&self, result: &FoundRecords, topics: &[(Topic, Index)]) -> QueryResultVersion {
+    fn result_version(&self, result: &FoundRecords, topics: &[(Topic, Index)], context: Index) -> QueryResultVersion {
         let index = topics.iter().map(|(_, index)| *index).max().unwrap_or_default();
         let elsewhere = result.query.as_ref().filter(|_| result.datacenter != self.0.own);
         let there = |query: &Arc<PreparedQueryDefinition>| result.state.index_of(&service_topic(query));
-        QueryResultVersion { index, elsewhere: elsewhere.map(|query| (result.datacenter.clone(), there(query))) }
+        let elsewhere = elsewhere.map(|query| (result.datacenter.clone(), there(query)));
+        QueryResultVersion { index, elsewhere, context: Some(context) }
     }
 
     /// The name of a query that is to be executed here.
@@ -178,11 +207,12 @@ impl RemoteLookup for PreparedQueryExecutor {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        origin: &QueryOrigin,
         authority: &Authority,
     ) -> Option<FoundRecords> {
         match self.own_query(datacenter, subject) {
             Some(name) => self.peek(name, authority),
-            None => self.0.remotes.as_ref()?.catalog_cache.at_hand(datacenter, subject, authority),
+            None => self.0.remotes.as_ref()?.catalog_cache.at_hand(datacenter, subject, origin, authority),
         }
     }
 
@@ -190,11 +220,12 @@ impl RemoteLookup for PreparedQueryExecutor {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
         match (self.own_query(datacenter, subject), &self.0.remotes) {
             (Some(name), _) => self.execute(name, authority).await,
-            (None, Some(remotes)) => remotes.catalog_cache.fetch(datacenter, subject, authority).await,
+            (None, Some(remotes)) => remotes.catalog_cache.fetch(datacenter, subject, origin, authority).await,
             (None, None) => Err(ForwardError::UnknownDatacenter.into()),
         }
     }
@@ -340,10 +371,21 @@ fn query_topics(query: Option<&PreparedQueryDefinition>, state: &State) -> Vec<(
     topics.into_iter().map(|topic| (topic.clone(), state.index_of(&topic))).collect()
 }
 
-fn build_response(result: FoundRecords, mark: QueryResultVersion) -> PreparedQueryResponse {
+/// The other topics that a result depends on. They change often and mostly without effect on it.
+fn context_topics(query: Option<&PreparedQueryDefinition>, caller: &Authority) -> Vec<Topic> {
+    let mut topics = match query.map(|query| query.service.near.as_str()) {
+        Some(NEAR_AGENT) => vec![Topic::Coordinates],
+        Some(NEAR_CLIENT) => vec![Topic::Coordinates, Topic::Nodes],
+        _ => Vec::new(),
+    };
+    topics.extend(matches!(caller, Authority::Token(_)).then_some(Topic::Acl));
+    topics
+}
+
+fn build_response(result: FoundRecords, mark: QueryResultVersion, origin: &QueryOrigin) -> PreparedQueryResponse {
     let FoundRecords { query, datacenter, state, authority } = result;
     let records: Vec<SnapshotRecord> = match &query {
-        Some(query) => state.view(&authority).prepared_query_slice(&query.service),
+        Some(query) => state.view(&authority).prepared_query_slice(&query.service, origin),
         None => State::default().view(&authority).slice(&Topic::Queries),
     };
     // The token that a query is executed with, and its session, concern its own servers only.

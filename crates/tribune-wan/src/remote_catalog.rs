@@ -1,19 +1,21 @@
 //! The catalog of a datacenter for nodes that do not have it: other datacenters for a server, all of them for a client
 //! agent, which asks its servers.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::time::Instant;
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, Index, ReadConsistency, State, Topic,
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
+    State, Topic,
 };
 
-use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice};
+use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice, state_from_records};
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::RequestKind;
-use crate::rpc::{self, CallErrorMessage};
+use crate::rpc::{self, CallErrorMessage, SliceRequest, SliceResponse};
 use crate::target::NodeCall;
 
 /// The catalog of one datacenter. Stale reads are answered from the cache, whose slices are kept fresh while they are
@@ -82,6 +84,17 @@ impl Catalog for RemoteCatalog {
             // Whoever asks for a node that does not exist is told of changes of all nodes.
             known = index;
         }
+    }
+
+    /// Not cached: any change of the catalog could change the result, and most addresses are asked for only once.
+    async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
+        // A server of an earlier version ignores the address and returns this topic's slice, which is empty.
+        let topic = Topic::Service(FoldedName::new(""));
+        let request = SliceRequest { topic, index: Index(0), wait_ms: 0, fresh: false, address: Some(address) };
+        let (transport, kind) = (self.cache.transport(), RequestKind::Read);
+        let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
+        let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
+        state_from_records(response?.records)
     }
 
     /// Sent once. Only the servers of the agent's own datacenter accept it.

@@ -2,8 +2,10 @@
 //! written, the tallies of services, what a token allows, and a ping. Bodies are msgpack.
 
 mod acl_copy;
+mod slice_changes;
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{Access, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
-use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use tribune_core::state::{InstanceCounts, SnapshotRecord};
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, Index,
@@ -26,6 +28,7 @@ use tribune_core::{
 };
 use tribune_net::{CollectError, add_no_leader_hint, collect_body};
 
+use self::slice_changes::slice_index;
 use crate::forward_error::{ForwardError, mark_leaderless, text_response};
 use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
 use crate::forwarder::Forwarder;
@@ -91,6 +94,9 @@ pub(crate) struct SliceRequest {
     pub(crate) wait_ms: u64,
     /// Whether the answer must show every write that was acknowledged before.
     pub(crate) fresh: bool,
+    /// Asks for the service at this address instead of the topic.
+    #[serde(default)]
+    pub(crate) address: Option<IpAddr>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,6 +111,8 @@ pub(crate) struct SliceResponse {
 pub(crate) struct PreparedQueryRequest {
     /// Its id or name.
     pub(crate) name: String,
+    #[serde(default)]
+    pub(crate) origin: QueryOrigin,
     /// Answer only what differs from this; nothing answers at once.
     pub(crate) known: Option<QueryResultVersion>,
     pub(crate) wait_ms: u64,
@@ -117,6 +125,9 @@ pub(crate) struct QueryResultVersion {
     pub(crate) index: Index,
     /// The datacenter that it failed over to, and when the service last changed there.
     pub(crate) elsewhere: Option<(DatacenterName, Index)>,
+    /// When the ACLs, nodes or coordinates that it depends on last changed. Earlier versions do not send it.
+    #[serde(default)]
+    pub(crate) context: Option<Index>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -396,6 +407,13 @@ impl RpcService {
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
                 NodeCall::Slice => {
                     let question: SliceRequest = decode_message(body)?;
+                    if let Some(address) = question.address {
+                        let state = self.catalog.at_hand(&Topic::Catalog, &caller).ok_or_else(leaderless_error);
+                        let slice = |state: Arc<State>| state.view(&caller).address_slice(address);
+                        return result_response(
+                            state.map(slice).map(|records| SliceResponse { index: Index(0), records }),
+                        );
+                    }
                     let topic = question.topic.clone();
                     let read = self.read_slice(question, &caller).await;
                     // The rights that count are those after the wait.
@@ -408,16 +426,16 @@ impl RpcService {
                     }
                 }
                 NodeCall::Query => {
-                    let PreparedQueryRequest { name, known, wait_ms } = decode_message(body)?;
+                    let PreparedQueryRequest { name, origin, known, wait_ms } = decode_message(body)?;
                     let until = Instant::now() + Duration::from_millis(wait_ms).min(WAIT_MAX);
                     let executor = &self.query_executor;
-                    let found = executor.execute_when_changed(&name, known.as_ref(), until, &caller).await;
+                    let found = executor.execute_when_changed(&name, &origin, known.as_ref(), until, &caller).await;
                     match self.authorizer.renew(&caller).await {
                         Ok(renewed) if renewed == caller => result_response(found),
                         // What was found is no longer what the caller may see.
-                        Ok(renewed) => {
-                            result_response(executor.execute_when_changed(&name, None, Instant::now(), &renewed).await)
-                        }
+                        Ok(renewed) => result_response(
+                            executor.execute_when_changed(&name, &origin, None, Instant::now(), &renewed).await,
+                        ),
                         Err(error) => refuse_caller(error),
                     }
                 }
@@ -432,18 +450,15 @@ impl RpcService {
 
     /// The state that a slice is taken from, and the topic that tells when it changes.
     async fn read_slice(&self, question: SliceRequest, caller: &Authority) -> Result<(Arc<State>, Topic), CallError> {
-        let SliceRequest { topic, index, wait_ms, fresh } = question;
+        let SliceRequest { topic, index, wait_ms, fresh, .. } = question;
         let mut state = match fresh {
             true => self.catalog.read(&topic, ReadConsistency::Default, caller).await?,
             false => self.catalog.at_hand(&topic, caller).ok_or_else(leaderless_error)?,
         };
         let mut watched = watched_topic(&topic, &state, caller);
-        if index > Index(0) && state.index_of(&watched) <= index {
+        if index > Index(0) && slice_index(&state, &watched, caller) <= index {
             let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
-            state = match fresh {
-                true => self.catalog.wait_for_current(&watched, index, wait, caller).await?,
-                false => self.catalog.wait_for_change(&watched, index, wait, caller).await?,
-            };
+            state = self.wait_for_slice_change(&watched, index, wait, fresh, caller).await?;
             watched = watched_topic(&topic, &state, caller);
         }
         Ok((state, watched))
@@ -458,8 +473,10 @@ impl RpcService {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let is_long = state.estimated_bytes(&topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
         let packed = is_long.then(|| self.shared_slice(caller.clone(), &topic, state.index()));
-        let answer =
-            move || SliceResponse { index: state.index_of(&watched), records: state.view(&caller).slice(&topic) };
+        let answer = move || SliceResponse {
+            index: slice_index(&state, &watched, &caller),
+            records: state.view(&caller).slice(&topic),
+        };
         let Some(packed) = packed else { return result_response(Ok(answer())) };
         let pack = async || {
             let packing = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(answer())));
@@ -508,8 +525,9 @@ impl RpcService {
 
     async fn read_summary(&self, question: SummaryRequest, caller: &Authority) -> Result<SummaryResponse, CallError> {
         let SummaryRequest { index, wait_ms, .. } = question;
-        let whole_catalog = SliceRequest { topic: Topic::Catalog, index, wait_ms, fresh: false };
-        let (state, _) = self.read_slice(whole_catalog, caller).await?;
+        let whole_catalog = SliceRequest { topic: Topic::Catalog, index, wait_ms, fresh: false, address: None };
+        // The index of a summary is that of the catalog alone, so changes of ACLs must not end the wait.
+        let (state, _) = self.read_slice(whole_catalog, &Authority::Unrestricted).await?;
         // A caller that knows more than this server has followed another one: it gets everything.
         let known = Some(index).filter(|index| *index <= state.index());
         let changes = known.and_then(|index| state.instance_counts_after(index, caller));

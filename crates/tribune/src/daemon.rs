@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::RemoteLookup;
-use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig, NoOtherDatacenters};
+use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
 use tribune_gossip::GossipPool;
 use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
-use tribune_wan::RpcService;
+use tribune_wan::{PreparedQueryExecutor, RpcService};
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config;
@@ -333,7 +333,9 @@ impl Daemon {
         let role = &self.node.parts.role;
         let remote: Arc<dyn RemoteLookup> = match role {
             RunningRole::Server(_, Some(federation)) => Arc::new(federation.query_executor.clone()),
-            RunningRole::Server(_, None) => Arc::new(NoOtherDatacenters),
+            RunningRole::Server(_, None) => {
+                Arc::new(PreparedQueryExecutor::new(self.node.settings.load().datacenter.clone(), role.catalog()))
+            }
             RunningRole::Client(uplink) => Arc::new(uplink.catalog_cache()),
         };
         let has_whole_catalog = matches!(role, RunningRole::Server(..));

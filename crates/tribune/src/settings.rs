@@ -150,7 +150,8 @@ impl Settings {
         let cluster = cluster::resolve_cluster(config);
         let is_server = cluster.is_server();
         let mut network = network::resolve_network(config);
-        let (dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
+        let (mut dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
+        dns.zone.node = Some(identity.name.folded());
         let http = http::resolve_http(config);
         let [client_limits, node_limits] = http::resolve_connections(config);
         let pid_file = config.get("pid_file", None::<String>, "file that holds the process id while the agent runs");

@@ -290,7 +290,7 @@ impl DnsAnswer<'_> {
             self.write_sections(now, &mut counts, out);
         }
         if let Some(edns) = &self.request.edns {
-            write_edns(edns, self.draft.code, out);
+            write_edns(edns, self.draft, out);
             counts[3] += 1;
         }
         out[..HEADER_BYTES].copy_from_slice(&self.encode_header(counts));
@@ -397,19 +397,19 @@ impl DnsMessageWriter<'_> {
 
 /// Repeats the client's payload size, so that it sees its limit was taken; flags and unknown options are not
 /// repeated (RFC 6891, 6.1).
-fn write_edns(edns: &Edns<'_>, code: ResponseCode, out: &mut Vec<u8>) {
+fn write_edns(edns: &Edns<'_>, draft: &EncodedDraft, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0, 41]);
     out.extend_from_slice(&edns.payload_bytes.max(PLAIN_UDP_BYTES as u16).to_be_bytes());
-    out.extend_from_slice(&[(code as u8) >> 4, 0, 0, 0]);
+    out.extend_from_slice(&[(draft.code as u8) >> 4, 0, 0, 0]);
     let Some(subnet) = edns.subnet else { return out.extend_from_slice(&[0, 0]) };
     out.extend_from_slice(&(4 + subnet.len() as u16).to_be_bytes());
     out.extend_from_slice(&[0, 8]);
     out.extend_from_slice(&(subnet.len() as u16).to_be_bytes());
     let at = out.len();
     out.extend_from_slice(subnet);
-    // Scope 0: the answer is the same for every network.
-    if let Some(scope) = out.get_mut(at + 3) {
-        *scope = 0;
+    // The scope is the client's prefix length, or 0 if the answer is the same for every network.
+    if let Some([source, scope]) = out.get_mut(at + 2..at + 4) {
+        *scope = if draft.is_client_specific { *source } else { 0 };
     }
 }
 

@@ -7,7 +7,7 @@ use crate::ids::{FoldedName, Index};
 use crate::state::{State, Topic};
 
 /// Most records copied from behind a host name into one answer.
-pub(super) const COPIED_RECORDS_MAX: usize = 5;
+pub const COPIED_RECORDS_MAX: usize = 5;
 /// Most aliases copied from there in front of them: those of content delivery networks are rarely longer than five.
 const COPIED_ALIASES_MAX: usize = 8;
 
@@ -31,6 +31,8 @@ pub struct AnswerDraft {
     pub set_section: MessageSection,
     /// Most records taken from a set by configuration, whatever the client accepts.
     pub records_max: usize,
+    /// Whether it was made for one client's address, so that resolvers must not give it to other clients.
+    pub is_client_specific: bool,
     /// What it was made from, which decides how long it is valid.
     pub dependencies: DraftDependencies,
 }
@@ -42,7 +44,7 @@ pub struct RecordBundle {
     pub answer: DnsRecord,
     /// Records for the additional section that are sent along with it.
     pub additional: Vec<DnsRecord>,
-    /// A host name outside our zone whose addresses recursors have still to find.
+    /// A host name whose addresses have still to be found: by recursors if it is outside our zone, else in another state.
     pub external_name: Option<DomainName>,
 }
 
@@ -124,6 +126,7 @@ impl AnswerDraft {
             shuffled: false,
             set_section: MessageSection::Answer,
             records_max: usize::MAX,
+            is_client_specific: false,
             dependencies: depends,
         }
     }
@@ -143,7 +146,7 @@ impl AnswerDraft {
         }
     }
 
-    /// The host names in this draft that are outside our zone, each once.
+    /// The host names in this draft whose addresses have still to be found, each once.
     pub fn external_names(&self) -> Vec<DomainName> {
         let units = self.sets.iter().flatten();
         let mut names: Vec<DomainName> = units.filter_map(|unit| unit.external_name.clone()).collect();
@@ -152,7 +155,7 @@ impl AnswerDraft {
         names
     }
 
-    /// Adds the records that recursors found for `name` wherever it is mentioned, with the TTL of the mention: first
+    /// Adds the records that were found for `name` wherever it is mentioned, with the TTL of the mention: first
     /// the aliases, then the addresses that they lead to.
     pub fn add_external_records(&mut self, name: &DomainName, found: &[DnsRecord]) {
         let aliases = found.iter().filter(|record| matches!(record.data, RecordData::Cname(_)));
@@ -175,7 +178,7 @@ impl AnswerDraft {
     }
 
     /// The address and alias records for a question that led here by an alias from `name`.
-    pub(super) fn into_alias_records(self, name: &DomainName, ttl: u32) -> Vec<DnsRecord> {
+    pub fn into_alias_records(self, name: &DomainName, ttl: u32) -> Vec<DnsRecord> {
         use super::record::RecordOwner;
         let units = self.sets.into_iter().next().unwrap_or_default();
         let records = self.answer.into_iter().chain(units.into_iter().map(|unit| unit.answer));

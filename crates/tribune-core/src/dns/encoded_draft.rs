@@ -19,6 +19,7 @@ pub struct EncodedDraft {
     pub(super) shuffled: bool,
     pub(super) set_section: MessageSection,
     pub(super) records_max: usize,
+    pub(super) is_client_specific: bool,
     /// Whether the sets hold SRV records, of which fewer fit into a message.
     pub(super) has_srv_records: bool,
     /// Whether several records share an additional one.
@@ -100,6 +101,7 @@ impl From<&AnswerDraft> for EncodedDraft {
             shuffled: draft.shuffled,
             set_section: draft.set_section,
             records_max: draft.records_max,
+            is_client_specific: draft.is_client_specific,
             has_srv_records: first.is_some_and(|unit| unit.answer.data.record_type() == RecordType::SRV),
             repeats_additional: identities.len() < mentions,
         }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
-use super::answer_draft::{AnswerDraft, COPIED_RECORDS_MAX, DraftDependencies, MessageSection, RecordBundle};
+use super::answer_draft::{AnswerDraft, DraftDependencies, MessageSection, RecordBundle};
 use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode};
 use super::subject::DnsSubject;
@@ -15,11 +15,11 @@ use super::{DnsQuestion, DnsResolution};
 use crate::authority::Authority;
 use crate::ids::FoldedName;
 use crate::model::{HealthStatus, Node, ServiceInstance};
-use crate::prepared_query::{NearNode, PreparedQueryDefinition, select_instances};
+use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
 
 /// How many aliases are followed inside our own zone.
-const ALIAS_DEPTH_MAX: usize = 3;
+pub const ALIAS_DEPTH_MAX: usize = 3;
 /// How many instances and nodes are read behind the aliases of one question, all together. Aliases may refer to one
 /// another in thousands of ways, and an answer has room for a handful of addresses.
 const ALIAS_RECORDS_MAX: usize = 1024;
@@ -42,7 +42,8 @@ pub(super) struct DnsLookup<'a> {
     pub(super) view: View<'a>,
     /// How many aliases were followed so far.
     pub(super) depth: usize,
-    pub(super) budget: &'a AliasBudget,
+    /// `None` if the view is of a slice, which lacks the targets of aliases.
+    pub(super) budget: Option<&'a AliasBudget>,
 }
 
 /// How many records may still be read behind aliases.
@@ -80,6 +81,11 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
+    /// Whether so many more records may be read. Only what is behind an alias is limited.
+    fn may_read(self, records: usize) -> bool {
+        self.depth == 0 || self.budget.is_some_and(|budget| budget.try_spend(records))
+    }
+
     /// NXDOMAIN: there is no such name.
     pub(super) fn nx_domain(self, depends: DraftDependencies) -> AnswerDraft {
         self.negative_answer(ResponseCode::NxDomain, depends)
@@ -112,11 +118,11 @@ impl<'a> DnsLookup<'a> {
     /// What a prepared query finds here.
     fn answer_prepared_query(self, name: &str) -> AnswerDraft {
         let state = self.view.state();
-        if self.depth > 0 && !self.budget.try_spend(ALIAS_QUERY_RECORDS) {
+        if !self.may_read(ALIAS_QUERY_RECORDS) {
             return self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries]));
         }
         match state.find_prepared_query(name) {
-            Ok(Some(found)) if !self.has_own_authority(&found.value) => self.answer_selected(&found.value),
+            Ok(Some(found)) if !self.is_always_executed(&found.value) => self.answer_selected(&found.value, None),
             Ok(Some(_)) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
             // A template whose rendered texts are too long names no service either.
             Ok(None) | Err(_) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
@@ -124,24 +130,26 @@ impl<'a> DnsLookup<'a> {
     }
 
     /// Whether the subject is a prepared query that has to be executed when nothing is found here: other datacenters are
-    /// asked then, or it is executed with a token of its own.
+    /// asked then, or it is never answered from this view.
     pub(super) fn needs_execution(self, subject: &DnsSubject) -> bool {
         let DnsSubject::Query(name) = subject else { return false };
         let found = self.view.state().find_prepared_query(name).ok().flatten();
-        found.is_some_and(|found| found.value.service.fails_over() || self.has_own_authority(&found.value))
+        found.is_some_and(|found| found.value.service.fails_over() || self.is_always_executed(&found.value))
     }
 
-    /// Whether a query finds what the bearer of its own token may see, whoever asks.
-    fn has_own_authority(self, query: &PreparedQueryDefinition) -> bool {
-        !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_))
+    /// Whether a query's answer cannot be a draft of this view for all clients: it runs with its own token, or is
+    /// sorted by the client's address.
+    fn is_always_executed(self, query: &PreparedQueryDefinition) -> bool {
+        let has_own_token = !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_));
+        has_own_token || query.service.near == NEAR_CLIENT
     }
 
     /// The instances that this prepared query selects. A time to live of its own counts more than that of its service.
-    pub(super) fn answer_selected(self, query: &PreparedQueryDefinition) -> AnswerDraft {
+    pub(super) fn answer_selected(self, query: &PreparedQueryDefinition, client: Option<IpAddr>) -> AnswerDraft {
         let state = self.view.state();
         let mut topics = vec![Topic::Queries, Topic::Service(FoldedName::new(&query.service.service))];
-        // Drafts are cached for all clients, so `_agent` and `_ip` cannot be used here.
-        let near = query.service.near_node().map(|near| NearNode::by_name(self.view, near));
+        let origin = QueryOrigin { node: self.zone.node.clone(), client };
+        let near = NearNode::resolve(self.view, &query.service.near, &origin);
         topics.extend(near.as_ref().map(|_| Topic::Coordinates));
         let depends = DraftDependencies::on_topics(state, topics);
         // Without a node to be near to, the order is drawn for each client when the answer is rendered.
@@ -155,7 +163,8 @@ impl<'a> DnsLookup<'a> {
         };
         let is_ordered = near.zip(instances.first()).is_some_and(|(near, first)| near.knows_distance(self.view, first));
         let draft = self.answer_instances(&instances, ttl, depends);
-        AnswerDraft { shuffled: draft.shuffled && !is_ordered, ..draft }
+        let is_client_specific = query.service.near == NEAR_CLIENT;
+        AnswerDraft { shuffled: draft.shuffled && !is_ordered, is_client_specific, ..draft }
     }
 
     /// The records of these instances.
@@ -172,7 +181,7 @@ impl<'a> DnsLookup<'a> {
     fn healthy_instances(self, service: &str) -> impl Iterator<Item = InstanceView<'a>> {
         let worst = if self.zone.only_passing { HealthStatus::Passing } else { HealthStatus::Warning };
         let instances = self.view.instances(service);
-        let looked_at = instances.take_while(move |_| self.depth == 0 || self.budget.try_spend(1));
+        let looked_at = instances.take_while(move |_| self.may_read(1));
         looked_at.filter(move |instance| instance.status() <= worst)
     }
 
@@ -326,26 +335,26 @@ impl<'a> DnsLookup<'a> {
         (set, depends)
     }
 
-    /// Address and alias records of a host name; when it is outside our zone, the name itself, for recursors to be
-    /// asked.
+    /// Address and alias records of a host name, or the name itself if this view cannot resolve it.
     fn resolve_alias(self, host: &DomainName, ttl: u32) -> (Vec<DnsRecord>, Option<DomainName>, DraftDependencies) {
         let no_more = DraftDependencies::Topics(Vec::new());
-        if self.zone.split_name(host).is_none() {
+        let Some(budget) = self.budget.filter(|_| self.zone.contains(host)) else {
             return (Vec::new(), Some(host.clone()), no_more);
-        }
-        if self.depth >= ALIAS_DEPTH_MAX || !self.budget.try_spend(1) {
+        };
+        if self.depth >= ALIAS_DEPTH_MAX || !budget.try_spend(1) {
             return (Vec::new(), None, no_more);
         }
         let question = DnsQuestion { name: host.clone(), record_type: RecordType::ANY };
+        let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
         match super::resolve_at_depth(&question, self.view, self.zone, (self.depth + 1, self.budget)) {
-            DnsResolution::Answer(draft) => {
+            DnsResolution::Answer(draft) if is_complete(&draft) => {
                 let depends = draft.dependencies.clone();
-                (draft.into_alias_records(host, ttl).into_iter().take(COPIED_RECORDS_MAX).collect(), None, depends)
+                (draft.into_alias_records(host, ttl), None, depends)
             }
-            DnsResolution::AskDatacenter { .. }
-            | DnsResolution::OutsideZone
-            | DnsResolution::UnknownAddress(_)
-            | DnsResolution::NotImplemented => (Vec::new(), None, no_more),
+            DnsResolution::Answer(_) | DnsResolution::AskDatacenter { .. } => (Vec::new(), Some(host.clone()), no_more),
+            DnsResolution::OutsideZone | DnsResolution::UnknownAddress(_) | DnsResolution::NotImplemented => {
+                (Vec::new(), None, no_more)
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, SoaData};
-use crate::ids::DatacenterName;
+use crate::ids::{DatacenterName, FoldedName};
 
 /// The zone and how questions about it are answered. TTLs in seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub struct Zone {
     pub alt_domain: Option<DomainName>,
     /// The datacenter whose state the answers come from.
     pub datacenter: DatacenterName,
+    /// The node that answers, if it belongs to that datacenter: the meaning of `_agent` in prepared queries.
+    pub node: Option<FoldedName>,
     /// Whether instances with warnings are left out (`only_passing`; default no).
     pub only_passing: bool,
     /// TTL of node answers (`node_ttl`; default 0).
@@ -99,6 +101,7 @@ impl Zone {
             domain,
             alt_domain: None,
             datacenter,
+            node: None,
             only_passing: false,
             node_ttl: 0,
             service_ttl: ServiceTtls::default(),
@@ -110,6 +113,11 @@ impl Zone {
             prefers_wan: false,
             disable_compression: false,
         }
+    }
+
+    /// Whether `name` is in one of the zone's domains.
+    pub fn contains(&self, name: &DomainName) -> bool {
+        self.split_name(name).is_some()
     }
 
     /// The domain that holds `name`, and the labels of `name` to the left of it.

@@ -1,9 +1,12 @@
 //! Which instances a prepared query returns, in which order, and which datacenters it fails over to.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use super::ServiceQuery;
+use serde::{Deserialize, Serialize};
+
+use super::{NEAR_AGENT, NEAR_CLIENT, ServiceQuery};
 use crate::coordinate::{Coordinate, sort_by_distance};
 use crate::ids::{DatacenterName, FoldedName};
 use crate::model::HealthStatus;
@@ -22,12 +25,26 @@ pub struct NearNode {
     pub coordinate: Option<Coordinate>,
 }
 
+/// Where the request to execute a query came from.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueryOrigin {
+    /// The agent at which it entered, if that is a node of the datacenter that executes the query.
+    pub node: Option<FoldedName>,
+    /// The address of the client.
+    pub client: Option<IpAddr>,
+}
+
 impl NearNode {
-    /// A node of this datacenter.
-    pub fn by_name(view: View<'_>, name: &str) -> Self {
-        let node = FoldedName::new(name);
-        let place = view.state().coordinate(node.as_str()).copied();
-        Self { node, coordinate: place }
+    /// Returns the node that `near` names for a request from `origin`, or `None` if there is none to sort by.
+    pub fn resolve(view: View<'_>, near: &str, origin: &QueryOrigin) -> Option<Self> {
+        let node = match near {
+            "" => return None,
+            NEAR_AGENT => origin.node.clone()?,
+            NEAR_CLIENT => view.node_at(origin.client?)?.name().folded(),
+            name => FoldedName::new(name),
+        };
+        Some(Self { coordinate: view.state().coordinate(node.as_str()).copied(), node })
     }
 
     /// Whether the distance to this instance is known. When it is not for the first one selected, it is for none, and

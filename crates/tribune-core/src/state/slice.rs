@@ -1,6 +1,7 @@
 //! A slice: the part of a state that the answer to one topic needs, for client agents and other datacenters.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::command_permissions::retain_visible;
 use super::snapshot::SnapshotRecord;
@@ -8,7 +9,7 @@ use super::tables::NodeRow;
 use super::topic::Topic;
 use super::{State, View};
 use crate::ids::FoldedName;
-use crate::prepared_query::ServiceQuery;
+use crate::prepared_query::{NEAR_CLIENT, NearNode, QueryOrigin, ServiceQuery};
 
 /// A prefix of several node ids is ambiguous; two nodes are enough to show that.
 const ALIKE_MAX: usize = 2;
@@ -29,9 +30,38 @@ impl View<'_> {
         records
     }
 
-    /// The slice for a prepared query: its service, with the coordinates that its order depends on.
-    pub fn prepared_query_slice(self, query: &ServiceQuery) -> Vec<SnapshotRecord> {
-        let mut records = self.state().whole_prepared_query_slice(query);
+    /// The slice for a prepared query that is executed for `origin`: its service, with the node and the coordinates
+    /// that its order depends on.
+    pub fn prepared_query_slice(self, query: &ServiceQuery, origin: &QueryOrigin) -> Vec<SnapshotRecord> {
+        let mut records = self.state().whole_slice(&Topic::Service(FoldedName::new(&query.service)));
+        retain_visible(&mut records, self.authority());
+        let Some(near) = NearNode::resolve(self, &query.near, origin) else { return records };
+        let named = |record: &SnapshotRecord| {
+            let SnapshotRecord::Node(node) = record else { return None };
+            Some(node.value.name.folded())
+        };
+        let mut nodes: BTreeSet<FoldedName> = records.iter().filter_map(named).collect();
+        if nodes.insert(near.node.clone()) && query.near == NEAR_CLIENT {
+            records.extend(self.state().nodes.get(&near.node).map(|entry| entry.record()));
+        }
+        records.extend(nodes.iter().filter_map(|key| self.state().coordinate_record(key)));
+        records
+    }
+
+    /// The slice in which [`View::service_at`] finds the same service for `ip`: the first visible node that has an
+    /// instance at this address, with its instances.
+    pub fn address_slice(self, ip: IpAddr) -> Vec<SnapshotRecord> {
+        let state = self.state();
+        let is_visible = |(service, node): &(&FoldedName, &FoldedName)| {
+            self.node(node.as_str()).is_some() && self.service(service.as_str()).is_some()
+        };
+        let mut records = vec![state.header_record()];
+        if let Some(entry) =
+            state.addresses.services_at(ip).find(is_visible).and_then(|(_, node)| state.nodes.get(node))
+        {
+            records.push(entry.record());
+            records.extend(entry.instances.values().map(|held| held.record()));
+        }
         retain_visible(&mut records, self.authority());
         records
     }
@@ -77,19 +107,6 @@ impl State {
             | Topic::Acl => {}
         }
         records.push(SnapshotRecord::Topic(topic.clone(), self.index_of(topic)));
-        records
-    }
-
-    fn whole_prepared_query_slice(&self, query: &ServiceQuery) -> Vec<SnapshotRecord> {
-        let mut records = self.whole_slice(&Topic::Service(FoldedName::new(&query.service)));
-        let Some(near) = query.near_node() else { return records };
-        let mut nodes: BTreeSet<FoldedName> = BTreeSet::from([FoldedName::new(near)]);
-        let named = |record: &SnapshotRecord| {
-            let SnapshotRecord::Node(node) = record else { return None };
-            Some(node.value.name.folded())
-        };
-        nodes.extend(records.iter().filter_map(named));
-        records.extend(nodes.iter().filter_map(|key| self.coordinate_record(key)));
         records
     }
 

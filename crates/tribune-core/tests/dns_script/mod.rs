@@ -139,14 +139,16 @@ impl DnsScript {
         let find = |name| self.state.find_prepared_query(name).expect(WELL_FORMED).expect(WELL_FORMED).value;
         let query = word(words, "query").map(find);
         let records = match &query {
-            Some(query) => self.state.view(&Authority::Unrestricted).prepared_query_slice(&query.service),
+            Some(query) => {
+                self.state.view(&Authority::Unrestricted).prepared_query_slice(&query.service, &Default::default())
+            }
             None => {
                 self.state.view(&Authority::Unrestricted).slice(&needed_topic(&question, &zone).expect(WELL_FORMED))
             }
         };
         let slice = State::from_records(records).expect(WELL_FORMED);
         let authority = Authority::unrestricted();
-        let draft = draft_from_slice(&question, query.as_ref(), slice.view(&authority), &zone);
+        let draft = draft_from_slice(&question, query.as_ref(), slice.view(&authority), &zone, [127, 0, 0, 1].into());
         self.render(&question, &EncodedDraft::from(&draft.expect(WELL_FORMED)), words)
     }
 

@@ -144,11 +144,17 @@ struct Silent;
 
 #[async_trait::async_trait]
 impl RemoteLookup for Silent {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &Authority) -> Option<FoundRecords> {
+    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
-    async fn fetch(&self, _: &DatacenterName, _: &DnsSubject, _: &Authority) -> Result<FoundRecords, CallError> {
+    async fn fetch(
+        &self,
+        _: &DatacenterName,
+        _: &DnsSubject,
+        _: &QueryOrigin,
+        _: &Authority,
+    ) -> Result<FoundRecords, CallError> {
         std::future::pending().await
     }
 }
@@ -248,7 +254,13 @@ fn away() -> CallError {
 /// cannot be executed.
 #[async_trait::async_trait]
 impl RemoteLookup for Servers {
-    fn at_hand(&self, datacenter: &DatacenterName, subject: &DnsSubject, _: &Authority) -> Option<FoundRecords> {
+    fn at_hand(
+        &self,
+        datacenter: &DatacenterName,
+        subject: &DnsSubject,
+        _: &QueryOrigin,
+        _: &Authority,
+    ) -> Option<FoundRecords> {
         self.at_hand.then(|| self.find(datacenter, subject).ok()).flatten()
     }
 
@@ -256,6 +268,7 @@ impl RemoteLookup for Servers {
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
+        _: &QueryOrigin,
         _: &Authority,
     ) -> Result<FoundRecords, CallError> {
         self.find(datacenter, subject)

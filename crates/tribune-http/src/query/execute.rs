@@ -132,15 +132,9 @@ async fn execute_locally(
 
 /// The node from which distances are measured: that of the request, else that of the query.
 fn resolve_near(read: &DatacenterRead, origin: &QueryOrigin, view: View<'_>, of_query: &str) -> Option<NearNode> {
-    match read.query.get_non_empty("near").unwrap_or(of_query) {
-        "" => None,
-        "_agent" => read.dc.config.node.as_ref().map(|node| NearNode::by_name(view, node.as_str())),
-        "_ip" => {
-            let node = view.node_at(origin.proxied_for?)?;
-            Some(NearNode::by_name(view, node.name().as_str()))
-        }
-        name => Some(NearNode::by_name(view, name)),
-    }
+    let node = read.dc.config.node.as_ref().map(|node| node.folded());
+    let origin = tribune_core::prepared_query::QueryOrigin { node, client: origin.proxied_for };
+    NearNode::resolve(view, read.query.get_non_empty("near").unwrap_or(of_query), &origin)
 }
 
 /// Fails over to the other datacenters: returns the first result with instances, else the empty one of this datacenter.

@@ -95,11 +95,11 @@ fn place(finding: &FoundRecords) -> (DatacenterName, usize) {
 }
 
 fn peek(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Option<FoundRecords> {
-    lookup.at_hand(&dc(datacenter), &DnsSubject::Query(name.into()), &Authority::anonymous())
+    lookup.at_hand(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous())
 }
 
 async fn execute(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Result<FoundRecords, CallError> {
-    lookup.fetch(&dc(datacenter), &DnsSubject::Query(name.into()), &Authority::anonymous()).await
+    lookup.fetch(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous()).await
 }
 
 async fn find(seeker: &PreparedQueryExecutor, name: &str) -> Result<(DatacenterName, usize), CallError> {

@@ -206,7 +206,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let guard = Guard("dc1", home);
     let find = async |name: &str, secret: &str| {
         let caller = guard.at_hand(&TokenSecret::new(secret)).unwrap();
-        let found = executor.fetch(&dc("dc1"), &DnsSubject::Query(name.into()), &caller).await?;
+        let found = executor.fetch(&dc("dc1"), &DnsSubject::Query(name.into()), &Default::default(), &caller).await?;
         let instances = found.state.view(&found.authority).instances("web").count();
         Ok::<_, CallError>((found.datacenter.to_string(), instances))
     };

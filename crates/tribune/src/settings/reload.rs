@@ -19,6 +19,7 @@ impl Settings {
         self.api.node = Some(self.identity.name.clone());
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
         self.dns.zone.datacenter.clone_from(&self.datacenter);
+        self.dns.zone.node = Some(self.identity.name.folded());
         if self.tls.changes_files_only(&new.tls) {
             self.tls = new.tls;
         }
