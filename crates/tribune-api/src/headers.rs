@@ -3,12 +3,13 @@
 //! Names are in lower case, as the HTTP library wants them; a server that sends title-case headers gives them
 //! Consul's capitals on the wire.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tribune_core::ReadConsistency;
 
 use crate::error::ApiError;
-use crate::query_parameters::QueryParameters;
+use crate::query_parameters::{QueryParameters, routed_path};
 
 /// The index of an answer; never 0.
 pub const INDEX: &str = "x-consul-index";
@@ -34,6 +35,23 @@ pub const RESULTS_FILTERED: &str = "x-consul-results-filtered-by-acls";
 pub const TOKEN: &str = "x-consul-token";
 /// An enterprise namespace.
 pub const NAMESPACE: &str = "x-consul-namespace";
+/// The client's address, followed by those of proxies: the meaning of `near=_ip`.
+pub const FORWARDED_FOR: &str = "x-forwarded-for";
+/// Marks all responses of an agent that translates the addresses of other datacenters.
+pub const TRANSLATE_ADDRESSES: &str = "x-consul-translate-addresses";
+/// Lists the rules of a stored policy that may not mean what they seem to.
+pub const POLICY_WARNINGS: &str = "x-tribune-policy-warnings";
+
+/// Returns the client's address from the value of [`FORWARDED_FOR`].
+pub fn parse_forwarded_for(value: &[u8]) -> Option<IpAddr> {
+    let addresses = std::str::from_utf8(value).ok()?;
+    addresses.split(',').next()?.trim().parse().ok()
+}
+
+/// Whether the response to a request for `path` may depend on [`FORWARDED_FOR`].
+pub fn depends_on_client_address(path: &str) -> bool {
+    routed_path(path).starts_with("/v1/query/")
+}
 
 /// A consistency as `X-Consul-Effective-Consistency` names it.
 pub fn consistency_name(consistency: ReadConsistency) -> &'static str {

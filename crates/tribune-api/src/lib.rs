@@ -21,6 +21,7 @@
 
 pub mod error;
 pub mod headers;
+pub mod origin;
 pub mod query_parameters;
 pub mod timestamp;
 
@@ -57,5 +58,6 @@ pub mod convert;
 pub use address_translation::AddressTranslation;
 pub use error::ApiError;
 pub use json::Layout;
+pub use origin::{EntrySettings, OriginAgent};
 pub use query_parameters::{QueryParameters, ReadOptions};
 pub use tribune_core::duration::{self, GoDuration};

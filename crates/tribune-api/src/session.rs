@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
-use tribune_core::{CheckId, Session, SessionBehavior, Versioned};
+use tribune_core::{CheckId, NodeName, Session, SessionBehavior, Versioned};
 
 use crate::decode::{self, DecodeError, DecodeReason, ObjectDecoder, or_default, parse_body};
 use crate::duration::GoDuration;
@@ -57,6 +57,18 @@ impl SessionCreateRequest {
         };
         object.refuse_enterprise()?;
         Ok(read)
+    }
+
+    /// Returns `body` with `node` as its `Node`, or `None` if it already names a node or is invalid.
+    pub fn with_default_node(body: &[u8], node: &NodeName) -> Option<Vec<u8>> {
+        Self::from_body(body).ok().filter(|request| request.node.is_empty())?;
+        let mut fields = match parse_body(body) {
+            Ok(Value::Object(fields)) => fields,
+            _ => serde_json::Map::new(),
+        };
+        fields.retain(|key, _| !key.eq_ignore_ascii_case("Node"));
+        fields.insert("Node".to_owned(), node.as_str().into());
+        serde_json::to_vec(&fields).ok()
     }
 }
 
@@ -194,6 +206,21 @@ mod tests {
         }
         let error = SessionCreateRequest::from_body(br#"{"LockDelay":"x"}"#).unwrap_err();
         assert_eq!(error.to_string(), "time: invalid duration \"x\"");
+    }
+
+    #[test]
+    fn the_default_node_is_added_only_to_a_valid_body_without_one() {
+        let node = NodeName::new("agent").unwrap();
+        for (body, expected) in [
+            ("", Some(r#"{"Node":"agent"}"#)),
+            ("null", Some(r#"{"Node":"agent"}"#)),
+            (r#"{"Checks":[],"node":""}"#, Some(r#"{"Checks":[],"Node":"agent"}"#)),
+            (r#"{"NODE":"other"}"#, None),
+            ("{", None),
+        ] {
+            let completed = SessionCreateRequest::with_default_node(body.as_bytes(), &node);
+            assert_eq!(completed.as_deref(), expected.map(str::as_bytes), "{body}");
+        }
     }
 
     #[test]

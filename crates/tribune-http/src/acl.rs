@@ -33,7 +33,6 @@ use crate::datacenter_read::{DatacenterRead, RenderJson};
 use crate::error::{Error, error_response};
 use crate::extract::{Authorized, Guarded};
 use crate::http_service::HttpService;
-use crate::operator::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -56,13 +55,6 @@ async fn require_access_control(request: Request, next: Next) -> Response {
         return Error::from(ApiError::new(401, ACL_DISABLED)).into_response();
     }
     next.run(request).await
-}
-
-/// Has a write of what all datacenters share answered by the datacenter that they copy it from, unless that is this
-/// one. The answer from there ends the request as [`Error::Answered`].
-async fn forward_to_primary(context: &Authorized<ServerContext>, mut call: ForwardedCall) -> Result<(), Error> {
-    call.show_token(&context.authority);
-    context.forward_unless_local(context.dc.config.primary_datacenter.as_str(), call).await
 }
 
 impl Authorized<ServerContext> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Router;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
 use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
@@ -11,6 +11,7 @@ use tribune_api::{AddressTranslation, ApiError, Layout, json};
 use tribune_core::state::{NodeView, View};
 use tribune_core::{Command, FoldedName, Topic};
 
+use crate::datacenter::{CACHE, CACHE_MISS};
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -58,10 +59,11 @@ async fn deregister_entity(
 }
 
 /// The nearest first.
-async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let known = context.server.datacenter_distances();
     let names = known.iter().map(|(datacenter, _)| datacenter.as_str());
-    Ok(json::list_to_vec(names, query.layout)?.into())
+    let cache = (query.has_flag("cached") && context.origin.settings.use_cache).then_some([(CACHE, CACHE_MISS)]);
+    Ok((cache, JsonBody::from(json::list_to_vec(names, query.layout)?)).into_response())
 }
 
 async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {

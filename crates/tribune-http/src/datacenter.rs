@@ -15,7 +15,7 @@ use tribune_api::headers;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_core::state::View;
 use tribune_core::{Authority, Authorizer, Index, ReadConsistency, State};
-use tribune_raft::Replica;
+use tribune_raft::{LeaderStatus, Replica};
 
 use crate::cacheable_query::CacheableQuery;
 use crate::error::Error;
@@ -31,7 +31,8 @@ pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
 const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
 const LAST_CONTACT: HeaderName = HeaderName::from_static(headers::LAST_CONTACT);
 pub(crate) const EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static(headers::EFFECTIVE_CONSISTENCY);
-const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
+pub(crate) const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
+pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
 const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
@@ -39,37 +40,28 @@ const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 /// them.
 pub(crate) type Renderer = Arc<dyn Fn(View<'_>) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
-/// Configuration of the datacenter's endpoints.
+/// Configuration of the datacenter's endpoints. What depends on the agent that the client asked is not here, but in the
+/// request's [`tribune_api::OriginAgent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatacenterApiConfig {
     /// The datacenter's name.
     pub name: tribune_core::DatacenterName,
-    /// Makes catalog and health reads without a consistency mode stale, up to this far behind the leader. `None`:
-    /// they ask the leader.
-    pub discovery_max_stale: Option<Duration>,
-    /// Whether `?cached` has an effect; otherwise it is ignored.
-    pub use_cache: bool,
     /// How long blocking queries wait.
     pub waits: WaitLimits,
-    /// This node: the meaning of `near=_agent`, and the owner of sessions whose requests name no node. `None` leaves
-    /// lists unsorted, and no session can be created.
-    pub node: Option<tribune_core::NodeName>,
     /// Seed of the jitter that is added to the waits of blocking queries.
     pub seed: u64,
     /// Memory for rendered answers, in bytes.
     pub rendered_bytes_max: u64,
     /// Shortest time to live of a session.
     pub session_ttl_min: Duration,
-    /// Longest value of a key, in bytes.
-    pub value_bytes_max: usize,
-    /// Longest body of a transaction, in bytes.
-    pub txn_bytes_max: usize,
     /// Whether listing keys needs the right to list them (`acl.enable_key_list_policy`).
     pub requires_key_list: bool,
     /// The datacenter where policies, roles and global tokens are written (`primary_datacenter`).
     pub primary_datacenter: tribune_core::DatacenterName,
     /// What client agents do while no server answers (`acl.down_policy`). Shown with expanded tokens.
     pub acl_down_policy: String,
+    /// The server that resolves tokens. Shown with expanded tokens.
+    pub acl_resolved_by: String,
 }
 
 impl DatacenterApiConfig {
@@ -78,17 +70,13 @@ impl DatacenterApiConfig {
         Self {
             primary_datacenter: name.clone(),
             name,
-            discovery_max_stale: None,
-            use_cache: true,
             waits: WaitLimits::default(),
-            node: None,
             seed,
             rendered_bytes_max: RENDERED_BYTES_MAX,
             session_ttl_min: tribune_api::session::TTL_MIN,
-            value_bytes_max: tribune_api::kv::VALUE_BYTES_MAX,
-            txn_bytes_max: tribune_api::kv::VALUE_BYTES_MAX,
             requires_key_list: false,
             acl_down_policy: "extend-cache".to_owned(),
+            acl_resolved_by: String::new(),
         }
     }
 }
@@ -310,24 +298,29 @@ impl DatacenterContext {
         if shared.answer.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
         }
-        if read_options.cached {
-            let found = if shared.is_cache_hit { "HIT" } else { "MISS" };
-            headers.insert(CACHE, HeaderValue::from_static(found));
-            if shared.is_cache_hit {
-                headers.insert(AGE, HeaderValue::from_static("0"));
-            }
+        if read_options.cached && shared.is_cache_hit {
+            headers.insert(CACHE, HeaderValue::from_static("HIT"));
+            headers.insert(AGE, HeaderValue::from_static("0"));
         }
         response
     }
 
-    /// Inserts the headers of a read: index, consistency, known leader, last contact.
+    /// Returns the contact with the leader that a response reports. Only a stale read can lag: any other is as current
+    /// as the leader's state, also at a follower.
+    pub(crate) fn leader_contact(&self, read_options: &EffectiveReadOptions) -> LeaderStatus {
+        let status = self.replica.leader_status();
+        let may_lag = read_options.consistency == ReadConsistency::Stale || read_options.cached || !status.known_leader;
+        if may_lag { status } else { LeaderStatus { last_contact: Some(Duration::ZERO), ..status } }
+    }
+
+    /// Inserts the headers of a read: index, consistency, known leader, last contact, and a cache miss for `?cached`.
     pub(crate) fn insert_read_headers(
         &self,
         headers: &mut HeaderMap,
         index: Index,
         read_options: &EffectiveReadOptions,
     ) {
-        let contact = self.replica.leader_status();
+        let contact = self.leader_contact(read_options);
         let known = if contact.known_leader { "true" } else { "false" };
         let behind = contact.staleness().as_millis();
         let behind = u64::try_from(behind).unwrap_or(u64::MAX);
@@ -336,6 +329,9 @@ impl DatacenterContext {
         headers.insert(INDEX, HeaderValue::from(index.0));
         headers.insert(KNOWN_LEADER, HeaderValue::from_static(known));
         headers.insert(LAST_CONTACT, HeaderValue::from(behind));
+        if read_options.cached {
+            headers.insert(CACHE, CACHE_MISS);
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
+use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
 use tribune_core::{Authority, Index, State};
 use tribune_raft::ServiceClient;
@@ -55,7 +56,7 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
         let context = Authorized::from_request_parts(parts, state).await?;
         let query = Query::from_request_parts(parts, state).await?;
         let requested = query.read_options(context.dc.config.waits)?;
-        let options = EffectiveReadOptions::new(&requested, &parts.headers, &context)?;
+        let options = EffectiveReadOptions::new(&requested, parts, &context)?;
         let client = ReadingClient::of(&parts.extensions, &parts.headers);
         Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), client })
     }
@@ -114,8 +115,9 @@ impl DatacenterRead {
     ) -> BoxFuture<'_, Result<Response, Error>> {
         let (query, render) = self.complete(query, render);
         Box::pin(async move {
-            // The URL of a blocking query hardly comes again.
-            let planned = (self.options.index == Index(0)).then(|| (query.clone(), Arc::clone(&render)));
+            // The URL of a blocking query hardly comes again, and `_agent` is another node for each origin.
+            let is_repeatable = self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT);
+            let planned = is_repeatable.then(|| (query.clone(), Arc::clone(&render)));
             let shared = self.answer(self.read_state().await?, query, render).await?;
             let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
             finish(&mut response);

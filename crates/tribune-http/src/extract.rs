@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};
 use http::request::Parts;
-use tribune_api::{AddressTranslation, ApiError, Layout, QueryParameters};
+use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, QueryParameters};
 use tribune_core::Authority;
 
 use crate::error::Error;
@@ -33,6 +33,9 @@ pub(crate) struct Authorized<T: ?Sized> {
     state: Arc<T>,
     /// Who asks. All reads and writes of a request are made on this authority.
     pub(crate) authority: Authority,
+    /// The agent at which the request entered. Handlers have no other node name, because this server may only be
+    /// answering for that agent.
+    pub(crate) origin: Arc<OriginAgent>,
     /// In whose turn large answers are rendered.
     pub(crate) client: RenderingClient,
 }
@@ -49,10 +52,12 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, Guarded(state): &Guarded<T>) -> Result<Self, Error> {
-        let client = HttpService::of(&parts.extensions).rendering_client(&parts.extensions);
+        let service = HttpService::of(&parts.extensions);
+        let client = service.rendering_client(&parts.extensions);
+        let origin = Arc::clone(service.origin_of(&parts.extensions));
         let nobody = || ApiError::server_error("a request was not authorized before it was handled");
         let authority = parts.extensions.get().cloned().ok_or_else(nobody)?;
-        Ok(Self { state: Arc::clone(state), authority, client })
+        Ok(Self { state: Arc::clone(state), authority, origin, client })
     }
 }
 
@@ -84,7 +89,8 @@ impl<S: Sync> FromRequestParts<S> for Query {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
         let parameters = QueryParameters::parse(parts.uri.query().unwrap_or_default())?;
-        let is_pretty = HttpService::of(&parts.extensions).format.pretty || parameters.is_pretty();
+        let is_pretty = HttpService::of(&parts.extensions).origin_of(&parts.extensions).settings.is_pretty
+            || parameters.is_pretty();
         let layout = if is_pretty { Layout::Pretty } else { Layout::Compact };
         Ok(Self { parameters, layout })
     }

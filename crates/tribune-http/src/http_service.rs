@@ -14,15 +14,16 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, VARY};
-use http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
-use tribune_api::{ApiError, headers};
+use tribune_api::query_parameters::routed_path;
+use tribune_api::{ApiError, OriginAgent, headers};
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
 
 use crate::error::{Error, error_response};
-use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX, drain_refused_body};
+use crate::limits::{BodyLimit, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX, drain_refused_body};
 use crate::path::{NormalizedPath, encode_path, normalize_path};
 use crate::plan_cache::PlanCache;
 use crate::rendering_pool::{RenderingClient, RenderingPool};
@@ -31,54 +32,50 @@ use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
 /// What holds for requests that no rule is about.
 const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static(headers::DEFAULT_ACL_POLICY);
 
-/// The format of all responses.
-#[derive(Debug, Clone, Default)]
-pub struct ResponseFormat {
-    /// Indents all JSON, as in development mode; otherwise only that of requests with `?pretty`.
-    pub pretty: bool,
-    /// Added to every response (`http_config.response_headers`).
-    pub response_headers: Vec<(HeaderName, HeaderValue)>,
-}
+/// Marks all responses of an agent that translates addresses.
+const TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static(headers::TRANSLATE_ADDRESSES);
 
 /// The routes, with the rules that hold for every request around them. Each request carries it as an extension.
+///
+/// A request that another node has forwarded has its origin as an `Arc<OriginAgent>` extension. Any other request
+/// entered at this agent.
 pub struct HttpService {
     routes: Router,
-    pub(crate) format: ResponseFormat,
+    /// This agent, as the origin of the requests that enter here.
+    own: Arc<OriginAgent>,
+    /// Added to the responses to requests that enter here (`http_config.response_headers`).
+    response_headers: Vec<(HeaderName, HeaderValue)>,
     /// Who may do what.
     authorizer: Arc<dyn Authorizer>,
     /// The same for what concerns this agent only.
     agent_authorizer: Arc<dyn Authorizer>,
-    /// The name of this node, of which some rights are about.
-    pub(crate) node: String,
     pool: Arc<RenderingPool>,
     plans: PlanCache,
 }
 
-impl Default for HttpService {
-    fn default() -> Self {
-        Self::new(Router::new(), ResponseFormat::default())
-    }
-}
-
 impl HttpService {
-    /// The service of these routes.
-    pub fn new(routes: Router, format: ResponseFormat) -> Self {
+    /// The service of these routes on the agent `own`.
+    pub fn new(routes: Router, own: Arc<OriginAgent>, response_headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let (authorizer, routes) = (Arc::new(NoAccessControl), routes.fallback(answer_unknown_path));
         let agent_authorizer = authorizer.clone();
         let (pool, plans) = Default::default();
-        Self { routes, format, authorizer, agent_authorizer, node: String::new(), pool, plans }
+        Self { routes, own, response_headers, authorizer, agent_authorizer, pool, plans }
     }
 
-    /// Has clients authorized before a request is handled, on the node of this name. An agent's own endpoints have an
-    /// authorizer of their own.
+    /// Has clients authorized before a request is handled. An agent's own endpoints have an authorizer of their own.
     #[must_use]
-    pub fn with_access_control(
-        self,
-        authorizer: Arc<dyn Authorizer>,
-        agent_authorizer: Arc<dyn Authorizer>,
-        node: String,
-    ) -> Self {
-        Self { authorizer, agent_authorizer, node, ..self }
+    pub fn with_access_control(self, authorizer: Arc<dyn Authorizer>, agent_authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { authorizer, agent_authorizer, ..self }
+    }
+
+    /// Returns the agent at which a request entered.
+    pub(crate) fn origin_of<'a>(&'a self, request: &'a Extensions) -> &'a Arc<OriginAgent> {
+        request.get().unwrap_or(&self.own)
+    }
+
+    /// Returns this node's name, for the ACL rules that protect the agent's own endpoints.
+    pub(crate) fn agent_name(&self) -> &str {
+        self.own.node.as_str()
     }
 
     /// What authorizes the clients who ask for this path.
@@ -93,6 +90,7 @@ impl HttpService {
 
     /// Answers a request, and may leave an empty one in its place.
     pub async fn answer(self: &Arc<Self>, request: &mut Request) -> Response {
+        let entered_here = has_entered_here(request);
         let gzip_for = takes_gzip(request.headers()).then(|| self.rendering_client(request.extensions()));
         let mut response = match self.plans.answer(self, request) {
             Some(answer) => {
@@ -102,23 +100,58 @@ impl HttpService {
             }
             None => {
                 let (method, uri) = (request.method().clone(), request.uri().clone());
+                let settings = self.origin_of(request.extensions()).settings;
                 let mut response = Box::pin(self.answer_by_route(&method, request)).await;
                 log_error(&response, &method, &uri);
-                self.plans.take_from(&mut response, &uri);
+                self.plans.take_from(&mut response, &uri, settings);
                 response
             }
         };
         if let Some(client) = gzip_for.filter(|_| is_worth_compressing(&response)) {
             response = Box::pin(compress_response(response, &client)).await;
         }
-        response.headers_mut().insert(VARY, HeaderValue::from_static("Accept-Encoding"));
-        if let Some(policy) = self.authorizer.default_policy() {
-            response.headers_mut().insert(DEFAULT_ACL_POLICY, HeaderValue::from_static(policy.as_str()));
-        }
-        for (name, value) in &self.format.response_headers {
-            response.headers_mut().insert(name.clone(), value.clone());
-        }
+        self.insert_common_headers(response.headers_mut(), entered_here);
         response
+    }
+
+    /// Answers a request by passing it to `forward`, with its origin attached. The body limits and response headers
+    /// apply as they do in [`HttpService::answer`].
+    pub async fn answer_by_forwarding<F>(&self, mut request: Request, forward: impl FnOnce(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let (entered_here, origin) = (has_entered_here(&request), Arc::clone(self.origin_of(request.extensions())));
+        let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
+        request.extensions_mut().insert(origin);
+        let mut response = match limit.check_announced_length(request.body()) {
+            Ok(()) => forward(request).await,
+            Err(error) => {
+                drain_refused_body(request.body_mut()).await;
+                error_response(error)
+            }
+        };
+        // A server of an earlier version adds this header according to its own configuration.
+        response.headers_mut().remove(TRANSLATE_ADDRESSES);
+        self.insert_common_headers(response.headers_mut(), entered_here);
+        response
+    }
+
+    /// Inserts the headers of every response. The configured ones are left to the agent at which the request entered.
+    fn insert_common_headers(&self, headers: &mut HeaderMap, entered_here: bool) {
+        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
+        if let Some(policy) = self.authorizer.default_policy() {
+            // The policy of the server that decided takes precedence.
+            headers.entry(DEFAULT_ACL_POLICY).or_insert(HeaderValue::from_static(policy.as_str()));
+        }
+        if !entered_here {
+            return;
+        }
+        if self.own.settings.translates_addresses {
+            headers.insert(TRANSLATE_ADDRESSES, HeaderValue::from_static("true"));
+        }
+        for (name, value) in &self.response_headers {
+            headers.insert(name.clone(), value.clone());
+        }
     }
 
     async fn answer_by_route(self: &Arc<Self>, method: &Method, request: &mut Request) -> Response {
@@ -136,7 +169,7 @@ impl HttpService {
 
     /// The service that a request came through.
     pub(crate) fn of(request: &Extensions) -> Arc<Self> {
-        request.get::<Arc<Self>>().cloned().unwrap_or_default()
+        Arc::clone(request.get().expect("the service adds itself to every request before routing it"))
     }
 
     /// The client of a request, or the node that forwarded it. Large answers are rendered fairly between clients; all
@@ -163,6 +196,10 @@ impl HttpService {
         request.extensions_mut().insert(Arc::clone(self));
         Ok(None)
     }
+}
+
+fn has_entered_here(request: &Request) -> bool {
+    request.extensions().get::<Arc<OriginAgent>>().is_none()
 }
 
 /// The URI by which axum finds the route of a path. Its `{*rest}` takes no empty rest, so a slash at the end is
@@ -200,6 +237,8 @@ async fn answer_unknown_path(
         let mut probe = Request::new(Body::empty());
         *probe.method_mut() = Method::OPTIONS;
         *probe.uri_mut() = routed_uri(&with_slash, None)?;
+        // A service without access control, because the probe has no token.
+        probe.extensions_mut().insert(Arc::new(HttpService::new(Router::new(), Arc::clone(&service.own), Vec::new())));
         let Ok(response) = service.routes.clone().call(probe).await;
         if response.headers().contains_key(ALLOW) {
             return Ok(redirect_response(request.method(), &with_slash, request.uri().query())?);
@@ -270,7 +309,7 @@ async fn compress_response(response: Response, client: &RenderingClient) -> Resp
 mod tests {
     use axum::routing::get;
     use bytes::Bytes;
-    use http::HeaderMap;
+    use tribune_core::{DatacenterName, NodeName};
 
     use super::*;
     use crate::extract::PathTail;
@@ -281,7 +320,9 @@ mod tests {
             .route("/v1/node", get("node()"))
             .route("/v1/kv/{*key}", get(named("kv")).put(named("put")))
             .route("/v1/kv/a/b/{*key}", get(named("deep")));
-        Arc::new(HttpService::new(routes, ResponseFormat::default()))
+        let (node, datacenter) = (NodeName::new("n1").unwrap(), DatacenterName::new("dc1").unwrap());
+        let own = OriginAgent { node, datacenter, settings: Default::default() };
+        Arc::new(HttpService::new(routes, Arc::new(own), Vec::new()))
     }
 
     async fn ask(method: &str, uri: &str) -> (u16, HeaderMap, String) {

@@ -79,15 +79,15 @@ pub use agent_operations::{AgentOperations, OperationError, parse_log_level};
 pub use datacenter::DatacenterApiConfig;
 pub use error::LeaderlessResponse;
 pub use event::{ReceivedEvents, UserEvents};
-pub use http_service::{HttpService, ResponseFormat};
-pub use limits::{RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
+pub use http_service::HttpService;
+pub use limits::{CONFIGURED_BYTES_MAX, RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 pub use operator::{ForwardedCall, KeyringCommand, ServerOperations};
 pub use route_metrics::ForwardedRequestMetrics;
 
 use agent::AgentContext;
 use datacenter::DatacenterContext;
 use extract::Guarded;
-use limits::{BodyLimit, limit_bodies};
+use limits::limit_bodies;
 use read_options::WaitJitter;
 use server_context::ServerContext;
 
@@ -100,12 +100,12 @@ pub fn agent_router(
 ) -> Router {
     let routes = agent::routes().merge(mesh::agent_routes()).merge(unsupported::agent_routes());
     let context = AgentContext { agent, operations, authorizer, jitter: WaitJitter::new(config.seed), config };
-    limit_bodies(routes, BodyLimit::STANDARD).with_state(Guarded::new(Arc::new(context)))
+    limit_bodies(routes).with_state(Guarded::new(Arc::new(context)))
 }
 
 /// User events, which every agent sends and receives.
 pub fn event_router(events: Arc<dyn UserEvents>) -> Router {
-    limit_bodies(event::routes(), BodyLimit::STANDARD).with_state(Guarded::new(events))
+    limit_bodies(event::routes()).with_state(Guarded::new(events))
 }
 
 /// The API of the datacenter: catalog, health, status, keys, sessions, transactions, operators, and a clear error
@@ -116,8 +116,6 @@ pub fn datacenter_router(
     authorizer: Arc<dyn Authorizer>,
     config: DatacenterApiConfig,
 ) -> Router {
-    let kv_limit = BodyLimit::configured(config.value_bytes_max, "limits.kv_max_value_size");
-    let txn_limit = BodyLimit::configured(config.txn_bytes_max, "limits.txn_max_req_len");
     let context = ServerContext { dc: Arc::new(DatacenterContext::new(replica, authorizer, config)), server };
     let routes = catalog::routes()
         .merge(health::routes())
@@ -131,10 +129,9 @@ pub fn datacenter_router(
         .merge(history::routes())
         .merge(operator::routes())
         .merge(mesh::datacenter_routes())
-        .merge(unsupported::datacenter_routes());
-    limit_bodies(routes, BodyLimit::STANDARD)
-        .merge(limit_bodies(kv::routes(), kv_limit))
-        .merge(limit_bodies(txn::routes(), txn_limit))
-        .merge(limit_bodies(snapshot::routes(), BodyLimit::SNAPSHOT))
-        .with_state(Guarded::new(Arc::new(context)))
+        .merge(unsupported::datacenter_routes())
+        .merge(kv::routes())
+        .merge(txn::routes())
+        .merge(snapshot::routes());
+    limit_bodies(routes).with_state(Guarded::new(Arc::new(context)))
 }

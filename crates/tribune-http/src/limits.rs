@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use tower::{Service, layer::layer_fn};
-use tribune_api::ApiError;
+use tribune_api::{ApiError, EntrySettings};
 use tribune_net::{CollectError, collect_body};
 
 use crate::error::Error;
@@ -29,6 +29,10 @@ use crate::route_metrics::RouteMetrics;
 /// Longest request body in bytes. The largest legitimate one, a service with 64 metadata pairs, a hundred checks and
 /// their scripts, stays far below.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
+
+/// Highest body limit that can be configured, in bytes: a value is replicated in one call, together with the rest of
+/// its command.
+pub const CONFIGURED_BYTES_MAX: usize = tribune_raft::BODY_BYTES_MAX / 2;
 
 /// How many bytes of a refused body are still read and dropped, and for how long. Many clients read no answer before they
 /// have sent everything.
@@ -71,16 +75,30 @@ pub(crate) struct BodyLimit {
 
 impl BodyLimit {
     /// For all routes without a limit of their own.
-    pub(crate) const STANDARD: Self =
-        Self { bytes_max: REQUEST_BYTES_MAX, timeout: REQUEST_BODY_TIMEOUT, setting: None };
+    const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, timeout: REQUEST_BODY_TIMEOUT, setting: None };
 
     /// For archives of snapshots. They may come over a slow link.
-    pub(crate) const SNAPSHOT: Self =
-        Self { bytes_max: SNAPSHOT_BYTES_MAX, timeout: SNAPSHOT_BODY_TIMEOUT, setting: None };
+    const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, timeout: SNAPSHOT_BODY_TIMEOUT, setting: None };
 
-    /// A length that a configuration key sets.
-    pub(crate) fn configured(bytes_max: usize, setting: &'static str) -> Self {
-        Self { bytes_max, setting: Some(setting), ..Self::STANDARD }
+    /// Returns the limit for a request to `path` that entered at an agent with these settings.
+    pub(crate) fn of(path: &str, settings: &EntrySettings) -> Self {
+        match path {
+            "/v1/snapshot" => Self::SNAPSHOT,
+            "/v1/txn" => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
+            _ if path.starts_with("/v1/kv/") => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
+            _ => Self::STANDARD,
+        }
+    }
+
+    /// A length that a configuration key sets, possibly on another node.
+    fn configured(bytes_max: usize, setting: &'static str) -> Self {
+        Self { bytes_max: bytes_max.min(CONFIGURED_BYTES_MAX), setting: Some(setting), ..Self::STANDARD }
+    }
+
+    /// Rejects a body whose `Content-Length` exceeds the limit, without reading it.
+    pub(crate) fn check_announced_length(self, body: &Body) -> Result<(), ApiError> {
+        let bytes = body.size_hint().lower();
+        if bytes > self.bytes_max as u64 { Err(self.too_large_error(bytes)) } else { Ok(()) }
     }
 
     fn too_large_error(self, bytes: u64) -> ApiError {
@@ -95,11 +113,11 @@ impl BodyLimit {
 }
 
 /// Has requests to these routes handled when their bodies have arrived, and the time that takes recorded.
-pub(crate) fn limit_bodies<S>(routes: Router<S>, limit: BodyLimit) -> Router<S>
+pub(crate) fn limit_bodies<S>(routes: Router<S>) -> Router<S>
 where
     S: Clone + Send + Sync + 'static,
 {
-    routes.route_layer(layer_fn(move |handler| LimitedRoute { handler, limit, profile: Arc::default() }))
+    routes.route_layer(layer_fn(|handler| LimitedRoute { handler, profile: Arc::default() }))
 }
 
 /// One method of a route. A service of its own, since every request passes through it: a layer made by axum's `from_fn`
@@ -107,7 +125,6 @@ where
 #[derive(Clone)]
 struct LimitedRoute {
     handler: Route,
-    limit: BodyLimit,
     /// What is known of the route itself, once there was a request.
     profile: Arc<OnceLock<RouteProfile>>,
 }
@@ -157,7 +174,8 @@ impl Service<Request> for LimitedRoute {
             if request.body().is_end_stream() {
                 return route.handle(request).await;
             }
-            match collect_request(request, route.limit).await {
+            let limit = BodyLimit::of(request.uri().path(), &service.origin_of(request.extensions()).settings);
+            match collect_request(request, limit).await {
                 Ok(request) => route.handle(request).await,
                 Err(error) => Ok(Error::from(error).into_response()),
             }

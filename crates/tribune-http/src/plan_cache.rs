@@ -18,7 +18,7 @@ use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
 use http::header::CACHE_CONTROL;
 use http::{HeaderName, Method, Uri};
-use tribune_api::headers;
+use tribune_api::{EntrySettings, headers};
 use tribune_core::Authority;
 
 use crate::http_service::HttpService;
@@ -45,6 +45,8 @@ pub(crate) struct PlanCache {
 
 struct CachedPlan {
     url: Box<str>,
+    /// The settings of the agent at which the request entered: they decide the consistency and the layout.
+    settings: EntrySettings,
     route: RoutePlan,
 }
 
@@ -68,13 +70,13 @@ impl RoutePlan {
 
 impl PlanCache {
     /// Keeps the plan that the response to a URL brings, if it does.
-    pub(crate) fn take_from(&self, response: &mut Response, uri: &Uri) {
+    pub(crate) fn take_from(&self, response: &mut Response, uri: &Uri, settings: EntrySettings) {
         let Some(route) = response.extensions_mut().remove::<RoutePlan>() else { return };
         let url = uri.path_and_query().map_or("", |url| url.as_str());
         if url.len() <= URL_BYTES_MAX {
             let places = self.places.get_or_init(|| (0..PLANS_MAX).map(|_| ArcSwapOption::empty()).collect());
-            let place = self.place_of(url, route.plan.authority());
-            places[place].store(Some(Arc::new(CachedPlan { url: url.into(), route })));
+            let place = self.place_of(url, route.plan.authority(), &settings);
+            places[place].store(Some(Arc::new(CachedPlan { url: url.into(), settings, route })));
         }
     }
 
@@ -89,8 +91,9 @@ impl PlanCache {
         let begun = Instant::now();
         let authority = admit_at_once(service, RouteAccess::ByName, request)?.ok()?;
         let url = request.uri().path_and_query()?.as_str();
-        let cached = places[self.place_of(url, &authority)].load_full()?;
-        if *cached.url != *url || *cached.route.plan.authority() != authority {
+        let settings = &service.origin_of(request.extensions()).settings;
+        let cached = places[self.place_of(url, &authority, settings)].load_full()?;
+        if *cached.url != *url || cached.settings != *settings || *cached.route.plan.authority() != authority {
             return None;
         }
         let read = cached.route.plan.repeat(service, authority, request)?;
@@ -101,7 +104,7 @@ impl PlanCache {
         }))
     }
 
-    fn place_of(&self, url: &str, authority: &Authority) -> usize {
-        self.hasher.hash_one((url, authority)) as usize % PLANS_MAX
+    fn place_of(&self, url: &str, authority: &Authority, settings: &EntrySettings) -> usize {
+        self.hasher.hash_one((url, authority, settings)) as usize % PLANS_MAX
     }
 }

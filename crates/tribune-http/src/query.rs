@@ -17,11 +17,11 @@ use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::state::View;
 use tribune_core::{Authority, Command, CommandRefusal, Index, Topic, Versioned};
 
-use self::execute::QueryOrigin;
 use crate::cacheable_query::CacheableQuery;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::operator::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -129,11 +129,11 @@ async fn delete_query(PathTail(id): PathTail, read: DatacenterRead) -> Result<()
 async fn get_or_run_query(
     PathTail(path): PathTail,
     read: DatacenterRead,
-    origin: QueryOrigin,
+    call: ForwardedCall,
 ) -> Result<Response, Error> {
     let begun = Instant::now();
     if let Some(name) = path.strip_suffix("/execute") {
-        let response = execute::execute_query(&read, &origin, name).await;
+        let response = execute::execute_query(&read, call, name).await;
         metrics::histogram!("prepared-query.execute").record(begun.elapsed().as_secs_f64() * 1e3);
         return response;
     }
@@ -192,7 +192,7 @@ fn query_not_found() -> Error {
 
 /// The metadata that responses carry in their body.
 fn query_meta(read: &DatacenterRead) -> QueryMeta {
-    let contact = read.dc.replica.leader_status();
+    let contact = read.dc.leader_contact(&read.options);
     let behind = contact.staleness().as_nanos();
     QueryMeta {
         index: 0,

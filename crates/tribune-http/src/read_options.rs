@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::request::Parts;
 use tribune_api::headers::{self, CacheControl};
 use tribune_api::query_parameters::ReadOptions;
 use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
@@ -16,6 +16,9 @@ use crate::server_context::ServerContext;
 /// The jitter is at most the wait divided by this, so that clients whose waits began together do not all return
 /// together.
 const JITTER_DIVISOR: u32 = 16;
+
+/// The reads that `discovery_max_stale` applies to.
+const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
 
 /// How a read is executed: its request's options, within what the configuration allows.
 pub(crate) struct EffectiveReadOptions {
@@ -36,19 +39,20 @@ pub(crate) struct EffectiveReadOptions {
 }
 
 impl EffectiveReadOptions {
-    /// Combines the options of a request with the configuration.
+    /// Combines the options of a request with the settings of the agent at which it entered.
     pub(crate) fn new(
         options: &ReadOptions,
-        request: &HeaderMap,
+        request: &Parts,
         context: &Authorized<ServerContext>,
     ) -> Result<Self, Error> {
-        let config = &context.dc.config;
-        let header = |name: &str| request.get(name)?.to_str().ok();
+        let settings = &context.origin.settings;
+        let header = |name: &str| request.headers.get(name)?.to_str().ok();
         headers::refuse_namespace(header(headers::NAMESPACE))?;
         if let Some(header) = header("cache-control").filter(|_| options.cached) {
             CacheControl::parse(header)?;
         }
-        let (consistency, max_stale) = match (options.consistency, config.discovery_max_stale) {
+        let is_discovery = |_: &Duration| DISCOVERY_PATHS.iter().any(|prefix| request.uri.path().starts_with(prefix));
+        let (consistency, max_stale) = match (options.consistency, settings.discovery_max_stale.filter(is_discovery)) {
             (Some(asked), _) => (asked, options.max_stale),
             (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
             (None, None) => (ReadConsistency::Default, None),
@@ -58,7 +62,7 @@ impl EffectiveReadOptions {
             max_stale,
             index: Index(options.index),
             wait: options.wait,
-            cached: options.cached && config.use_cache,
+            cached: options.cached && settings.use_cache,
             client: context.client.clone(),
             authority: context.authority.clone(),
         })

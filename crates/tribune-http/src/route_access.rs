@@ -217,7 +217,7 @@ pub(crate) fn admit_at_once(
         Ok(token) => authorizer.at_hand(&token)?,
         Err(error) => return Some(Err(error.into())),
     };
-    Some(access.check(&authority, &service.node).map(|()| authority))
+    Some(access.check(&authority, service.agent_name()).map(|()| authority))
 }
 
 /// The same; others are asked who know the token.
@@ -233,7 +233,7 @@ pub(crate) async fn admit(
         return Err(ApiError::new(403, NOT_BOOTSTRAPPED).into());
     }
     let authority = authorized?;
-    access.check(&authority, &service.node)?;
+    access.check(&authority, service.agent_name())?;
     Ok(authority)
 }
 

@@ -4,6 +4,7 @@ use tribune_api::ApiError;
 use tribune_api::filter_fields::compile_filter;
 use tribune_core::coordinate::sort_by_distance;
 use tribune_core::filter::{Filter, Filterable};
+use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::{InstanceView, View};
 use tribune_core::{FoldedName, HealthStatus, Node, NodeName, Topic};
 
@@ -41,7 +42,7 @@ impl ListSelection {
     /// For lists that can be sorted by distance.
     pub(crate) fn with_near(mut self, read: &DatacenterRead) -> Self {
         self.near = match read.query.get_non_empty("near") {
-            Some("_agent") => read.dc.config.node.as_ref().map(NodeName::folded),
+            Some(NEAR_AGENT) => read.context.origin.node_in(&read.dc.config.name).map(NodeName::folded),
             Some(name) => Some(FoldedName::new(name)),
             None => None,
         };

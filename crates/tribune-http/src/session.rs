@@ -36,13 +36,10 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 async fn create_session(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let request = SessionCreateRequest::from_body(&body)?;
-    let Some(node) = &context.dc.config.node else {
-        return Err(ApiError::bad_request("Missing node name: name the node that the session belongs to").into());
-    };
     let id = Uuid::new_v4().to_string();
     let id = SessionId::new(&id).map_err(|why| ApiError::server_error(why.to_string()))?;
     let created = SessionCreateResponse { id: id.as_str().to_owned() };
-    let session = request.into_session(id, node, context.dc.config.session_ttl_min)?;
+    let session = request.into_session(id, &context.origin.node, context.dc.config.session_ttl_min)?;
     context.apply(Command::Session(Box::new(SessionChange::Create(session)))).await?;
     Ok(json::to_vec(&created, query.layout)?.into())
 }

@@ -31,7 +31,7 @@ async fn run_transaction(
     body: Bytes,
 ) -> Result<Response, Error> {
     query.refuse_unsupported()?;
-    match convert::decode_transaction(&body, context.dc.config.value_bytes_max)? {
+    match convert::decode_transaction(&body, context.origin.settings.value_bytes_max)? {
         Err(invalid) => {
             let state = context.dc.replica.state();
             let failures = invalid.all_failures(|others| foresee_failures(&state, others, &context.authority));
@@ -104,7 +104,7 @@ fn foresee_failures(state: &State, transaction: Transaction, authority: &Authori
 async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Result<Response, Error> {
     let begun = Instant::now();
     let state = read.read_state().await?;
-    let contact = read.dc.replica.leader_status();
+    let contact = read.dc.leader_contact(&read.options);
     let behind = contact.staleness().as_millis();
     let last_contact = u64::try_from(behind).unwrap_or(u64::MAX);
     let meta = QueryMeta { last_contact, known_leader: contact.known_leader, ..QueryMeta::default() };

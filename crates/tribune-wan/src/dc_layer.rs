@@ -1,6 +1,5 @@
 //! Which requests stay and which leave: `?dc` absent or ours passes through untouched, any other is forwarded.
 
-use std::mem::take;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -18,8 +17,9 @@ use crate::remote_body::RemoteBody;
 use crate::summary::ServiceSummaries;
 use crate::target::ApiPath;
 
-/// Requests to the agent itself, also for the events that it has received, are never forwarded, whatever `?dc` says.
-const AGENT_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/event/list"];
+/// Requests that ignore `?dc`: those about the agent and the events that it has received, and lists of datacenters.
+const LOCAL_PREFIXES: [&str; 4] =
+    ["/v1/agent/", "/v1/event/list", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"];
 /// What the path of a request begins with that asks where a service is alive.
 const SUMMARY_PREFIX: &str = "/v1/tribune/services/";
 /// What it ends with.
@@ -45,23 +45,25 @@ impl DcLayer {
         Self { own, forwarder, summaries, authorizer }
     }
 
-    /// Takes and answers a request that concerns other datacenters. One for this datacenter is left as it is.
-    pub async fn answer_if_remote(&self, request: &mut Request) -> Option<axum::response::Response> {
+    /// Whether a request concerns other datacenters, and so is for [`DcLayer::answer`].
+    pub fn is_remote(&self, request: &Request) -> bool {
+        let is_summary = self.summaries.is_some() && summarized_service(request).is_some();
+        is_summary || remote_datacenter(&self.own, request.uri()).is_some()
+    }
+
+    /// Answers a request that concerns other datacenters.
+    pub async fn answer(&self, request: Request) -> axum::response::Response {
         if let Some(summaries) = &self.summaries
-            && let Some(service) = summarized_service(request)
+            && let Some(service) = summarized_service(&request)
         {
-            let (head, _) = take(request).into_parts();
-            let answered = Box::pin(self.answer_summary(summaries, &service, head)).await;
-            return Some(answered.unwrap_or_else(|failure| failure.to_response()).into_response());
+            let answered = Box::pin(self.answer_summary(summaries, &service, request.into_parts().0)).await;
+            return answered.unwrap_or_else(|failure| failure.to_response()).into_response();
         }
-        let named = remote_datacenter(&self.own, request.uri())?;
-        Some(match (DatacenterName::new(named.to_lowercase()), &self.forwarder) {
-            // In boxes, so that requests which stay are no larger for it: each that waits takes this memory.
-            (Ok(datacenter), Some(forwarder)) => {
-                Box::pin(forwarder.answer(&datacenter, take(request))).await.into_response()
-            }
+        let named = remote_datacenter(&self.own, request.uri());
+        match (named.and_then(|name| DatacenterName::new(name.to_lowercase()).ok()), &self.forwarder) {
+            (Some(datacenter), Some(forwarder)) => forwarder.answer(&datacenter, request).await.into_response(),
             _ => ForwardError::UnknownDatacenter.to_response().into_response(),
-        })
+        }
     }
 }
 
@@ -104,7 +106,7 @@ pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option
     let raw = uri.query().filter(|raw| may_name(raw, "dc"))?;
     let path = ApiPath::new(uri.path())?;
     let path = path.routed();
-    if AGENT_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
+    if LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
         return None;
     }
     let query = QueryParameters::parse(raw).ok()?;
@@ -120,10 +122,10 @@ mod tests {
 
     async fn ask(uri: &str) -> (u16, String) {
         let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, None, Arc::new(NoAccessControl));
-        let mut request = Request::get(uri).body(Body::empty()).unwrap();
-        let response = match layer.answer_if_remote(&mut request).await {
-            None => request.uri().to_string().into_response(),
-            Some(response) => response,
+        let request = Request::get(uri).body(Body::empty()).unwrap();
+        let response = match layer.is_remote(&request) {
+            false => request.uri().to_string().into_response(),
+            true => layer.answer(request).await,
         };
         let (head, body) = response.into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap();
@@ -143,6 +145,7 @@ mod tests {
             "/v1/agent/self?dc=dc2",
             "/v1/%61gent/self?dc=dc2",
             "/v1/event/list?dc=dc2",
+            "/v1/catalog/datacenters?dc=dc2",
             "/rpc/propose?dc=dc2",
             "/gossip/packet?dc=dc2",
             "/?dc=dc2",

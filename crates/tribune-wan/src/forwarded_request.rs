@@ -1,6 +1,7 @@
 //! A request as it is forwarded: whether it may be retried, which of its headers go along, how its query is written.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,13 +10,16 @@ use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
 use tribune_api::query_parameters::{PercentEncoded, WaitLimits, may_name, routed_path};
-use tribune_api::{ApiError, QueryParameters, headers};
+use tribune_api::session::SessionCreateRequest;
+use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
+use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::{Authority, DatacenterName};
 pub(crate) use tribune_net::RequestKind;
 use tribune_net::{BalancedRequest, CollectError, collect_body};
 
 use crate::forward_error::ForwardError;
+use crate::origin_header::write_origin;
 use crate::target::{ApiPath, NodeCall, RequestTarget};
 
 /// The datacenters a request has come through, separated by commas, the first one first.
@@ -33,6 +37,8 @@ const INTERNAL_PREFIX: &str = "x-tribune-";
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Within this time a request body must have arrived.
 const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Creates a session, by default for the node at which the request entered.
+const SESSION_CREATE_PATH: &str = "/v1/session/create";
 /// Whole states are sent here, in both directions.
 const SNAPSHOT_PATH: &str = "/v1/snapshot";
 /// What happened, which is waited for without an index.
@@ -80,6 +86,9 @@ pub(crate) struct ForwardedRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) kind: RequestKind,
+    /// The agent at which a client's request entered. `None` for calls between nodes, and for requests that a
+    /// datacenter of an earlier version has sent.
+    pub(crate) origin: Option<Arc<OriginAgent>>,
     pub(crate) hold: HoldPolicy,
 }
 
@@ -106,9 +115,12 @@ impl ForwardedRequest {
         let raw = head.uri.query().unwrap_or_default();
         let query = QueryParameters::parse(raw)?;
         let kind = request_kind(&head, &query)?;
-        let headers = move_token(&query, strip_hop_headers(head.headers));
+        let origin = head.extensions.get().cloned();
+        let mut headers = move_token(&query, strip_hop_headers(head.headers));
+        // The agent has checked which web page sent the request. Ports between nodes reject requests of any page.
+        headers.remove(header::ORIGIN);
         let query = if query.get("token").is_some() { without_parameters(raw, &["token"]) } else { raw.to_owned() };
-        Ok(Self { method: head.method, target, query, headers, body, kind, hold: HoldPolicy::Always })
+        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
     }
 
     /// A request of our own to another node.
@@ -121,6 +133,7 @@ impl ForwardedRequest {
             headers: HeaderMap::new(),
             body,
             kind,
+            origin: None,
             hold: HoldPolicy::WhilePaused,
         }
     }
@@ -135,6 +148,11 @@ impl ForwardedRequest {
             self.headers.insert(TOKEN_HEADER, secret);
         }
         self
+    }
+
+    /// Returns the settings of the agent at which the request entered.
+    pub(crate) fn entry_settings(&self) -> EntrySettings {
+        self.origin.as_ref().map(|origin| origin.settings).unwrap_or_default()
     }
 
     /// The token that it shows, or that of whoever shows none.
@@ -188,7 +206,7 @@ impl ForwardedRequest {
     /// Replaces `near=_agent`, which only the agent of the client can resolve, by its name; removes it without one.
     #[must_use]
     pub(crate) fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
-        let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some("_agent");
+        let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some(NEAR_AGENT);
         if may_name(&self.query, "near") && QueryParameters::parse(&self.query).is_ok_and(is_agent) {
             self.query = without_parameters(&self.query, &["near"]);
             if let Some(name) = agent {
@@ -198,9 +216,29 @@ impl ForwardedRequest {
         self
     }
 
-    /// Asks for the addresses that are meant for readers in other datacenters, where the answer has any.
+    /// Names the origin in the body of a new session that has no node, for servers of earlier versions, which ignore
+    /// the origin and would use their own node.
     #[must_use]
-    pub(crate) fn with_wan_addresses(mut self) -> Self {
+    fn with_session_node(mut self) -> Self {
+        if self.method == Method::PUT
+            && routed_path(self.target.path()) == SESSION_CREATE_PATH
+            && let Some(origin) = &self.origin
+            && let Some(body) = SessionCreateRequest::with_default_node(&self.body, &origin.node)
+        {
+            self.body = body.into();
+        }
+        self
+    }
+
+    /// Asks `datacenter` for WAN addresses, if the response has any, and the request entered in another datacenter at
+    /// an agent that translates addresses.
+    #[must_use]
+    pub(crate) fn with_wan_addresses(mut self, datacenter: &DatacenterName) -> Self {
+        let translates =
+            |origin: &OriginAgent| origin.settings.translates_addresses && origin.datacenter != *datacenter;
+        if !self.origin.as_deref().is_some_and(translates) {
+            return self;
+        }
         let path = routed_path(self.target.path());
         let has_addresses = PATHS_WITH_ADDRESSES.iter().any(|prefix| path.starts_with(prefix));
         if self.method == Method::GET && has_addresses {
@@ -225,6 +263,9 @@ impl ForwardedRequest {
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = uri;
         request.headers_mut().clone_from(&self.headers);
+        if let Some(origin) = &self.origin {
+            write_origin(request.headers_mut(), origin);
+        }
         Ok(request)
     }
 
@@ -262,7 +303,7 @@ pub(crate) async fn from_client_request(
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
 ) -> Result<ForwardedRequest, ForwardError> {
     match ApiPath::new(request.uri().path()) {
-        Some(path) => collect_request(RequestTarget::Api(path), request).await,
+        Some(path) => Ok(collect_request(RequestTarget::Api(path), request).await?.with_session_node()),
         None => Err(ForwardError::refused(StatusCode::NOT_FOUND, NOT_API)),
     }
 }
@@ -312,8 +353,8 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
 pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
-    let stays_here =
-        |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || name.as_str().starts_with(INTERNAL_PREFIX);
+    let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && name != headers::POLICY_WARNINGS;
+    let stays_here = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
     let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
     for name in removed {
         headers.remove(name);
@@ -376,13 +417,26 @@ mod tests {
 
     use futures::stream;
     use http_body::Frame;
-    use http_body_util::StreamBody;
+    use http_body_util::{Full, StreamBody};
+    use tribune_core::NodeName;
 
     use super::*;
 
     fn parcel(request: Request<()>) -> Result<ForwardedRequest, ForwardError> {
         let target = RequestTarget::from_path(request.uri().path()).unwrap();
         ForwardedRequest::new(target, request.into_parts().0, Bytes::new())
+    }
+
+    fn origin(settings: EntrySettings) -> Arc<OriginAgent> {
+        let (node, datacenter) = (NodeName::new("agent").unwrap(), DatacenterName::new("dc1").unwrap());
+        Arc::new(OriginAgent { node, datacenter, settings })
+    }
+
+    #[tokio::test]
+    async fn a_new_session_names_its_node_for_servers_of_earlier_versions() {
+        let request = Request::put("/v1/session/create").extension(origin(EntrySettings::default()));
+        let forwarded = from_client_request(request.body(Full::new(Bytes::new())).unwrap()).await.unwrap();
+        assert_eq!(forwarded.body, r#"{"Node":"agent"}"#);
     }
 
     #[test]
@@ -456,8 +510,9 @@ mod tests {
     #[test]
     fn addresses_for_others_are_asked_for_where_there_are_any() {
         let asked = |method: Method, uri: &str| {
-            let request = Request::builder().method(method).uri(uri).body(()).unwrap();
-            parcel(request).unwrap().with_wan_addresses().query
+            let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
+            let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
+            parcel(request).unwrap().with_wan_addresses(&DatacenterName::new("dc2").unwrap()).query
         };
         assert_eq!(asked(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
         assert_eq!(asked(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");

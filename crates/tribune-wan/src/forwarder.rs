@@ -70,7 +70,7 @@ impl Forwarder {
                 Ok(forwarded) => forwarded.resolve_near_agent(None),
                 Err(failure) => return failure.to_response(),
             };
-            self.fetcher.answer_from_remote(datacenter, forwarded, fingerprint).await
+            self.fetcher.answer(datacenter, forwarded, fingerprint).await
         })
         .await
     }

@@ -22,6 +22,7 @@ use tribune_net::{ClientAddress, PeerIdentity, PeerRole};
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, FROM_HEADER, ForwardedRequest};
 use crate::forwarder::Forwarder;
+use crate::origin_header::accept_origin;
 use crate::rpc::{RpcService, call_kind};
 use crate::target::RequestTarget;
 
@@ -121,12 +122,13 @@ impl Gateway {
         }
     }
 
-    async fn answer_peer(&self, from: &DatacenterName, request: Request) -> Result<Response, ForwardError> {
+    async fn answer_peer(&self, from: &DatacenterName, mut request: Request) -> Result<Response, ForwardError> {
         let _permit = self.request_permit(from)?;
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         let via = forwarded_request::read_via(request.headers());
         let target = parse_open_target(request.uri().path())?;
         let call = target.node_call();
+        accept_origin(&mut request);
         let client: Option<ClientAddress> = request.extensions().get().copied();
         let mut forwarded = forwarded_request::collect_request(target, request).await?;
         let relayed_to = self.choose_route(from, &via, &forwarded)?;
@@ -140,8 +142,7 @@ impl Gateway {
             }
             (None, Some(call)) => Ok(self.rpc.answer_datacenter(call, &forwarded).await?.into_response()),
             (None, None) => {
-                forwarded.query = forwarded_request::without_parameters(&forwarded.query, &["dc"]);
-                // A write that comes from elsewhere is not forwarded again.
+                // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
                 let mut request = forwarded.restore_via(&via).to_request()?.map(Body::from);
                 // Each datacenter is a client of its own.
                 if let Some(client) = client {

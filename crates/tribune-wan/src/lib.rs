@@ -20,6 +20,8 @@ mod forward_error;
 mod remote_body;
 mod target;
 
+mod origin_header;
+
 mod forwarded_request;
 
 mod single_flight;
@@ -64,9 +66,10 @@ pub use dc_layer::DcLayer;
 pub use forward_error::ForwardError;
 pub use forwarder::Forwarder;
 pub use gateway::Gateway;
+pub use origin_header::{accept_origin, write_origin};
 pub use prepared_query::PreparedQueryExecutor;
 pub use remote_catalog::RemoteCatalog;
-pub use response_fetcher::{ForwardingConfig, TRANSLATE_ADDRESSES};
+pub use response_fetcher::ForwardingConfig;
 pub use rpc::{AclCopyRequest, AclUpdate, RpcService};
 pub use summary::{ServicePresence, ServiceSummaries};
 pub use target::{NodeCall, is_api_path};

@@ -8,6 +8,7 @@ use http::{Method, Request};
 use http_body::Body;
 use parking_lot::RwLock;
 use tribune_api::headers::CacheControl;
+use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 
@@ -17,9 +18,10 @@ const READS_MAX: usize = 2048;
 /// Longest request that is known, in bytes: with their number this bounds their memory.
 const FINGERPRINT_BYTES_MAX: usize = 768;
 
-/// The URL and the headers of a read. No header is left out, so none can be that changes the answer. It may hold a secret.
+/// The URL and the headers of a read, and the settings of the agent at which it entered. No header is left out, so none
+/// can be that changes the answer. It may hold a secret.
 #[derive(PartialEq, Eq, Hash)]
-pub(crate) struct RequestFingerprint(Vec<u8>);
+pub(crate) struct RequestFingerprint(Vec<u8>, Option<EntrySettings>);
 
 /// What a request for the cache amounts to.
 pub(crate) struct CachedRead {
@@ -52,7 +54,7 @@ impl RequestFingerprint {
             bytes.extend_from_slice(part);
             bytes.push(b'\n');
         }
-        Some(Self(bytes))
+        Some(Self(bytes, request.extensions().get::<Arc<OriginAgent>>().map(|origin| origin.settings)))
     }
 }
 

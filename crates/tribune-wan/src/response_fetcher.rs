@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tribune_api::headers::{self, CacheControl};
-use tribune_api::query_parameters::routed_path;
-use tribune_api::{ApiError, QueryParameters};
+use tribune_api::{ApiError, EntrySettings, QueryParameters};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
@@ -45,12 +44,6 @@ const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/",
 const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
 /// What a client accepts that wants an answer without an end.
 const EVENT_STREAM: &str = "text/event-stream";
-/// Questions whose answer may depend on where the client is.
-const LOCATION_DEPENDENT_PATH: &str = "/v1/query/";
-/// Names the client for which a proxy asks.
-const FORWARDED_FOR: &str = "x-forwarded-for";
-/// Marks all answers of a node that translates addresses of other datacenters.
-pub const TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 /// Parameters that say how to answer, not what.
 const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
 
@@ -78,8 +71,6 @@ pub(crate) trait DatacenterTransport: Send + Sync + 'static {
 pub struct ForwardingConfig {
     /// Memory for kept answers, in bytes (default 64 MiB).
     pub cache_bytes_max: usize,
-    /// Whether `?cached` is honoured (`http_config.use_cache`).
-    pub use_cache: bool,
     /// How old an answer may be that is given because no newer one can be had, to clients that say nothing about it
     /// (default 10 minutes).
     pub stale_max: Duration,
@@ -90,9 +81,6 @@ pub struct ForwardingConfig {
     pub refreshed_max: usize,
     /// An entry that nobody uses for this long is no longer kept fresh (default 10 minutes).
     pub idle_max: Duration,
-    /// Whether answers about other datacenters give the addresses tagged `wan`, and all answers say so
-    /// (`translate_wan_addrs`; default no).
-    pub translates_addresses: bool,
     /// How long a client agent holds and retries a request while none of its servers responds
     /// (`performance.rpc_hold_timeout`; default 7 seconds).
     pub hold_timeout: Duration,
@@ -105,12 +93,10 @@ impl Default for ForwardingConfig {
     fn default() -> Self {
         Self {
             cache_bytes_max: 64 << 20,
-            use_cache: true,
             stale_max: Duration::from_secs(600),
             keeps_catalog_answers: false,
             refreshed_max: 256,
             idle_max: Duration::from_secs(600),
-            translates_addresses: false,
             hold_timeout: HOLD_TIMEOUT_DEFAULT,
             seed: rand::random(),
         }
@@ -167,7 +153,7 @@ impl ResponseFetcher {
         Self { transport, cache, single_flight, memory_permits: room, refresher, repeated_reads, config }
     }
 
-    /// The answer for a client from its own datacenter. With a fingerprint, the same request may be answered by
+    /// The answer for a client from `datacenter`. With a fingerprint, the same request may be answered by
     /// [`ResponseFetcher::answer_repeated`] from now on.
     pub(crate) async fn answer(
         &self,
@@ -175,18 +161,8 @@ impl ResponseFetcher {
         forwarded: ForwardedRequest,
         fingerprint: Option<RequestFingerprint>,
     ) -> Response<RemoteBody> {
-        self.finish_response(self.try_answer(datacenter, forwarded, fingerprint).await)
-    }
-
-    /// The answer for a client from another datacenter.
-    pub(crate) async fn answer_from_remote(
-        &self,
-        datacenter: &DatacenterName,
-        forwarded: ForwardedRequest,
-        fingerprint: Option<RequestFingerprint>,
-    ) -> Response<RemoteBody> {
-        let forwarded = if self.config.translates_addresses { forwarded.with_wan_addresses() } else { forwarded };
-        self.answer(datacenter, forwarded, fingerprint).await
+        let forwarded = forwarded.with_wan_addresses(datacenter);
+        self.try_answer(datacenter, forwarded, fingerprint).await.unwrap_or_else(|failure| failure.to_response())
     }
 
     /// The answer to a request that was answered from the cache before, if nothing else is to be done for it: its token
@@ -197,17 +173,7 @@ impl ResponseFetcher {
         if self.transport.token_standing(datacenter, token) != *standing || !self.cache.lock().has_refresher(key) {
             return None;
         }
-        Some(self.finish_response(Ok(self.fresh_answer(datacenter, key, control)?)))
-    }
-
-    fn finish_response(&self, answered: Result<Response<RemoteBody>, ForwardError>) -> Response<RemoteBody> {
-        let mut response = answered.unwrap_or_else(|failure| failure.to_response());
-        // The node that the client asked says it, not the one that answered.
-        match self.config.translates_addresses {
-            true => _ = response.headers_mut().insert(TRANSLATE_ADDRESSES, HeaderValue::from_static("true")),
-            false => _ = response.headers_mut().remove(TRANSLATE_ADDRESSES),
-        }
-        response
+        self.fresh_answer(datacenter, key, control)
     }
 
     async fn try_answer(
@@ -388,7 +354,8 @@ impl ResponseFetcher {
     ) -> Result<Option<ShareableRequest>, ForwardError> {
         let path = forwarded.target.path();
         let unshared = UNSHARED_PATHS.iter().any(|prefix| path.starts_with(prefix));
-        let is_endless = forwarded.headers.get(header::ACCEPT).is_some_and(|accepted| accepted == EVENT_STREAM);
+        let accepted = forwarded.headers.get(header::ACCEPT);
+        let is_endless = accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
         if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
             return Ok(None);
         }
@@ -396,7 +363,7 @@ impl ResponseFetcher {
         let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
         let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
-        let manner = if wants_cached && may_be_cached && self.config.use_cache && !waits {
+        let manner = if wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits {
             let mut control = cache_control(&forwarded.headers)?;
             if forwarded.token() != TokenSecret::ANONYMOUS {
                 control.max_age = control.max_age.map(|age| age.min(TOKEN_ANSWER_AGE_MAX));
@@ -441,10 +408,17 @@ fn cache_key(
     let namespace = text(header(headers::NAMESPACE));
     // Elsewhere it changes nothing, and clients behind a proxy share their answers.
     let path = forwarded.target.path();
-    let place = routed_path(path).starts_with(LOCATION_DEPENDENT_PATH).then(|| text(header(FORWARDED_FOR)));
+    let place = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
+    // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
+    let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
+        forwarded.entry_settings();
+    let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
     // Answers from a cache on the other side are not mixed with others.
     let caller = format!("{token:x} {standing:x}");
-    format!("{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{is_cached}").into()
+    format!(
+        "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{settings:?}\n{is_cached}"
+    )
+    .into()
 }
 
 /// Fetches an answer in full, if there is room for it. A read that breaks off is asked for once more.

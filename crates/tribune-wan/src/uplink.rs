@@ -64,17 +64,14 @@ impl Uplink {
         if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
             return response;
         }
+        let named = remote_datacenter(&self.transport.own, request.uri());
         let forwarded = match forwarded_request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
-        let named = forwarded_request::named_datacenter(&forwarded.query);
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
             None => self.fetcher.answer(&self.transport.own, forwarded, fingerprint).await,
-            Some(Ok(datacenter)) if datacenter == self.transport.own => {
-                self.fetcher.answer(&datacenter, forwarded, fingerprint).await
-            }
-            Some(Ok(datacenter)) => self.fetcher.answer_from_remote(&datacenter, forwarded, fingerprint).await,
+            Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded, fingerprint).await,
             Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
         }
     }

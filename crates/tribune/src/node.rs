@@ -39,7 +39,6 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -52,10 +51,10 @@ use tribune_dns::LiveDnsConfig;
 use tribune_gossip::{GossipPool, MemberStatus};
 use tribune_http::{
     AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
-    ReceivedEvents, ResponseFormat, ServerOperations as _,
+    ReceivedEvents, ServerOperations as _,
 };
 use tribune_local::LocalAgent;
-use tribune_wan::{DcLayer, TRANSLATE_ADDRESSES};
+use tribune_wan::DcLayer;
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config::ConfigSources;
@@ -202,9 +201,9 @@ impl RunningNode {
         let settings = self.settings.load();
         let seed = rand::random();
         let primary_datacenter = settings.primary_datacenter.clone();
-        let config = DatacenterApiConfig { seed, primary_datacenter, ..settings.api.clone() };
+        let acl_resolved_by = settings.identity.name.to_string();
+        let config = DatacenterApiConfig { seed, primary_datacenter, acl_resolved_by, ..settings.api.clone() };
         let node = AgentApiConfig { name: settings.identity.name.clone(), waits: config.waits, seed };
-        let presentation = ResponseFormat { pretty: settings.is_dev, response_headers: response_headers(&settings) };
         let authorizer = &self.parts.authorizer;
         let (tokens, name) = (self.parts.tokens.clone(), &settings.identity.name);
         let agent_authorizer: Arc<dyn Authorizer> = Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name));
@@ -212,9 +211,8 @@ impl RunningNode {
         let router = tribune_http::agent_router(local_agent, me.clone(), agent_authorizer.clone(), node)
             .merge(tribune_http::event_router(me.clone()));
         let http_service = |routes| {
-            let service = HttpService::new(routes, presentation);
-            let name = settings.identity.name.to_string();
-            Arc::new(service.with_access_control(authorizer.clone(), agent_authorizer.clone(), name))
+            let service = HttpService::new(routes, Arc::new(settings.origin()), settings.http.response_headers.clone());
+            Arc::new(service.with_access_control(authorizer.clone(), agent_authorizer.clone()))
         };
         let backend = match &self.parts.role {
             RunningRole::Server(server, federation) => {
@@ -386,11 +384,4 @@ impl AgentOperations for RunningNode {
             false => Err(host_error(format!("agent: No node found with name '{node}'"))),
         }
     }
-}
-
-/// What every response of this node carries.
-fn response_headers(settings: &Settings) -> Vec<(HeaderName, HeaderValue)> {
-    let translates = settings.cluster.translate_wan_addrs;
-    let header = translates.then(|| (TRANSLATE_ADDRESSES, HeaderValue::from_static("true")));
-    header.into_iter().chain(settings.http.response_headers.iter().cloned()).collect()
 }

@@ -24,12 +24,12 @@ mod watches;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::{DatacenterName, autopilot};
 use tribune_http::DatacenterApiConfig;
 use tribune_local::{AlertConfig, CheckSettings, FileDefinitions};
 use tribune_net::AcceptorLimits;
 use tribune_raft::RaftSettings;
-use tribune_wan::ForwardingConfig;
 
 use crate::config::{Config, ConfigError, ConfigSources, Diagnostic};
 use crate::logging::LoggingSettings;
@@ -78,6 +78,8 @@ pub struct Settings {
     pub ui_path: Option<String>,
     /// How the endpoints of the datacenter answer.
     pub api: DatacenterApiConfig,
+    /// The reloadable settings for requests that enter at this agent; [`Settings::origin`] adds the others.
+    pub entry: EntrySettings,
     /// How DNS answers.
     pub dns: tribune_dns::Config,
     /// All recursors, if one of them is a name whose address has to be looked up; else none.
@@ -125,14 +127,11 @@ impl Settings {
         Ok((settings, config.finish()?))
     }
 
-    /// How requests to other datacenters, and to the servers of a client agent, are answered.
-    pub fn forwarding(&self) -> ForwardingConfig {
-        ForwardingConfig {
-            use_cache: self.api.use_cache,
-            translates_addresses: self.cluster.translate_wan_addrs,
-            hold_timeout: self.raft.rpc_hold_timeout,
-            ..ForwardingConfig::default()
-        }
+    /// This agent as the origin of the requests that enter here.
+    pub fn origin(&self) -> OriginAgent {
+        let translates_addresses = self.cluster.translate_wan_addrs;
+        let settings = EntrySettings { translates_addresses, is_pretty: self.is_dev, ..self.entry };
+        OriginAgent { node: self.identity.name.clone(), datacenter: self.datacenter.clone(), settings }
     }
 
     /// Every key that is acted on, with its default and what it is for.
@@ -171,8 +170,9 @@ impl Settings {
             api: DatacenterApiConfig {
                 requires_key_list: acl.enabled && acl.requires_key_list,
                 acl_down_policy: acl.down_policy.as_str().to_owned(),
-                ..http::resolve_api(config, &datacenter, &identity.name)
+                ..http::resolve_api(config, &datacenter)
             },
+            entry: http::resolve_entry(config),
             checks: checks::resolve_checks(config, &network, &http),
             alerts: checks::resolve_alerts(config),
             raft: raft::resolve_raft(config),

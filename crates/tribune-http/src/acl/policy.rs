@@ -9,11 +9,11 @@ use tribune_api::acl::{
     ACL_NOT_FOUND, PolicyBody, PolicyJson, PolicyListEntryJson, RightsChangeJson, lint_rules, parse_acl_id,
     refuse_policy_delete,
 };
-use tribune_api::{ApiError, json};
+use tribune_api::{ApiError, headers, json};
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
-use super::{access_scope, acl_query, forward_to_primary, new_acl_id, now, respond_if_found};
+use super::{access_scope, acl_query, new_acl_id, now, respond_if_found};
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -22,7 +22,7 @@ use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
 /// What the writer of a policy should know of it.
-const POLICY_WARNINGS: HeaderName = HeaderName::from_static("x-tribune-policy-warnings");
+const POLICY_WARNINGS: HeaderName = HeaderName::from_static(headers::POLICY_WARNINGS);
 
 /// How many warnings a response tells. The first ones are enough to look at the text again.
 const WARNINGS_MAX: usize = 10;
@@ -112,7 +112,7 @@ async fn put_policy(
     }
     let is_dry_run = query.has_flag("dry-run");
     if !is_dry_run {
-        forward_to_primary(context, call).await?;
+        context.forward_unless_primary(call).await?;
     }
     let state = context.dc.replica.confirmed_state().await?;
     let policy = match id {
@@ -152,7 +152,7 @@ async fn delete_policy(
 ) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let id = parse_acl_id(id.require("Missing policy ID")?)?;
-    forward_to_primary(&context, call).await?;
+    context.forward_unless_primary(call).await?;
     let state = context.dc.replica.confirmed_state().await?;
     state.acl().policy(&id).map_or(Ok(()), refuse_policy_delete)?;
     context.remove_acl_object(AclKey::Policy(id), query.layout).await

@@ -8,7 +8,7 @@ use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
-use super::{acl_query, forward_to_primary, new_acl_id, respond_if_found};
+use super::{acl_query, new_acl_id, respond_if_found};
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -91,7 +91,7 @@ async fn put_role(
 ) -> Result<JsonBody, Error> {
     let body = RoleBody::decode(&call.body)?;
     body.require_id(id)?;
-    forward_to_primary(context, call).await?;
+    context.forward_unless_primary(call).await?;
     let state = context.dc.replica.confirmed_state().await?;
     let role = match id {
         "" => body.into_new(new_acl_id(), state.acl())?,
@@ -111,6 +111,6 @@ async fn delete_role(
 ) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let id = parse_acl_id(id.require("Missing role ID")?)?;
-    forward_to_primary(&context, call).await?;
+    context.forward_unless_primary(call).await?;
     context.remove_acl_object(AclKey::Role(id), query.layout).await
 }

@@ -12,7 +12,7 @@ use tribune_core::state::{AclTable, View};
 use tribune_core::{Authority, Timestamp, Topic};
 use uuid::Uuid;
 
-use super::{access_scope, acl_query, forward_to_primary, new_acl_id, now, respond_if_found};
+use super::{access_scope, acl_query, new_acl_id, now, respond_if_found};
 use crate::cacheable_query::CacheableQuery;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
@@ -144,7 +144,7 @@ async fn respond_with_token(
         query.add_parameter("expired", "");
     }
     let (scope, down_policy) = (access_scope(&read.context), read.dc.config.acl_down_policy.clone());
-    let node = read.dc.config.node.as_ref().map(ToString::to_string).unwrap_or_default();
+    let node = read.dc.config.acl_resolved_by.clone();
     let secrets = ShownSecrets::for_caller(read, &mut query);
     let render = move |view: View<'_>, layout| {
         let acl = view.state().acl();
@@ -170,7 +170,7 @@ async fn create_token(
     query.refuse_unsupported()?;
     let body = TokenBody::decode(&call.body)?;
     if !body.is_local {
-        forward_to_primary(&context, call).await?;
+        context.forward_unless_primary(call).await?;
     }
     let state = context.dc.replica.confirmed_state().await?;
     let token = body.into_new(new_token_ids(), state.acl(), now())?;
@@ -242,5 +242,5 @@ async fn forward_unless_local_token(
     if state.acl().token(accessor).is_some_and(|token| token.is_local) {
         return Ok(());
     }
-    forward_to_primary(context, call).await
+    context.forward_unless_primary(call).await
 }

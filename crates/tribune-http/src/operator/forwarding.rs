@@ -1,5 +1,7 @@
 //! Forwarding a request to another server: to the leader, or to the datacenter that its body names.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, Request};
@@ -7,17 +9,22 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use serde::de::DeserializeOwned;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
-use tribune_api::{ApiError, headers};
+use tribune_api::{ApiError, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, DatacenterName};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Query};
+use crate::http_service::HttpService;
 use crate::server_context::ServerContext;
 
 /// Marks a request that was forwarded to the leader, so that two servers which take each other for the leader do not
 /// forward it back and forth.
 const FOR_LEADER: &str = "x-tribune-for-leader";
+
+/// Marks a request that was forwarded to the primary datacenter, so that two datacenters which take each other for the
+/// primary do not forward it back and forth. It is a parameter because gateways remove internal headers.
+const FOR_PRIMARY: &str = "for-primary";
 
 /// Has a server tell what it knows itself, and ask no other.
 const LOCAL_ONLY: &str = "local-only";
@@ -26,7 +33,8 @@ const LOCAL_ONLY: &str = "local-only";
 const VIA: &str = "x-tribune-via";
 
 /// The request headers that are forwarded.
-const FORWARDED_HEADERS: [&str; 5] = ["x-consul-token", "authorization", "content-type", FOR_LEADER, VIA];
+const FORWARDED_HEADERS: [&str; 6] =
+    ["x-consul-token", "authorization", "content-type", headers::FORWARDED_FOR, FOR_LEADER, VIA];
 
 /// What errors of forwarded calls begin with.
 const CALL_FAILED: &str = "rpc error making call: ";
@@ -54,6 +62,10 @@ pub struct ForwardedCall {
     pub headers: HeaderMap,
     /// Its whole body.
     pub body: Bytes,
+    /// The agent at which it entered.
+    pub origin: Arc<OriginAgent>,
+    /// The query of the request as it arrived.
+    pub(crate) received_query: QueryParameters,
 }
 
 impl<S: Send + Sync> FromRequest<S> for ForwardedCall {
@@ -68,23 +80,50 @@ impl<S: Send + Sync> FromRequest<S> for ForwardedCall {
         });
         let (method, headers) = (request.method().clone(), headers.collect());
         let path_and_query = request.uri().path().to_owned();
+        let origin = Arc::clone(HttpService::of(request.extensions()).origin_of(request.extensions()));
+        // Handlers that need the query reject an invalid one themselves.
+        let received_query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
         let body = Bytes::from_request(request, state).await?;
-        Ok(Self { method, path_and_query, headers, body })
+        Ok(Self { method, path_and_query, headers, body, origin, received_query })
     }
 }
 
 impl ForwardedCall {
+    fn add_flag(&mut self, name: &str) {
+        self.path_and_query.push(if self.path_and_query.contains('?') { '&' } else { '?' });
+        self.path_and_query.push_str(name);
+    }
+
     /// Has it show the token of its caller, which may have come as a parameter: those are not forwarded.
     pub(crate) fn show_token(&mut self, authority: &Authority) {
         if let Some(token) = authority.secret().map(TokenSecret::expose_secret)
-            && let Ok(token) = HeaderValue::from_str(token)
+            && let Ok(mut token) = HeaderValue::from_str(token)
         {
+            token.set_sensitive(true);
             self.headers.insert(headers::TOKEN, token);
         }
     }
 }
 
 impl Authorized<ServerContext> {
+    /// Forwards a write of ACL data that all datacenters share to the primary datacenter, unless that is this one. The
+    /// response from there ends the request as [`Error::Answered`].
+    pub(crate) async fn forward_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
+        let (own, primary) = (&self.dc.config.name, &self.dc.config.primary_datacenter);
+        if own != primary && call.received_query.has_flag(FOR_PRIMARY) {
+            let from =
+                String::from_utf8_lossy(call.headers.get(VIA).map_or(b"another datacenter", HeaderValue::as_bytes));
+            let text = format!(
+                "{CALL_FAILED}{from} forwarded this to {own}, where it belongs to {primary}: primary_datacenter must be \
+                 the same everywhere"
+            );
+            return Err(ApiError::server_error(text).into());
+        }
+        call.show_token(&self.authority);
+        call.add_flag(FOR_PRIMARY);
+        self.forward_unless_local(primary.as_str(), call).await
+    }
+
     /// Has each other server of this datacenter answer the same from what it knows itself. With the name of each comes
     /// what it tells, or why it does not.
     pub(crate) async fn ask_other_servers<T: DeserializeOwned>(
@@ -108,21 +147,15 @@ impl Authorized<ServerContext> {
 
 impl ServerContext {
     /// Forwards a write to the datacenter that it belongs to, unless that is this one or none is named. The answer from
-    /// there ends the request as [`Error::Answered`]. One that another datacenter has forwarded goes no further: two that
-    /// take each other for the primary datacenter would forward it back and forth.
-    pub(crate) async fn forward_unless_local(&self, named: &str, call: ForwardedCall) -> Result<(), Error> {
+    /// there ends the request as [`Error::Answered`].
+    pub(crate) async fn forward_unless_local(&self, named: &str, mut call: ForwardedCall) -> Result<(), Error> {
         if named.is_empty() || named.eq_ignore_ascii_case(self.dc.name()) {
             return Ok(());
         }
         let datacenter =
             DatacenterName::new(named.to_lowercase()).map_err(|_| ApiError::server_error(NO_PATH_TO_DATACENTER))?;
-        if let Some(via) = call.headers.get(VIA) {
-            let (own, from) = (self.dc.name(), String::from_utf8_lossy(via.as_bytes()));
-            let text = format!(
-                "{CALL_FAILED}{from} forwarded this to {own}, where it belongs to {datacenter}: primary_datacenter must \
-                 be the same everywhere"
-            );
-            return Err(ApiError::server_error(text).into());
+        if call.received_query.is_pretty() {
+            call.add_flag("pretty");
         }
         let answer = self.server.forward_to_datacenter(&datacenter, call).await?;
         Err(Error::Answered(Box::new(name_forwarded_error(answer))))

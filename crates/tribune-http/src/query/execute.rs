@@ -3,11 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{FromRequest, Request};
 use axum::response::{IntoResponse, Response};
 use http::header::AUTHORIZATION;
-use http::{HeaderName, HeaderValue};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 use tracing::warn;
@@ -16,9 +13,10 @@ use tribune_api::prepared_query::{PreparedQueryJson, QueryDnsOptions, QueryExecu
 use tribune_api::render::HealthEntryJson;
 use tribune_api::{AddressTranslation, ApiError, Layout, headers, json};
 use tribune_core::acl::TokenSecret;
-use tribune_core::prepared_query::{NearNode, PreparedQueryDefinition, failover_datacenters, select_instances};
-use tribune_core::state::View;
-use tribune_core::{Authority, FoldedName, Index, State, Topic};
+use tribune_core::prepared_query::{
+    NearNode, PreparedQueryDefinition, QueryOrigin, failover_datacenters, select_instances,
+};
+use tribune_core::{Authority, FoldedName, Index, NodeName, State, Topic};
 
 use super::{REMOTE_EXECUTE_PATH, find_query, query_meta};
 use crate::cacheable_query::{WatchedTopics, is_large};
@@ -28,45 +26,13 @@ use crate::extract::Query;
 use crate::operator::ForwardedCall;
 use crate::response::JsonBody;
 
-/// The token of a request.
-const TOKEN: HeaderName = HeaderName::from_static(headers::TOKEN);
-
-/// What other datacenters are told of a request to execute a prepared query, and where that comes from.
-pub(super) struct QueryOrigin {
-    call: ForwardedCall,
-    /// The address that a proxy says it asks for: the meaning of `near=_ip`.
-    proxied_for: Option<IpAddr>,
-}
-
-impl QueryOrigin {
-    /// The same for another datacenter, which is to know this caller.
-    fn on_authority_of(&self, authority: &Authority) -> Self {
-        let mut call = self.call.clone();
-        call.headers.remove(AUTHORIZATION);
-        call.headers.remove(TOKEN);
-        let secret = authority.secret().and_then(|secret| HeaderValue::from_str(secret.expose_secret()).ok());
-        if let Some(mut secret) = secret {
-            secret.set_sensitive(true);
-            call.headers.insert(TOKEN, secret);
-        }
-        Self { call, proxied_for: self.proxied_for }
-    }
-}
-
-impl<S: Send + Sync> FromRequest<S> for QueryOrigin {
-    type Rejection = BytesRejection;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, BytesRejection> {
-        let forwarded = request.headers().get("x-forwarded-for").and_then(|value| value.to_str().ok());
-        let first = forwarded.and_then(|addresses| addresses.split(',').next());
-        let proxied_for = first.and_then(|address| address.trim().parse().ok());
-        Ok(Self { call: ForwardedCall::from_request(request, state).await?, proxied_for })
-    }
-}
-
 /// Executes a query by id or name. With an index it blocks, as other reads do, until the query or the instances in
 /// this datacenter have changed.
-pub(super) async fn execute_query(read: &DatacenterRead, origin: &QueryOrigin, name: &str) -> Result<Response, Error> {
+pub(super) async fn execute_query(
+    read: &DatacenterRead,
+    mut call: ForwardedCall,
+    name: &str,
+) -> Result<Response, Error> {
     let limit = parse_limit(&read.query)?;
     let mut state = read.read_state().await?;
     let mut query = find_query_for(&state, name, &read.query)?;
@@ -80,10 +46,14 @@ pub(super) async fn execute_query(read: &DatacenterRead, origin: &QueryOrigin, n
     }
     let index = query_topics(&query).latest_index(&state);
     let authority = executing_authority(read, &query).await?;
-    let mut answer = execute_locally(read, origin, state, &query, &authority).await?;
+    let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
+    let origin = QueryOrigin { node, client: client_address(&call) };
+    let mut answer = execute_locally(read, &origin, state, &query, &authority).await?;
     if answer.is_empty() {
-        let origin = origin.on_authority_of(&authority);
-        answer = ask_other_datacenters(read, &origin, &query, limit, answer).await;
+        call.headers.remove(AUTHORIZATION);
+        call.headers.remove(headers::TOKEN);
+        call.show_token(&authority);
+        answer = ask_other_datacenters(read, &call, &query, limit, answer).await;
     }
     let mut response = JsonBody::from(json::to_vec(&answer, read.query.layout)?).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
@@ -108,7 +78,8 @@ async fn execute_locally(
     authority: &Authority,
 ) -> Result<QueryExecuteResponse, Error> {
     let (authority, limit) = (authority.clone(), parse_limit(&read.query)?);
-    let near = resolve_near(read, origin, state.view(&authority), &query.service.near);
+    let near = read.query.get_non_empty("near").unwrap_or(&query.service.near);
+    let near = NearNode::resolve(state.view(&authority), near, origin);
     let is_large = is_large(&state, &Topic::Service(FoldedName::new(&query.service.service)));
     let (service, datacenter) = (query.service.clone(), read.dc.config.name.clone());
     let (chance, addresses) = (read.dc.jitter.next_random(), read.query.addresses());
@@ -130,25 +101,22 @@ async fn execute_locally(
     })
 }
 
-/// The node from which distances are measured: that of the request, else that of the query.
-fn resolve_near(read: &DatacenterRead, origin: &QueryOrigin, view: View<'_>, of_query: &str) -> Option<NearNode> {
-    let node = read.dc.config.node.as_ref().map(|node| node.folded());
-    let origin = tribune_core::prepared_query::QueryOrigin { node, client: origin.proxied_for };
-    NearNode::resolve(view, read.query.get_non_empty("near").unwrap_or(of_query), &origin)
+/// The address of the client, which the agent at which the request entered has put into `X-Forwarded-For`.
+fn client_address(call: &ForwardedCall) -> Option<IpAddr> {
+    headers::parse_forwarded_for(call.headers.get(headers::FORWARDED_FOR)?.as_bytes())
 }
 
 /// Fails over to the other datacenters: returns the first result with instances, else the empty one of this datacenter.
 /// A datacenter that cannot be reached, or is known to have no healthy instance, is skipped.
 async fn ask_other_datacenters(
     read: &DatacenterRead,
-    origin: &QueryOrigin,
+    call: &ForwardedCall,
     query: &PreparedQueryDefinition,
     limit: usize,
     empty: QueryExecuteResponse,
 ) -> QueryExecuteResponse {
     let known = read.server.datacenter_distances();
     let mut failovers = 0;
-    let parameters = forwarded_parameters(&read.query, limit);
     for datacenter in failover_datacenters(&query.service, &read.dc.config.name, &known) {
         failovers += 1;
         if !query.service.may_return_critical()
@@ -157,9 +125,11 @@ async fn ask_other_datacenters(
             continue;
         }
         let Ok(body) = serde_json::to_vec(&PreparedQueryJson::from(query)) else { break };
-        let path_and_query = format!("{REMOTE_EXECUTE_PATH}{parameters}");
+        let addresses =
+            if datacenter == call.origin.datacenter { AddressTranslation::Off } else { read.query.addresses() };
+        let path_and_query = format!("{REMOTE_EXECUTE_PATH}{}", forwarded_parameters(addresses, limit));
         // A GET changes nothing, so it may be retried on another server when no response comes.
-        let forwarded = ForwardedCall { path_and_query, body: body.into(), ..origin.call.clone() };
+        let forwarded = ForwardedCall { path_and_query, body: body.into(), ..call.clone() };
         let asked = read.server.forward_to_datacenter(&datacenter, forwarded).await;
         let answer = asked.map_err(|error| error.to_string()).and_then(|answered| {
             if !answered.status().is_success() {
@@ -186,8 +156,9 @@ async fn ask_other_datacenters(
 }
 
 /// Executes a query of another datacenter, whose server sent it in the body. It never fails over from here.
-pub(super) async fn execute_remote_query(read: DatacenterRead, origin: QueryOrigin) -> Result<JsonBody, Error> {
-    let query = decode_prepared_query(&origin.call.body)?;
+pub(super) async fn execute_remote_query(read: DatacenterRead, call: ForwardedCall) -> Result<JsonBody, Error> {
+    let query = decode_prepared_query(&call.body)?;
+    let origin = QueryOrigin { node: None, client: client_address(&call) };
     let state = read.read_state().await?;
     let answer = execute_locally(&read, &origin, state, &query, &read.context.authority).await?;
     Ok(json::to_vec(&answer, read.query.layout)?.into())
@@ -228,10 +199,9 @@ fn serialization_error(error: impl ToString) -> ApiError {
 }
 
 /// The query string for the other datacenter: the limit, and WAN addresses if the client is to get those.
-fn forwarded_parameters(query: &Query, limit: usize) -> String {
+fn forwarded_parameters(addresses: AddressTranslation, limit: usize) -> String {
     let limited = (limit != usize::MAX).then(|| format!("limit={limit}"));
-    let for_others =
-        (query.addresses() == AddressTranslation::Wan).then(|| format!("{ADDRESSES_PARAMETER}={WAN_ADDRESSES}"));
+    let for_others = (addresses == AddressTranslation::Wan).then(|| format!("{ADDRESSES_PARAMETER}={WAN_ADDRESSES}"));
     let parameters: Vec<String> = limited.into_iter().chain(for_others).collect();
     if parameters.is_empty() { String::new() } else { format!("?{}", parameters.join("&")) }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tribune_api::EntrySettings;
 
 use crate::node::TestNode;
 
@@ -93,15 +94,13 @@ async fn reads_say_how_they_were_made() {
     assert_eq!(node.get("/v1/catalog/services?cached").await.headers["x-cache"], "MISS");
     let hit = node.get("/v1/catalog/services?cached").await;
     assert_eq!((&hit.headers["x-cache"], &hit.headers["age"]), (&"HIT".parse().unwrap(), &"0".parse().unwrap()));
-    let uncached = TestNode::with(Default::default(), |config| config.use_cache = false).await;
+    let uncached = TestNode::with(EntrySettings { use_cache: false, ..EntrySettings::default() }, |_| {}).await;
     assert_eq!(uncached.get("/v1/catalog/services?cached").await.headers.get("x-cache"), None);
     assert_eq!(node.get("/v1/catalog/datacenters").await.headers.get("x-consul-index"), None);
     assert_eq!(node.get("/v1/status/leader").await.text(), r#""127.0.0.1:8300""#);
     assert_eq!(node.get("/v1/status/peers").await.text(), r#"["127.0.0.1:8300"]"#);
-    let stale = TestNode::with(Default::default(), |config| {
-        config.discovery_max_stale = Some(Duration::from_secs(5));
-    })
-    .await;
+    let discovery_max_stale = Some(Duration::from_secs(5));
+    let stale = TestNode::with(EntrySettings { discovery_max_stale, ..EntrySettings::default() }, |_| {}).await;
     let mode = |answer: crate::node::Answer| answer.headers["x-consul-effective-consistency"].clone();
     assert_eq!(mode(stale.get("/v1/catalog/nodes").await), "stale");
     assert_eq!(mode(stale.get("/v1/catalog/nodes?leader").await), "leader");

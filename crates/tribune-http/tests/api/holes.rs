@@ -27,7 +27,7 @@ async fn put_hidden_service(manager: &Caller<'_>) {
 }
 
 /// A token that may do everything, as the leader would copy it or a login would make it.
-async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
+pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
     let digit = u8::from(is_local);
     let id = |kind: &str| AclId::new(&format!("{digit}{kind}a7b810-9dad-11d1-80b4-00c04fd430c8")).unwrap();
     let rules = Resource::ALL.map(|resource| Rule::prefix(resource, "", AccessLevel::Write));

@@ -1,6 +1,7 @@
 //! Keys and values.
 
 use serde_json::json;
+use tribune_api::EntrySettings;
 
 use crate::node::TestNode;
 
@@ -91,7 +92,7 @@ async fn conditions_are_answered_with_false() {
 
 #[tokio::test]
 async fn requests_that_make_no_sense_are_refused() {
-    let node = TestNode::with(Default::default(), |config| config.value_bytes_max = 8).await;
+    let node = TestNode::with(EntrySettings { value_bytes_max: 8, ..EntrySettings::default() }, |_| {}).await;
     for (answer, said) in [
         (node.get("/v1/kv/").await, (400, "Missing key name")),
         (node.put("/v1/kv/", "x").await, (400, "Missing key name")),

@@ -14,6 +14,7 @@ mod kv;
 mod login;
 mod node;
 mod operator;
+mod origin;
 mod query;
 mod repeated;
 mod session;

@@ -7,11 +7,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderMap, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body_util::BodyExt;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
+use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::lease::SessionRenewal;
 use tribune_core::state::AccessScope;
@@ -20,8 +21,8 @@ use tribune_core::{
     SmallMap,
 };
 use tribune_http::{
-    AgentApiConfig, AgentOperations, DatacenterApiConfig, HttpService, OperationError, ResponseFormat, agent_router,
-    datacenter_router, event_router,
+    AgentApiConfig, AgentOperations, DatacenterApiConfig, HttpService, OperationError, agent_router, datacenter_router,
+    event_router,
 };
 use tribune_local::{FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation};
 use tribune_raft::{LeaderService, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
@@ -129,11 +130,11 @@ impl AgentOperations for Process {
 
 impl TestNode {
     pub(crate) async fn start() -> Self {
-        Self::with(ResponseFormat::default(), |_| {}).await
+        Self::with(EntrySettings::default(), |_| {}).await
     }
 
-    pub(crate) async fn with(presentation: ResponseFormat, change: impl FnOnce(&mut DatacenterApiConfig)) -> Self {
-        Self::build(presentation, change, |_| Arc::new(NoAccessControl)).await
+    pub(crate) async fn with(entry: EntrySettings, change: impl FnOnce(&mut DatacenterApiConfig)) -> Self {
+        Self::build(entry, change, |_| Arc::new(NoAccessControl)).await
     }
 
     /// One that denies whatever no rule allows.
@@ -160,7 +161,7 @@ impl TestNode {
             config.name = datacenter;
             change(config);
         };
-        let node = Self::build(ResponseFormat::default(), change, authorizer).await;
+        let node = Self::build(EntrySettings::default(), change, authorizer).await;
         node.replica.read(ReadConsistency::Default).await.unwrap();
         let features = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() };
         node.replica.set_common_features(node.replica.cluster().term, features);
@@ -168,7 +169,7 @@ impl TestNode {
     }
 
     async fn build(
-        presentation: ResponseFormat,
+        settings: EntrySettings,
         change: impl FnOnce(&mut DatacenterApiConfig),
         authorizer: impl FnOnce(&Replica) -> Arc<dyn Authorizer>,
     ) -> Self {
@@ -191,16 +192,17 @@ impl TestNode {
         let (agent, running) = started.unwrap();
         replica.set_leader_service(Arc::new(Renewals));
         let mut config = DatacenterApiConfig::new(DatacenterName::new("dc1").unwrap(), 7);
-        config.node = Some(name.clone());
+        config.acl_resolved_by = name.to_string();
         change(&mut config);
+        let own = Arc::new(OriginAgent { node: name.clone(), datacenter: config.name.clone(), settings });
         let others = Arc::new(Others::default());
         let node = AgentApiConfig { name, waits: config.waits, seed: 7 };
         let authorizer = authorizer(&replica);
         let of_datacenter = datacenter_router(replica.clone(), others.clone(), authorizer.clone(), config);
         let router = agent_router(agent, Arc::new(Process), authorizer.clone(), node).merge(of_datacenter);
         let router = router.merge(event_router(Arc::new(Post::default())));
-        let http =
-            HttpService::new(router, presentation).with_access_control(authorizer.clone(), authorizer, "n1".to_owned());
+        let header = (HeaderName::from_static("x-house"), HeaderValue::from_static("green"));
+        let http = HttpService::new(router, own, vec![header]).with_access_control(authorizer.clone(), authorizer);
         Self { http: Arc::new(http), others, replica, _agent: running }
     }
 

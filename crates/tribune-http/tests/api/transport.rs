@@ -3,8 +3,9 @@
 use std::io::Read;
 
 use flate2::read::GzDecoder;
-use http::{HeaderName, HeaderValue, Request};
-use tribune_http::{REQUEST_BYTES_MAX, ResponseFormat};
+use http::Request;
+use tribune_api::EntrySettings;
+use tribune_http::REQUEST_BYTES_MAX;
 
 use crate::node::TestNode;
 
@@ -71,9 +72,7 @@ async fn long_answers_are_compressed_for_those_who_ask() {
 
 #[tokio::test]
 async fn presentation_is_the_same_everywhere() {
-    let header = (HeaderName::from_static("x-house"), HeaderValue::from_static("green"));
-    let presentation = ResponseFormat { pretty: true, response_headers: vec![header] };
-    let node = TestNode::with(presentation, |_| {}).await;
+    let node = TestNode::with(EntrySettings { is_pretty: true, ..EntrySettings::default() }, |_| {}).await;
     assert_eq!(node.get("/v1/catalog/datacenters").await.text(), "[\n    \"dc1\"\n]\n");
     for uri in ["/v1/catalog/nodes", "/v1/catalog/nodes?index=x", "/v1//x", "/nothing", "/v1/agent/self"] {
         assert_eq!(node.get(uri).await.headers["x-house"], "green", "{uri}");

@@ -1,6 +1,7 @@
 //! Transactions.
 
 use serde_json::{Value, json};
+use tribune_api::EntrySettings;
 
 use crate::node::{Answer, TestNode};
 
@@ -87,11 +88,9 @@ async fn what_only_reads_says_how_it_was_read() {
 
 #[tokio::test]
 async fn requests_beyond_the_limits_are_refused() {
-    let node = TestNode::with(Default::default(), |config| {
-        config.value_bytes_max = 8;
-        config.txn_bytes_max = 20_000;
-    })
-    .await;
+    let node =
+        TestNode::with(EntrySettings { value_bytes_max: 8, txn_bytes_max: 20_000, ..EntrySettings::default() }, |_| {})
+            .await;
     let many = vec![json!({"KV": {"Verb": "get", "Key": "a"}}); 129];
     let long = json!([{"KV": {"Verb": "set", "Key": "a", "Value": "MTIzNDU2Nzg5"}}]);
     for (answer, said) in [

@@ -87,12 +87,12 @@ impl Plan {
             Arc::new(tribune_core::NoAccessControl),
         );
         let (layer, api) = (Arc::new(layer), self.site.api());
-        let layer = Router::new().fallback(move |mut request| {
+        let layer = Router::new().fallback(move |request| {
             let (layer, api) = (Arc::clone(&layer), api.clone());
             async move {
-                match layer.answer_if_remote(&mut request).await {
-                    None => api.oneshot(request).await.into_response(),
-                    Some(response) => response,
+                match layer.is_remote(&request) {
+                    false => api.oneshot(request).await.into_response(),
+                    true => layer.answer(request).await,
                 }
             }
         });

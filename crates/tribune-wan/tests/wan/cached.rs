@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
-use tribune_core::{Authority, Catalog, FoldedName, Index, Topic};
+use tribune_api::{EntrySettings, OriginAgent};
+use tribune_core::{Authority, Catalog, FoldedName, Index, NodeName, Topic};
 use tribune_net::RemoteBody;
 use tribune_wan::{Forwarder, ForwardingConfig};
 
@@ -156,10 +157,10 @@ async fn an_entry_is_kept_fresh_again_when_the_same_request_comes_after_a_long_t
 async fn without_the_cache_in_the_configuration_nothing_is_kept() {
     let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
     put_counting(&world, "a", shelf);
-    let config = ForwardingConfig { use_cache: false, ..ForwardingConfig::default() };
-    let forwarder = world.forwarder_with("dc1", config);
+    let (forwarder, settings) =
+        (world.forwarder("dc1"), EntrySettings { use_cache: false, ..EntrySettings::default() });
     for _ in 0..3 {
-        let (_, headers, _) = ask(&forwarder, "dc2", CACHED).await;
+        let (_, headers, _) = read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, CACHED)).await).await;
         assert!(!headers.contains_key("x-cache"));
     }
     assert_eq!(world.sent().len(), 3);
@@ -296,28 +297,44 @@ async fn a_gateway_without_a_place_takes_nothing_away_from_the_cache() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_translates_asks_other_datacenters_for_their_wan_addresses_and_says_so() {
+async fn wan_addresses_are_requested_for_an_origin_that_translates() {
     let world = World::default();
     world.put_echo("dc2", "a", Duration::ZERO);
-    let says = "x-consul-translate-addresses";
-    let config = ForwardingConfig { translates_addresses: true, ..ForwardingConfig::default() };
-    let (translating, plain) = (world.forwarder_with("dc1", config.clone()), world.forwarder("dc1"));
-    let (_, headers, body) = ask(&translating, "dc2", "/v1/health/service/web?dc=dc2").await;
-    assert_eq!(body, "a /v1/health/service/web?dc=dc2&addresses=wan");
-    assert_eq!(headers[says], "true");
-    let (_, headers, body) = ask(&translating, "dc2", "/v1/kv/a?dc=dc2").await;
-    assert_eq!((body.as_str(), &headers[says]), ("a /v1/kv/a?dc=dc2", &HeaderValue::from_static("true")));
-    let (_, headers, body) = ask(&plain, "dc2", "/v1/health/service/web?dc=dc2").await;
-    assert_eq!((body.as_str(), headers.get(says)), ("a /v1/health/service/web?dc=dc2", None));
+    let plain = EntrySettings::default();
+    let (forwarder, translating) = (world.forwarder("dc1"), EntrySettings { translates_addresses: true, ..plain });
+    for (settings, uri, sent) in [
+        (translating, "/v1/health/service/web?dc=dc2", "a /v1/health/service/web?dc=dc2&addresses=wan"),
+        (translating, "/v1/kv/a?dc=dc2", "a /v1/kv/a?dc=dc2"),
+        (plain, "/v1/health/service/web?dc=dc2", "a /v1/health/service/web?dc=dc2"),
+    ] {
+        assert_eq!(read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, uri)).await).await.2, sent);
+    }
     // A client agent does so for other datacenters, not for its own.
-    let agent = tribune_core::NodeName::new("agent-1").unwrap();
+    let (agent, config) = (NodeName::new("agent-1").unwrap(), ForwardingConfig::default());
     let uplink = tribune_wan::Uplink::new((dc("dc2"), agent), world.roads("dc2"), world.roster("dc2"), config);
     for (uri, sent) in [
         ("/v1/catalog/nodes", "a /v1/catalog/nodes"),
         ("/v1/catalog/nodes?dc=DC2", "a /v1/catalog/nodes?dc=DC2"),
         ("/v1/catalog/nodes?dc=dc3", "a /v1/catalog/nodes?dc=dc3&addresses=wan"),
     ] {
-        let (_, headers, body) = read(uplink.answer(get(uri)).await).await;
-        assert_eq!((body.as_str(), &headers[says]), (sent, &HeaderValue::from_static("true")));
+        assert_eq!(read(uplink.answer(entered_in("dc2", translating, uri)).await).await.2, sent);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_origins_with_equal_settings_share_a_cached_response() {
+    let (_world, _shelf, forwarder) = world();
+    let plain = EntrySettings::default();
+    let pretty = EntrySettings { is_pretty: true, ..plain };
+    // The third request is a repeated read, which has a key of its own.
+    for (settings, expected) in [(plain, "MISS"), (plain, "HIT"), (plain, "HIT"), (pretty, "MISS"), (pretty, "HIT")] {
+        let (_, headers, _) = read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, CACHED)).await).await;
+        assert_eq!(headers["x-cache"], expected);
+    }
+}
+
+/// A GET that entered at an agent with these settings.
+fn entered_in(datacenter: &str, settings: EntrySettings, uri: &str) -> Request<Full<Bytes>> {
+    let origin = OriginAgent { node: NodeName::new("agent-1").unwrap(), datacenter: dc(datacenter), settings };
+    Request::get(uri).extension(Arc::new(origin)).body(Full::default()).unwrap()
 }

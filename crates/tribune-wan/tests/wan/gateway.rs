@@ -56,7 +56,7 @@ async fn knock(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16
 #[tokio::test(start_paused = true)]
 async fn servers_of_known_datacenters_are_answered() {
     let ask = |uri| knock(PeerRole::Server, Some("dc1"), "dc1", uri);
-    assert_eq!(ask("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?raw ".to_owned()));
+    assert_eq!(ask("/v1/kv/a?dc=DC2&raw").await, (200, "dc2 /v1/kv/a?dc=DC2&raw ".to_owned()));
     assert_eq!(ask("/v1/kv/a").await, (200, "dc2 /v1/kv/a ".to_owned()));
     assert_eq!(ask("/rpc/knock?dc=dc2").await, (200, String::new()));
 }
@@ -97,7 +97,7 @@ async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
     for most in [1000, 20] {
         let begun = Instant::now();
         let (status, headers, body) = ask(&forwarder, "dc3", "/v1/kv/a?raw").await;
-        assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?raw "));
+        assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?raw&dc=dc3 "));
         assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));
         assert!(begun.elapsed() <= Duration::from_millis(most), "{:?}", begun.elapsed());
     }
@@ -107,7 +107,7 @@ async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
     assert_eq!(&ways[..2], [("dc2", "dc1"), ("dc3", "dc1,dc2")]);
     let write = Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"v"))).unwrap();
     let (status, _, body) = read(forwarder.answer(&dc("dc3"), write).await).await;
-    assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a v"));
+    assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?dc=dc3 v"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,9 +175,9 @@ async fn a_gateway_that_does_not_know_us_yet_is_passed_over() {
     let forwarder = world.forwarder("dc1");
     for _ in 0..20 {
         let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/a").await;
-        assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a "));
+        assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a?dc=dc2 "));
         let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), write()).await).await;
-        assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a v"));
+        assert_eq!((status, body.as_str()), (200, "dc2 /v1/kv/a?dc=dc2 v"));
     }
 }
 

@@ -36,7 +36,7 @@ async fn a_request_reaches_the_other_datacenter_as_it_was() {
     for (name, value) in [("x-consul-token", "secret"), ("connection", "close"), ("x-tribune-via", "dc7")] {
         request.headers_mut().insert(name, value.parse().unwrap());
     }
-    let response = layer.answer_if_remote(&mut request.map(Body::new)).await.unwrap();
+    let response = layer.answer(request.map(Body::new)).await;
     let (status, headers, body) = read(response).await;
     assert_eq!((status, body.as_str()), (200, "a /v1/kv/a%2fb?dc=DC2&raw"));
     assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")));

@@ -74,7 +74,7 @@ async fn api(request: Request<Body>) -> Vec<u8> {
     let token = request.headers().get("x-consul-token").map_or("none", |token| token.to_str().unwrap()).to_owned();
     let body = request.into_body().collect().await.unwrap().to_bytes();
     match uri.as_str() {
-        "/v1/kv/large" => vec![b'x'; 20 << 20],
+        "/v1/kv/large?dc=dc2" => vec![b'x'; 20 << 20],
         _ => format!("{uri} {token} {}", String::from_utf8_lossy(&body)).into_bytes(),
     }
 }
@@ -157,10 +157,10 @@ async fn requests_travel_over_mutual_tls() {
         request
     };
     let (status, body) = reach(&forwarder, question).await;
-    assert_eq!((status, body.as_str()), (200, "/v1/kv/a%2fb?raw secret "));
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/a%2fb?dc=dc2&raw secret "));
     let write = || Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"value"))).unwrap();
     let (status, body) = reach(&forwarder, write).await;
-    assert_eq!((status, body.as_str()), (200, "/v1/kv/a none value"));
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/a?dc=dc2 none value"));
     let (status, body) = reach(&forwarder, || get("/v1/kv/large")).await;
     assert_eq!((status, body.len()), (200, 20 << 20));
     let (status, _, body) = ask(&forwarder, "dc3", "/v1/kv/a").await;
@@ -238,7 +238,7 @@ async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opene
     tokio::time::timeout(PATIENCE, found).await.unwrap();
     assert_eq!(road.connected_datacenters(), [dc("dc2")]);
     let (status, body) = reach(&forwarder, || get("/v1/kv/b")).await;
-    assert_eq!((status, body.as_str()), (200, "/v1/kv/b none "));
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/b?dc=dc2 none "));
     leave.send(()).unwrap();
     tokio::time::timeout(PATIENCE, serving).await.unwrap().unwrap().unwrap();
     let gone = async {

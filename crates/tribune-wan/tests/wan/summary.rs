@@ -65,8 +65,8 @@ async fn every_datacenter_tells_how_many_it_has() {
     assert!(!summaries.lacks(&dc("dc3"), "db"), "what was told before the cut is no longer certain");
 
     let layer = DcLayer::new(dc("dc1"), None, Some(summaries), Arc::new(NoAccessControl));
-    let mut request = get("/v1/tribune/services/w%65b/datacenters").map(Body::new);
-    let (status, headers, body) = read(layer.answer_if_remote(&mut request).await.unwrap()).await;
+    let request = get("/v1/tribune/services/w%65b/datacenters").map(Body::new);
+    let (status, headers, body) = read(layer.answer(request).await).await;
     assert_eq!((status, headers["content-type"].to_str().unwrap()), (200, "application/json"));
     let first = r#"[{"Datacenter":"dc1","Passing":1,"Warning":0,"Critical":0,"AgeSeconds":0},"#;
     assert!(body.starts_with(first), "{body}");

@@ -165,8 +165,8 @@ async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
         ("anonymous", 403, vec![]),
         ("nobody's", 403, vec![]),
     ] {
-        let mut request = with_token("/v1/tribune/services/web/datacenters", secret).map(Body::new);
-        let (got, _, body) = read(layer.answer_if_remote(&mut request).await.unwrap()).await;
+        let request = with_token("/v1/tribune/services/web/datacenters", secret).map(Body::new);
+        let (got, _, body) = read(layer.answer(request).await).await;
         let told = ["dc1", "dc2"].into_iter().filter(|name| body.contains(&format!(r#""Datacenter":"{name}""#)));
         assert_eq!((got, told.collect::<Vec<_>>()), (status, datacenters), "{secret}: {body}");
     }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
-use tribune_wan::Uplink;
+use tribune_wan::{ForwardingConfig, Uplink};
 
 use super::cluster_affinity::ClusterAffinity;
 use super::security::NodeSecurity;
@@ -22,7 +22,8 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
     });
-    Uplink::new((own_datacenter, settings.identity.name.clone()), client, discovery, settings.forwarding())
+    let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
+    Uplink::new((own_datacenter, settings.identity.name.clone()), client, discovery, config)
 }
 
 /// Finds the servers of this datacenter among the members of its pool.

@@ -18,7 +18,9 @@ use tribune_net::{
     TlsCredentials, TwoWayTransport,
 };
 use tribune_raft::Replica;
-use tribune_wan::{CatalogCacheConfig, Forwarder, PreparedQueryExecutor, RpcService, ServiceSummaries};
+use tribune_wan::{
+    CatalogCacheConfig, Forwarder, ForwardingConfig, PreparedQueryExecutor, RpcService, ServiceSummaries,
+};
 
 use super::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use super::http_frontend::HttpFrontend;
@@ -89,7 +91,7 @@ impl Federation {
         let discovery = Arc::new(WanDiscovery { pool: pool.clone(), own_datacenter: settings.datacenter.clone() });
         let own_datacenter = settings.datacenter.clone();
         let own = (own_datacenter.clone(), catalog.clone());
-        let forwarder = Forwarder::new(own, Arc::new(transport.clone()), discovery, settings.forwarding());
+        let forwarder = Forwarder::new(own, Arc::new(transport.clone()), discovery, ForwardingConfig::default());
         let summaries = ServiceSummaries::new(own_datacenter.clone(), catalog.clone(), forwarder.clone());
         let query_executor = PreparedQueryExecutor::with_failover(
             own_datacenter.clone(),

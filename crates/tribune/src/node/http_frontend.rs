@@ -14,16 +14,17 @@ use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
 use tracing::debug;
+use tribune_api::headers;
 use tribune_api::query_parameters::routed_path;
 use tribune_client::InProcessAgent;
 use tribune_http::{ForwardedRequestMetrics, HttpService, LeaderlessResponse};
 use tribune_net::{ClientAddress, RequestBody, mark_leaderless};
 use tribune_ui::ReaderAddress;
-use tribune_wan::{DcLayer, Uplink, is_api_path};
+use tribune_wan::{DcLayer, Uplink, accept_origin, is_api_path};
 
 use super::cross_site::CrossSiteGuard;
 use super::request_token::{move_token_to_header, restore_in_redirect};
@@ -183,8 +184,10 @@ impl HttpFrontend {
             debug!(method = %request.method(), path = request.uri().path(), %text, "a request was refused");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
+        record_client_address(request);
         if matches!(self.listener, ListenerKind::Nodes) {
             // They show the tokens of their clients.
+            accept_origin(request);
             let response = active.backend.answer(request).await;
             let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
             return if is_leaderless { mark_leaderless(response) } else { response };
@@ -208,23 +211,38 @@ impl HttpFrontend {
 
 impl Backend {
     async fn answer(&self, request: &mut Request) -> Response {
+        // Forwarding is boxed to keep the future of a local request small.
         match self {
-            Self::Server(datacenters, service) => {
-                if let Some(response) = datacenters.answer_if_remote(request).await {
-                    return response;
-                }
-                service.answer(request).await
+            Self::Server(datacenters, service) if datacenters.is_remote(request) => {
+                let forward = async |request| datacenters.answer(request).await;
+                Box::pin(service.answer_by_forwarding(take(request), forward)).await
             }
-            Self::Client(uplink, service, metrics) => {
-                if is_answered_by_agent(request.uri().path()) && !uplink.is_for_remote(request.uri()) {
-                    return service.answer(request).await;
-                }
+            Self::Client(uplink, service, metrics)
+                if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+            {
                 let (method, uri, begun) = (request.method().clone(), request.uri().clone(), Instant::now());
-                let response = Box::pin(uplink.answer(take(request))).await.into_response();
+                let forward = async |request| uplink.answer(request).await.into_response();
+                let response = Box::pin(service.answer_by_forwarding(take(request), forward)).await;
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
                 response
             }
+            Self::Server(_, service) | Self::Client(_, service, _) => service.answer(request).await,
         }
+    }
+}
+
+/// Puts the address of the connection into `X-Forwarded-For` where the response may depend on it, unless a proxy has
+/// named the client.
+fn record_client_address(request: &mut Request) {
+    if !headers::depends_on_client_address(request.uri().path()) {
+        return;
+    }
+    let named = request.headers().get(headers::FORWARDED_FOR);
+    if named.and_then(|value| headers::parse_forwarded_for(value.as_bytes())).is_none()
+        && let Some(ClientAddress(address)) = request.extensions().get()
+        && let Ok(value) = HeaderValue::from_str(&address.to_canonical().to_string())
+    {
+        request.headers_mut().insert(headers::FORWARDED_FOR, value);
     }
 }
 

@@ -19,6 +19,7 @@ use tribune_core::{DatacenterName, Index, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
+use tribune_wan::write_origin;
 
 use super::server_agent::ServerAgent;
 use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
@@ -203,6 +204,9 @@ fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> 
     *request.method_mut() = call.method;
     *request.uri_mut() = call.path_and_query.parse().map_err(host_error)?;
     *request.headers_mut() = call.headers;
+    // Servers of this datacenter get the request as it is; the forwarder to other datacenters reads the extension.
+    write_origin(request.headers_mut(), &call.origin);
+    request.extensions_mut().insert(call.origin);
     Ok(request)
 }
 

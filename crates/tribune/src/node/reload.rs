@@ -51,7 +51,7 @@ impl RunningNode {
         self.dns_changed.notify_one();
         self.parts.log.set_level(new.logging.level);
         self.parts.watches.replace(new.watches.clone());
-        if old.http != new.http || old.api != new.api {
+        if old.http != new.http || old.api != new.api || old.entry != new.entry {
             self.update_frontend();
         }
         if old.identity.meta != new.identity.meta {

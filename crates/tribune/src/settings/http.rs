@@ -5,18 +5,15 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 use ipnet::IpNet;
+use tribune_api::EntrySettings;
 use tribune_api::GoDuration;
 use tribune_api::session::TTL_MAX;
-use tribune_core::{DatacenterName, NodeName};
-use tribune_http::DatacenterApiConfig;
+use tribune_core::DatacenterName;
+use tribune_http::{CONFIGURED_BYTES_MAX, DatacenterApiConfig};
 use tribune_net::AcceptorLimits;
 
 use super::naming;
 use crate::config::{Config, TextMap};
-
-/// No limit may be set beyond this: a value is sent to every server as a whole, in one call, with what else belongs
-/// to the change.
-const BYTES_MAX: usize = tribune_raft::BODY_BYTES_MAX / 2;
 
 /// The error for a client with more connections than its share.
 const TOO_MANY_CONNECTIONS: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls: close \
@@ -86,14 +83,8 @@ fn check_allowed_hosts(config: &mut Config) -> Vec<String> {
 }
 
 /// How the endpoints of the datacenter answer.
-pub(super) fn resolve_api(config: &mut Config, datacenter: &DatacenterName, node: &NodeName) -> DatacenterApiConfig {
+pub(super) fn resolve_api(config: &mut Config, datacenter: &DatacenterName) -> DatacenterApiConfig {
     let mut api = DatacenterApiConfig::new(datacenter.clone(), 0);
-    api.node = Some(node.clone());
-    config.read("http_config.use_cache", &mut api.use_cache, "whether `?cached` may be answered from the cache");
-    let about = "how old an answer may be to catalog and health reads that name no mode; 0s asks the leader";
-    config.read("discovery_max_stale", &mut api.discovery_max_stale, about);
-    api.discovery_max_stale = api.discovery_max_stale.filter(|stale| !stale.is_zero());
-
     config.read("max_query_time", &mut api.waits.max, "how long blocking queries wait at most");
     api.waits.default = api.waits.default.min(api.waits.max);
     config.read("default_query_time", &mut api.waits.default, "how long blocking queries wait that name no time");
@@ -105,11 +96,6 @@ pub(super) fn resolve_api(config: &mut Config, datacenter: &DatacenterName, node
         config.refuse("default_query_time", &format!("must not be longer than max_query_time, which is {max}"));
     }
 
-    let about = "longest value of a key, in bytes; every server keeps all values in memory";
-    read_bytes_max(config, "limits.kv_max_value_size", &mut api.value_bytes_max, about);
-    let about = "longest body of a transaction, in bytes; never less than `kv_max_value_size`";
-    read_bytes_max(config, "limits.txn_max_req_len", &mut api.txn_bytes_max, about);
-    api.txn_bytes_max = api.txn_bytes_max.max(api.value_bytes_max);
     config.read("session_ttl_min", &mut api.session_ttl_min, "shortest time to live of a session");
     if api.session_ttl_min > TTL_MAX {
         config.refuse("session_ttl_min", "must not be longer than 24h, the longest time to live");
@@ -117,10 +103,26 @@ pub(super) fn resolve_api(config: &mut Config, datacenter: &DatacenterName, node
     api
 }
 
+/// The settings that apply to the requests that enter at this agent, wherever they are handled.
+pub(super) fn resolve_entry(config: &mut Config) -> EntrySettings {
+    let mut entry = EntrySettings::default();
+    config.read("http_config.use_cache", &mut entry.use_cache, "whether `?cached` may be answered from the cache");
+    let about = "how old an answer may be to catalog and health reads that name no mode; 0s asks the leader";
+    config.read("discovery_max_stale", &mut entry.discovery_max_stale, about);
+    entry.discovery_max_stale = entry.discovery_max_stale.filter(|stale| !stale.is_zero());
+
+    let about = "longest value of a key, in bytes; every server keeps all values in memory";
+    read_bytes_max(config, "limits.kv_max_value_size", &mut entry.value_bytes_max, about);
+    let about = "longest body of a transaction, in bytes; never less than `kv_max_value_size`";
+    read_bytes_max(config, "limits.txn_max_req_len", &mut entry.txn_bytes_max, about);
+    entry.txn_bytes_max = entry.txn_bytes_max.max(entry.value_bytes_max);
+    entry
+}
+
 fn read_bytes_max(config: &mut Config, key: &str, bytes: &mut usize, about: &'static str) {
     config.read(key, bytes, about);
-    if *bytes > BYTES_MAX {
-        config.refuse(key, &format!("must be at most {BYTES_MAX}, not {bytes}"));
+    if *bytes > CONFIGURED_BYTES_MAX {
+        config.refuse(key, &format!("must be at most {CONFIGURED_BYTES_MAX}, not {bytes}"));
     }
 }
 
@@ -157,12 +159,12 @@ mod tests {
         let resolve = |text: String| {
             let files = vec![ConfigSource::Fragment(text)];
             let read = Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() });
-            read.map(|(settings, _)| settings.api)
+            read.map(|(settings, _)| settings.entry)
         };
         for key in ["kv_max_value_size", "txn_max_req_len"] {
             let set = |bytes: usize| resolve(format!("node_name = \"one\" limits {{ {key} = {bytes} }}"));
-            assert_eq!(set(BYTES_MAX).unwrap().txn_bytes_max, BYTES_MAX);
-            let refused = set(BYTES_MAX + 1).unwrap_err().to_string();
+            assert_eq!(set(CONFIGURED_BYTES_MAX).unwrap().txn_bytes_max, CONFIGURED_BYTES_MAX);
+            let refused = set(CONFIGURED_BYTES_MAX + 1).unwrap_err().to_string();
             assert!(refused.contains(&format!("limits.{key} must be at most 8388608")), "{refused}");
         }
     }

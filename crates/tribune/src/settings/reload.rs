@@ -12,11 +12,11 @@ impl Settings {
         self.acl.tokens = new.acl.tokens;
         self.http = new.http;
         self.api = new.api;
+        self.entry = new.entry;
         self.dns = new.dns;
         self.named_recursors = new.named_recursors;
         // They hold names that only a start changes.
         self.api.name.clone_from(&self.datacenter);
-        self.api.node = Some(self.identity.name.clone());
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
         self.dns.zone.datacenter.clone_from(&self.datacenter);
         self.dns.zone.node = Some(self.identity.name.folded());

@@ -1,0 +1,56 @@
+//! Requests that entered at another agent: nothing that was made for one origin is reused for another.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use serde_json::json;
+use tribune_api::{EntrySettings, OriginAgent};
+use tribune_core::acl::DefaultPolicy;
+use tribune_core::{DatacenterName, NodeName};
+
+use crate::node::{Answer, TestNode};
+
+async fn get_from(node: &TestNode, (agent, datacenter): (&str, &str), settings: EntrySettings, uri: &str) -> Answer {
+    let (agent, datacenter) = (NodeName::new(agent).unwrap(), DatacenterName::new(datacenter).unwrap());
+    node.ask(Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings })), "").await
+}
+
+#[tokio::test]
+async fn a_repeated_url_is_sorted_for_each_agent() {
+    let node = TestNode::start().await;
+    for (name, place) in [("a", 0), ("b", 1)] {
+        let instance = json!({"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web"}});
+        node.done("/v1/catalog/register", &instance.to_string()).await;
+        let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0, "Height": 0.001});
+        node.done("/v1/coordinate/update", &json!({"Node": name, "Coord": coordinate}).to_string()).await;
+    }
+    // A node of another datacenter is not the node of that name here.
+    for (origin, first) in [(("b", "dc1"), "b"), (("a", "dc1"), "a"), (("b", "dc1"), "b"), (("b", "dc2"), "a")] {
+        let answer = get_from(&node, origin, EntrySettings::default(), "/v1/catalog/service/web?near=_agent").await;
+        assert_eq!(answer.json()[0]["Node"], first, "{origin:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_url_is_read_with_the_settings_of_each_agent() {
+    let node = TestNode::start().await;
+    let plain = EntrySettings::default();
+    let stale = EntrySettings { discovery_max_stale: Some(Duration::from_secs(5)), ..plain };
+    for (settings, mode) in [(stale, "stale"), (plain, "leader"), (stale, "stale"), (plain, "leader")] {
+        let answer = get_from(&node, ("a", "dc1"), settings, "/v1/catalog/nodes").await;
+        assert_eq!(answer.headers["x-consul-effective-consistency"], mode);
+        assert!(!answer.headers.contains_key("x-house"), "a header that is configured on the server");
+    }
+}
+
+#[tokio::test]
+async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
+    let node = TestNode::with_default_policy("dc2", DefaultPolicy::Allow).await;
+    let manager = crate::holes::put_manager(&node, false).await;
+    manager.put("acl/policy", json!({"Name": "p"})).await;
+    assert_eq!(node.others.noted(), ["dc1: PUT /v1/acl/policy?for-primary"]);
+    let returned = manager.put("acl/policy?for-primary", json!({"Name": "p"})).await;
+    assert!(returned.text().ends_with("primary_datacenter must be the same everywhere"), "{}", returned.text());
+    assert!(node.others.noted().is_empty());
+}
