@@ -38,7 +38,7 @@ async fn run_transaction(
             Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response())
         }
         Ok(transaction) => {
-            let failures = find_denials(&context, &transaction).await?;
+            let failures = find_denials(&context, &transaction, read.as_ref().ok()).await?;
             if !failures.is_empty() {
                 return Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response());
             }
@@ -62,22 +62,26 @@ async fn run_transaction(
     }
 }
 
-/// Returns the operations that the caller may not perform. That can depend on the catalog, so a write is denied only on a
-/// confirmed state.
+/// Returns the operations that the caller may not perform. That can depend on the catalog, so a denial is checked again: on a
+/// confirmed state for a write, and at the requested consistency for a read.
 async fn find_denials(
     context: &Authorized<ServerContext>,
     transaction: &Transaction,
+    read: Option<&DatacenterRead>,
 ) -> Result<Vec<TxnFailure>, Error> {
     let state = context.dc.replica.state();
     let denials = denied_operations(&state, transaction, &context.authority);
-    if denials.is_empty() || transaction.is_read_only() {
+    if denials.is_empty() {
         return Ok(denials);
     }
-    let confirmed = context.dc.replica.confirmed_state().await?;
-    Ok(if Arc::ptr_eq(&state, &confirmed) {
+    let current = match read.filter(|_| transaction.is_read_only()) {
+        Some(read) => read.read_state().await?,
+        None => context.dc.replica.confirmed_state().await?,
+    };
+    Ok(if Arc::ptr_eq(&state, &current) {
         denials
     } else {
-        denied_operations(&confirmed, transaction, &context.authority)
+        denied_operations(&current, transaction, &context.authority)
     })
 }
 
