@@ -19,6 +19,7 @@ use super::token::new_token_ids;
 use super::{auth_method, binding_rule, now};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::operator::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -157,7 +158,7 @@ async fn make_token(
 }
 
 /// Removes the token that is shown, if it was made by a login.
-async fn log_out(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn log_out(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let accessor = match &context.authority {
         Authority::Token(token) => token.accessor.as_ref(),
@@ -165,8 +166,12 @@ async fn log_out(context: Authorized<ServerContext>, query: Query) -> Result<Jso
     };
     let accessor = accessor.ok_or_else(unknown)?;
     let state = context.dc.replica.confirmed_state().await?;
-    if state.acl().token(accessor).ok_or_else(unknown)?.auth_method.is_none() {
+    let token = state.acl().token(accessor).ok_or_else(unknown)?;
+    if token.auth_method.is_none() {
         return Err(ApiError::new(403, "Permission denied").into());
+    }
+    if !token.is_local {
+        context.forward_unless_primary(call).await?;
     }
     let command = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Token(accessor.clone())])));
     context.dc.replica.propose(&Authority::Unrestricted, command).await?;
