@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use hickory_proto::op::{Edns, Message, Query};
+use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 
 /// A DNS server on loopback answers within milliseconds; this is for a machine that does much else.
@@ -28,8 +29,18 @@ impl DnsProbe {
 
     /// Asks over UDP with room for long answers.
     pub fn query(&self, name: &str, record_type: RecordType) -> Result<Message> {
-        let mut question = question(name, record_type)?;
+        self.query_with_edns(name, record_type, Edns::new())
+    }
+
+    /// Asks over UDP as a resolver does on behalf of `client`, with the client subnet option.
+    pub fn query_for_client(&self, name: &str, record_type: RecordType, client: Ipv4Addr) -> Result<Message> {
         let mut edns = Edns::new();
+        edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new(client.into(), 32, 0)));
+        self.query_with_edns(name, record_type, edns)
+    }
+
+    fn query_with_edns(&self, name: &str, record_type: RecordType, mut edns: Edns) -> Result<Message> {
+        let mut question = question(name, record_type)?;
         edns.set_max_payload(4096);
         question.set_edns(edns);
         let answer = self.datagram(&question.to_vec()?, ANSWER_LIMIT)?;

@@ -39,5 +39,5 @@ pub use namespace::Network;
 pub use node::{NodeSettings, Ready, TestNode};
 pub use pki::{CertificateAuthority, CertificateFiles};
 pub use program::{Program, end_program};
-pub use scenario::{Scenario, Verdict};
+pub use scenario::{EntryPointMatrix, Scenario};
 pub use wait::{SetOnDrop, eventually};

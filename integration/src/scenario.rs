@@ -19,26 +19,44 @@
 //! [{"Service": {"ID": "web"}}]
 //! ```
 //!
-//! Before the first request `# tribune only:` and `# config:` concern the whole file, later the next step.
-//! `EVENTUALLY` repeats the request until the answer fits. What a body may be is told in `expect`, and how a
-//! request body can hold what a text file cannot in `parse`.
+//! Annotations before the first request concern the whole file, later ones the next step:
+//!
+//! | Annotation | Effect |
+//! |---|---|
+//! | `# config: JSON` | Adds to the configuration of every agent (whole file only). |
+//! | `# tribune only: reason` | Skipped when the program under test is Consul. |
+//! | `# skip if CONDITION: reason` | Skipped at the entry points that meet the condition (see `entry_point`). |
+//!
+//! `EVENTUALLY` repeats a request until the response matches. `STEADILY` repeats it until ten responses in a row match,
+//! for responses that could match by chance. DNS steps are always repeated in that way.
+//!
+//! `${node}` and `${address}` are the name and address of the agent at the entry point. `${run}` differs in each run,
+//! for names that outlive a scenario. `expect` describes the expected bodies, `parse` the request bodies that a text
+//! file cannot hold, and `dns` the DNS steps.
 
+mod access_control;
+mod dns;
+mod entry_point;
 mod expect;
+mod matrix;
 mod parse;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
 
-use crate::http::Request;
-use crate::node::{NodeSettings, TestNode};
+use crate::http::{Request, Response};
+use crate::node::{NodeSettings, TestNode, merge_json};
 use crate::program::Program;
 use crate::wait::eventually;
+use entry_point::{Condition, EntryPoint};
 use expect::Expected;
+pub use matrix::EntryPointMatrix;
 
 /// How long an `EVENTUALLY` may take.
 const EVENTUALLY_LIMIT: Duration = Duration::from_secs(20);
@@ -51,26 +69,18 @@ type Captured = BTreeMap<String, String>;
 pub struct Scenario {
     path: PathBuf,
     configuration: Value,
-    tribune_only: bool,
+    skip_if: Vec<Condition>,
     steps: Vec<Step>,
 }
 
 #[derive(Debug)]
 struct Step {
     line: usize,
-    eventually: bool,
-    tribune_only: bool,
+    /// How many responses in a row must match; `None` for a request that is sent only once.
+    matches_needed: Option<usize>,
+    skip_if: Vec<Condition>,
     request: Request,
     expected: Expected,
-}
-
-/// How a scenario went.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// Every step was as expected.
-    Passed,
-    /// The file is marked as ours only, and the server is Consul.
-    NotForConsul,
 }
 
 impl Scenario {
@@ -97,52 +107,79 @@ impl Scenario {
         self.steps.iter().map(|step| step.request.target.as_str())
     }
 
-    /// Runs all steps against a fresh server; the error says which line was not as expected.
-    pub fn run(&self, program: &Program) -> Result<Verdict> {
-        let consul = program.is_consul();
-        if self.tribune_only && consul {
-            return Ok(Verdict::NotForConsul);
+    /// Whether the file has a `# config:`.
+    pub fn has_configuration(&self) -> bool {
+        self.configuration.as_object().is_some_and(|keys| !keys.is_empty())
+    }
+
+    /// Runs all steps against a fresh server, which has ACLs only if the scenario needs them. The error names the line
+    /// of the step that failed.
+    pub fn run(&self, program: &Program) -> Result<()> {
+        let has_acl = self.skip_if.contains(&Condition::NoAcl);
+        let mut conditions = vec![Condition::Single, Condition::of_acl(has_acl)];
+        conditions.extend(program.is_consul().then_some(Condition::Consul));
+        if conditions.iter().any(|condition| self.skip_if.contains(condition)) {
+            return Ok(());
         }
-        let configuration = self.configuration.clone();
+        let mut configuration = self.configuration.clone();
+        if has_acl {
+            merge_json(&mut configuration, &access_control::configuration());
+        }
         let node =
-            TestNode::start_with(NodeSettings { program: program.clone(), configuration, ..NodeSettings::default() })?;
-        let mut captured = Captured::new();
-        for step in self.steps.iter().filter(|step| !(step.tribune_only && consul)) {
-            step.run(&node, &mut captured).with_context(|| format!("{}:{}", self.path.display(), step.line))?;
+            &TestNode::start_with(NodeSettings { program: program.clone(), configuration, ..NodeSettings::default() })?;
+        if has_acl {
+            access_control::finish_setup(node, [node])?;
         }
-        Ok(Verdict::Passed)
+        let entry = EntryPoint { label: "only server", node, agent: node, name: "scenario".to_owned(), conditions };
+        self.run_at(&entry, |_, _| Ok(()))
+    }
+
+    /// Runs the steps that apply at `entry`, and passes the line and the response of each to `inspect`.
+    fn run_at(&self, entry: &EntryPoint<'_>, mut inspect: impl FnMut(usize, &Response) -> Result<()>) -> Result<()> {
+        static RUNS: AtomicUsize = AtomicUsize::new(0);
+        let mut captured = Captured::from([
+            ("node".to_owned(), entry.name.clone()),
+            ("address".to_owned(), entry.agent.http().ip().to_string()),
+            ("run".to_owned(), RUNS.fetch_add(1, Ordering::Relaxed).to_string()),
+        ]);
+        for step in self.steps.iter().filter(|step| !entry.meets_any(&step.skip_if)) {
+            let outcome = step.run(entry, &mut captured).and_then(|response| inspect(step.line, &response));
+            outcome.with_context(|| format!("{}:{}", self.path.display(), step.line))?;
+        }
+        Ok(())
     }
 }
 
 impl Step {
-    fn run(&self, node: &TestNode, captured: &mut Captured) -> Result<()> {
-        if !self.eventually {
-            return self.once(node, captured);
-        }
-        let mut last = Ok(());
-        let done = eventually("the expected answer", EVENTUALLY_LIMIT, || {
-            last = self.once(node, captured);
+    fn run(&self, entry: &EntryPoint<'_>, captured: &mut Captured) -> Result<Response> {
+        let Some(needed) = self.matches_needed else { return self.once(entry, captured) };
+        let mut last = Err(anyhow!("the request was never sent"));
+        // After a timeout `last` holds the mismatch, which is the more useful error.
+        let _ = eventually("the expected response", EVENTUALLY_LIMIT, || {
+            last = self
+                .once(entry, captured)
+                .and_then(|first| (1..needed).try_fold(first, |_, _| self.once(entry, captured)));
             Ok(last.is_ok())
         });
-        done.or(last)
+        last
     }
 
-    fn once(&self, node: &TestNode, captured: &mut Captured) -> Result<()> {
-        let request = Request {
-            target: fill(&self.request.target, captured)?,
-            body: match String::from_utf8(self.request.body.clone()) {
-                Ok(text) => fill(&text, captured)?.into_bytes(),
-                Err(not_text) => not_text.into_bytes(),
-            },
-            ..self.request.clone()
+    fn once(&self, entry: &EntryPoint<'_>, captured: &mut Captured) -> Result<Response> {
+        let Request { method, target, headers, body } = &self.request;
+        let target = fill(target, captured)?;
+        let headers = headers.iter().map(|(name, value)| Ok((name.clone(), fill(value, captured)?)));
+        let headers = headers.collect::<Result<_>>()?;
+        let body = match std::str::from_utf8(body) {
+            Ok(text) => fill(text, captured)?.into_bytes(),
+            Err(_) => body.clone(),
         };
-        let answer = request.send(node.http())?;
+        let answer = entry.send(Request { method: method.clone(), target: target.clone(), headers, body })?;
         self.expected.check(&answer, captured).with_context(|| {
             let head: String = answer.headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
-            let Request { method, target, .. } = &request;
             let text: String = answer.text().chars().take(4000).collect();
             format!("{method} {target} was answered\n{}\n{head}\n{text}\n", answer.status)
-        })
+        })?;
+        Ok(answer)
     }
 }
 

@@ -3,9 +3,9 @@
 //! A body is one of: nothing (anything goes), `<empty>`, `<text> exactly this`, `<contains> this`, `<lacks> this`,
 //! `<exact> {"byte":"for byte"}`, `<exact with newline> {"byte":"for byte"}`, or JSON. In JSON, keys that are not
 //! listed may be there; lists have exactly the listed elements in that order, unless they begin with `"<any order>"`
-//! (the same elements in any order) or `"<includes>"` (these among others). A string may be `<any>`, `<number>`,
-//! `<string>`, `<uuid>`, `<absent>`, `<like PART>`, `<above NAME>`; `<number as NAME>` and `<string as NAME>` capture.
-//! Header values take the same placeholders.
+//! (the same elements in any order), `"<includes>"` (these among others) or `"<starts with>"`. A string may be `<any>`,
+//! `<number>`, `<string>`, `<uuid>`, `<absent>`, `<like PART>`, `<above NAME>`; `<number as NAME>` and
+//! `<string as NAME>` capture. Header values take the same placeholders.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -80,7 +80,8 @@ impl Expected {
                 Ok(())
             }
             Body::Lacks(part) => {
-                ensure!(!text.contains(part), "the body contains {part:?}");
+                let part = fill(part, captured)?;
+                ensure!(!text.contains(&part), "the body contains {part:?}");
                 Ok(())
             }
             Body::Json(expected) => {
@@ -127,6 +128,9 @@ fn matches(pattern: &Value, value: &Value, captured: &mut Captured) -> Result<()
 fn list(patterns: &[Value], values: &[Value], captured: &mut Captured) -> Result<()> {
     let (mode, rest) = match patterns.split_first() {
         Some((Value::String(mode), rest)) if mode == "<any order>" || mode == "<includes>" => (mode.as_str(), rest),
+        Some((Value::String(mode), rest)) if mode == "<starts with>" => {
+            return list(rest, &values[..rest.len().min(values.len())], captured);
+        }
         _ => ("", patterns),
     };
     if mode != "<includes>" {

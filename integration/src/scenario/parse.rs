@@ -9,12 +9,16 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
+use super::entry_point::Condition;
 use super::expect::Expected;
-use super::{Scenario, Step};
+use super::{Scenario, Step, dns};
 use crate::http::Request;
 
-const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "BREW"];
+const METHODS: [&str; 9] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "PATCH", "BREW", dns::METHOD];
 const EVENTUALLY: &str = "EVENTUALLY ";
+const STEADILY: &str = "STEADILY ";
+/// How many responses in a row must match for `STEADILY`.
+const STEADY_MATCHES: usize = 10;
 
 /// Reads one file.
 pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
@@ -26,7 +30,7 @@ pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
     let mut scenario = Scenario {
         path: path.to_owned(),
         configuration: Value::Object(serde_json::Map::new()),
-        tribune_only: false,
+        skip_if: Vec::new(),
         steps: Vec::new(),
     };
     // What stands directly above the first request, without a blank line between, belongs to that step.
@@ -35,26 +39,36 @@ pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
         if let Some(json) = line.strip_prefix("# config: ") {
             scenario.configuration = serde_json::from_str(json).context("config is not JSON")?;
         }
-        scenario.tribune_only |= line.starts_with("# tribune only: ");
+        scenario.skip_if.extend(skip_condition(line)?);
     }
     for (index, start) in starts.iter().enumerate() {
         let end = starts.get(index + 1).copied().unwrap_or(lines.len());
         let from = if index == 0 { head } else { starts[index - 1] };
         let marks = lines[from..*start].iter().rev().take_while(|(_, line)| line.starts_with('#'));
-        let tribune_only = marks.into_iter().any(|(_, line)| line.starts_with("# tribune only: "));
+        let skip_if = marks.filter_map(|(_, line)| skip_condition(line).transpose()).collect::<Result<_>>()?;
         let number = lines[*start].0;
-        let step = step(&lines[*start..end], tribune_only).with_context(|| format!("line {number}"))?;
+        let step = step(&lines[*start..end], skip_if).with_context(|| format!("line {number}"))?;
         scenario.steps.push(step);
     }
     Ok(scenario)
 }
 
+/// The condition of a `# tribune only:` or `# skip if` annotation, if the line is one.
+fn skip_condition(line: &str) -> Result<Option<Condition>> {
+    if line.starts_with("# tribune only: ") {
+        return Ok(Some(Condition::Consul));
+    }
+    let Some(rest) = line.strip_prefix("# skip if ") else { return Ok(None) };
+    let (word, _reason) = rest.split_once(": ").with_context(|| format!("`{line}` gives no reason"))?;
+    Condition::parse(word).map(Some).with_context(|| format!("unknown condition `{word}`"))
+}
+
 fn method(line: &str) -> Option<(&str, &str)> {
-    let line = line.strip_prefix(EVENTUALLY).unwrap_or(line);
+    let line = line.strip_prefix(EVENTUALLY).or_else(|| line.strip_prefix(STEADILY)).unwrap_or(line);
     line.split_once(' ').filter(|(method, _)| METHODS.contains(method))
 }
 
-fn step(lines: &[(usize, &str)], tribune_only: bool) -> Result<Step> {
+fn step(lines: &[(usize, &str)], skip_if: Vec<Condition>) -> Result<Step> {
     let (line, first) = lines[0];
     let (method, target) = method(first).context("not a request line")?;
     let cut = lines.iter().position(|(_, line)| *line == "----").context("a step without `----`")?;
@@ -72,12 +86,14 @@ fn step(lines: &[(usize, &str)], tribune_only: bool) -> Result<Step> {
         .map(|(_, line)| *line)
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .collect();
-    let eventually = first.starts_with(EVENTUALLY);
-    Ok(Step { line, eventually, tribune_only, request, expected: expected(&rest)? })
+    let is_steady = first.starts_with(STEADILY) || method == dns::METHOD;
+    let matches_needed = is_steady.then_some(STEADY_MATCHES).or(first.starts_with(EVENTUALLY).then_some(1));
+    Ok(Step { line, matches_needed, skip_if, request, expected: expected(&rest)? })
 }
 
 fn expected(lines: &[&str]) -> Result<Expected> {
-    let status = lines.first().context("no status after `----`")?.parse().context("not a status")?;
+    let status = lines.first().context("no status after `----`")?;
+    let status = status.parse().ok().or_else(|| dns::parse_response_code(status)).context("not a status")?;
     let headers: Vec<_> = lines[1..]
         .iter()
         .map_while(|line| header(line))

@@ -19,6 +19,7 @@ mod damage;
 mod dead_instances;
 mod deployment;
 mod disk;
+mod entry_points;
 mod failover;
 mod federation;
 mod field_policies;

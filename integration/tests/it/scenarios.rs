@@ -13,15 +13,19 @@ use tribune_integration::{Program, Scenario};
 /// Servers that run at once: they mostly wait for elections and timers.
 const AT_ONCE: usize = 4;
 
-#[test]
-fn every_scenario_is_answered_as_written() {
-    let program = Program::under_test();
+/// The scenarios that `TRIBUNE_SCENARIO` selects.
+pub(crate) fn selected_scenarios() -> Vec<Scenario> {
     let part = std::env::var("TRIBUNE_SCENARIO").unwrap_or_default();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let mut scenarios = Scenario::all(&folder).unwrap();
     scenarios.retain(|scenario| scenario.path().to_string_lossy().contains(&part));
     assert!(!scenarios.is_empty(), "no scenario has {part:?} in its path");
+    scenarios
+}
 
+#[test]
+fn every_scenario_is_answered_as_written() {
+    let (program, scenarios) = (Program::under_test(), selected_scenarios());
     let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     thread::scope(|scope| {
         for _ in 0..AT_ONCE {

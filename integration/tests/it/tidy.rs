@@ -80,8 +80,8 @@ const ENDPOINTS: [&str; 48] = [
     "session-renew",
     "txn",
 ];
-/// Scenario folders about what all endpoints have in common.
-const SHARED: &str = "transport";
+/// Scenario folders that are not about one HTTP endpoint.
+const SHARED: [&str; 3] = ["transport", "permissions", "dns"];
 
 #[test]
 fn crates_use_only_what_is_below_them() {
@@ -167,7 +167,7 @@ fn every_endpoint_has_scenarios_and_every_folder_an_endpoint() {
         let asked = scenario
             .targets()
             .any(|target| target.strip_prefix("/v1/").is_some_and(|path| path.replace('/', "-").starts_with(name)));
-        assert!(asked || name == SHARED, "{} never asks its endpoint", scenario.path().display());
+        assert!(asked || SHARED.contains(&name), "{} never asks its endpoint", scenario.path().display());
     }
 }
 

@@ -1,0 +1,37 @@
+//! Every scenario through every entry point, with and without ACLs. `TRIBUNE_SCENARIO=part/of/path` runs only some.
+
+use tribune_integration::{EntryPointMatrix, Program};
+
+use crate::scenarios::selected_scenarios;
+
+/// Runs the scenarios that have a `# config:` in one deployment, or all others in another.
+fn check(has_configuration: bool, has_acl: bool) {
+    let mut scenarios = selected_scenarios();
+    scenarios.retain(|scenario| scenario.has_configuration() == has_configuration);
+    if scenarios.is_empty() {
+        return;
+    }
+    let matrix = EntryPointMatrix::start(&Program::under_test(), &scenarios, has_acl).unwrap();
+    let failures: Vec<_> = scenarios.iter().flat_map(|scenario| matrix.run(scenario).unwrap()).collect();
+    assert!(failures.is_empty(), "{} runs failed:\n\n{}", failures.len(), failures.join("\n\n"));
+}
+
+#[test]
+fn default_configuration() {
+    check(false, false);
+}
+
+#[test]
+fn default_configuration_with_acls() {
+    check(false, true);
+}
+
+#[test]
+fn custom_configuration() {
+    check(true, false);
+}
+
+#[test]
+fn custom_configuration_with_acls() {
+    check(true, true);
+}

@@ -1,0 +1,86 @@
+//! Requests through a client agent act for that agent, whichever server answers.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use hickory_proto::rr::RecordType;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tribune_integration::{Client, DnsProbe, Program, Request, TestCluster, eventually};
+
+use crate::LIMIT;
+
+fn sessions(cluster: &TestCluster, agent: usize) -> Vec<Value> {
+    let response = cluster.send_until_ok(agent, &Request::new("GET", "/v1/session/list")).unwrap();
+    response.json().unwrap().as_array().unwrap().clone()
+}
+
+#[test]
+fn a_lock_outlives_a_server_and_ends_with_its_agent() {
+    let mut cluster = TestCluster::start(3, 1).unwrap();
+    let (agent, (leader, followers)) = (cluster.clients().start, cluster.roles().unwrap());
+    let (address, log) = (format!("-http-addr={}", cluster.http(agent)), cluster.node(agent).folder().join("lock.log"));
+    // The child ends at the latest when the agent's folder is removed.
+    let marker = cluster.node(agent).folder().join("held");
+    let script = format!("touch {0}; while [ -e {0} ]; do sleep 1; done", marker.display());
+    let arguments = ["lock", &address, "jobs", &script];
+    let _holder = Client::start(&Program::under_test().path().unwrap(), &arguments, &log).unwrap();
+    eventually("the lock is held", LIMIT, || Ok(marker.exists())).unwrap();
+    let held = sessions(&cluster, leader);
+    assert_eq!(held[0]["Node"], cluster.name(agent));
+
+    cluster.node(followers[0]).signal(Signal::SIGTERM).unwrap();
+    cluster.node_mut(followers[0]).wait_end().unwrap();
+    let stopped = cluster.name(followers[0]);
+    eventually("the server has failed", LIMIT, || Ok(!cluster.passing_nodes()?.contains(&stopped))).unwrap();
+    assert_eq!(sessions(&cluster, leader), held);
+
+    // Without a TTL, only the failure of its node ends a session.
+    cluster.send_until_ok(agent, &Request::new("PUT", "/v1/session/create")).unwrap();
+    cluster.kill(agent).unwrap();
+    eventually("the agent's sessions have ended", LIMIT, || Ok(sessions(&cluster, leader).is_empty())).unwrap();
+}
+
+#[test]
+fn each_agent_gets_its_own_instance_first() {
+    let cluster = TestCluster::start(3, 1).unwrap();
+    let agents = cluster.servers().chain(cluster.clients());
+    for agent in agents.clone() {
+        cluster.node(agent).put("/v1/agent/service/register", &json!({"Name": "web"})).unwrap();
+    }
+    let query = json!({"Name": "near", "Service": {"Service": "web", "Near": "_agent"}});
+    cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(query.to_string())).unwrap();
+    for agent in agents {
+        let resolve = || DnsProbe::new(cluster.node(agent).dns()).query("near.query.consul.", RecordType::A);
+        eventually("DNS has all instances", LIMIT, || Ok(resolve()?.answers.len() == 4)).unwrap();
+        for _ in 0..30 {
+            let result = cluster.node(agent).json("/v1/query/near/execute").unwrap();
+            assert_eq!(result["Nodes"][0]["Node"]["Node"], cluster.name(agent));
+            assert_eq!(resolve().unwrap().answers[0].data.ip_addr(), Some(cluster.http(agent).ip()));
+        }
+    }
+}
+
+#[test]
+fn a_client_cannot_forge_the_origin() {
+    let cluster = TestCluster::start(1, 1).unwrap();
+    for (agent, other) in [(0, 1), (1, 0)] {
+        let origin = json!({"node": cluster.name(other), "datacenter": "dc1", "settings": {}});
+        let create = Request::new("PUT", "/v1/session/create").header("X-Tribune-Origin", &origin.to_string());
+        let id = cluster.send_until_ok(agent, &create).unwrap().json().unwrap()["ID"].clone();
+        let session = sessions(&cluster, 0).into_iter().find(|session| session["ID"] == id).unwrap();
+        assert_eq!(session["Node"], cluster.name(agent));
+    }
+}
+
+#[test]
+fn an_event_stream_passes_through_a_client_agent() {
+    let cluster = TestCluster::start(1, 1).unwrap();
+    let mut stream = TcpStream::connect(cluster.http(1)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    let request = "GET /v1/tribune/history HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream, */*\r\n\r\n";
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+}
