@@ -78,9 +78,7 @@ impl LeaseClock {
     /// Converts a real duration that ends now to the duration that this clock has measured.
     pub(crate) fn measure(&self, elapsed: std::time::Duration) -> std::time::Duration {
         #[cfg(feature = "testing")]
-        if let Some(suspended_at) = *self.suspended_at.lock() {
-            return elapsed.saturating_sub(suspended_at.elapsed());
-        }
+        let elapsed = self.suspended_at.lock().map_or(elapsed, |at| elapsed.saturating_sub(at.elapsed()));
         elapsed
     }
 

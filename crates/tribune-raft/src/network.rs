@@ -28,8 +28,8 @@ use crate::codec::{self, CodecError, EntryRecord};
 use crate::config::{Config, ServerInfo};
 use crate::lost_logs::LostLogs;
 use crate::quorum_check::QuorumCheck;
-use crate::snapshot::SnapshotLocation;
 use crate::snapshot::outgoing::OutgoingSnapshot;
+use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::telemetry::raft_calls::ReplicationMetrics;
 use crate::transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 use crate::types::{ServerNode, Snapshot, TypeConfig};
@@ -148,6 +148,24 @@ pub(crate) struct NetworkClientFactory {
 }
 
 impl NetworkClientFactory {
+    pub(crate) fn new(
+        config: &Config,
+        client: RaftClient,
+        snapshots: &SnapshotStore,
+        visible_index: VisibleIndex,
+        offload: BlockingPool,
+    ) -> Self {
+        Self {
+            client,
+            append_timeout_min: config.election_timeout_min,
+            quorum_check: Arc::new(QuorumCheck::new(config)),
+            lost_logs: Arc::default(),
+            visible_index,
+            offload,
+            snapshot_location: snapshots.location().clone(),
+        }
+    }
+
     pub(crate) fn new_network_client(&self, target: u64, node: &ServerNode, append: RaftMethod) -> NetworkClient {
         // The server begins anew.
         self.lost_logs.to_replace.lock().remove(&target);

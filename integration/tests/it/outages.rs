@@ -122,8 +122,7 @@ pub(crate) fn assert_no_request_fails(cluster: &TestCluster, fault: impl FnOnce(
 }
 
 fn pause_all_servers(count: usize) {
-    // With shorter timeouts the servers sometimes elect on resuming, which may leave the outcome of a write unknown.
-    let federation = start_secured(vec![Member::new("dc1", count, 1)], &json!({"raft_multiplier": 10}));
+    let federation = start_secured(vec![Member::new("dc1", count, 1)], &json!({}));
     let cluster = federation.dc(0);
     assert_no_request_fails(cluster, || {
         cluster.servers().try_for_each(|server| cluster.pause(server)).unwrap();
@@ -140,6 +139,18 @@ fn no_request_fails_while_the_only_server_pauses() {
 #[test]
 fn no_request_fails_while_three_servers_pause() {
     pause_all_servers(3);
+}
+
+#[test]
+fn no_request_fails_while_the_leader_pauses_and_is_replaced() {
+    let federation = start_secured(vec![Member::new("dc1", 3, 1)], &json!({}));
+    let cluster = federation.dc(0);
+    assert_no_request_fails(cluster, || {
+        let leader = cluster.wait_leader().unwrap();
+        cluster.pause(leader).unwrap();
+        thread::sleep(PAUSE);
+        cluster.resume(leader).unwrap();
+    });
 }
 
 #[test]

@@ -34,7 +34,6 @@ use crate::history_feed::{self, HistoryFeed};
 use crate::leader_contact::LeaderContact;
 use crate::log::{LogDatabase, LogOptions, LogStore, tail};
 use crate::network::{NetworkClientFactory, RaftClient};
-use crate::quorum_check::QuorumCheck;
 use crate::read_index_batcher::ReadIndexBatcher;
 use crate::runtime::random_number;
 use crate::service_clients::ServiceClients;
@@ -88,15 +87,8 @@ impl Replica {
         let id = consensus_id(&config.server.id);
         let identity = Arc::new(ClusterIdentity::new(&config, notes));
         let client = RaftClient::new(&config, identity.clone());
-        let network = NetworkClientFactory {
-            client: client.clone(),
-            append_timeout_min: config.election_timeout_min,
-            quorum_check: Arc::new(QuorumCheck::new(&config)),
-            lost_logs: Arc::default(),
-            visible_index: machine.visible_index.clone(),
-            offload,
-            snapshot_location: snapshots.location().clone(),
-        };
+        let network =
+            NetworkClientFactory::new(&config, client.clone(), &snapshots, machine.visible_index.clone(), offload);
         let recovery = LogRecovery::new(&config, &log);
         let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
         network.quorum_check.set_metrics(raft.metrics());

@@ -122,7 +122,8 @@ impl ServerAgent {
     async fn announce_log_recovery(&self) {
         let mut stages = self.replica.watch_log_recovery();
         loop {
-            let awaited = match *stages.borrow_and_update() {
+            let stage = *stages.borrow_and_update();
+            let awaited = match stage {
                 LogRecoveryStage::Complete => None,
                 LogRecoveryStage::AwaitingLog => Some(membership::AWAITS_LOG.to_owned()),
                 LogRecoveryStage::AwaitingVoters => Some(membership::AWAITS_VOTERS.to_owned()),
