@@ -200,7 +200,8 @@ mod tests {
         assert!(!reaches(&network, 0, 1) && !reaches(&network, 2, 0) && reaches(&network, 1, 2));
         network.heal().unwrap();
         network.lose(0, 1, 30).unwrap();
-        assert!(reaches(&network, 1, 0) || reaches(&network, 1, 0), "too much is lost");
+        // Each attempt fails with a probability of at most 0.3, so all 20 fail less than once in 10^10 runs.
+        assert!((0..20).any(|_| reaches(&network, 1, 0)), "30% packet loss blocked every connection attempt");
     }
 
     #[test]
