@@ -10,7 +10,7 @@ use metrics::Counter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use tribune_core::{CallError, DatacenterName};
-use tribune_net::{BalancedRequest, Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport};
+use tribune_net::{BalancedRequest, Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport, RequestKind};
 
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, ForwardedRequest, HoldPolicy};
@@ -65,10 +65,16 @@ impl ServerTransport {
                 // The server has a timeout of its own for the other datacenter, and says when that has expired.
                 contact_timeout += CONTACT_TIMEOUT;
             }
+            let sent = Instant::now();
             let error = match self.balancer.send(&servers, request, contact_timeout).await {
                 Err(error @ CallError::NotSent(_)) => error,
-                sent => return sent,
+                result => return result,
             };
+            // A blocking query that was open again has met another outage.
+            let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() < wait);
+            if has_time_left && sent.elapsed() > contact_timeout {
+                first_failure = None;
+            }
             let until = self.hold_deadline(hold, *first_failure.get_or_insert_with(Instant::now));
             let (Some(until), Ok(_permit)) = (until, self.hold_permits.try_acquire()) else { return Err(error) };
             let reachable = async {

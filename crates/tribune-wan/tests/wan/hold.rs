@@ -22,10 +22,13 @@ fn agent_of(servers: usize) -> (World, Uplink) {
         world.put("dc1", &number.to_string(), move |request: Request<Bytes>| {
             let rpc = rpc.clone();
             async move {
-                match request.uri().path().starts_with("/rpc/") {
-                    true => rpc.answer_call(request.map(Full::new)).await,
-                    false => answer("done"),
+                if request.uri().path().starts_with("/rpc/") {
+                    return rpc.answer_call(request.map(Full::new)).await;
                 }
+                if request.uri().path() == "/v1/kv/blocks" {
+                    sleep(Duration::from_secs(60)).await;
+                }
+                answer("done")
             }
         });
     }
@@ -67,6 +70,20 @@ async fn requests_outlast_an_outage_shorter_than_the_hold_timeout() {
         assert_eq!(statuses, (200, 200, 200, ()), "{servers} {link:?}");
         assert_eq!(world.sent().iter().filter(|sent| sent.uri == "/v1/kv/written").count(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_is_held_in_every_outage() {
+    let (world, uplink) = agent_of(1);
+    let outages = async {
+        for _ in 0..2 {
+            world.link("dc1", Link::Cut);
+            sleep(Duration::from_secs(6)).await;
+            world.link("dc1", UP);
+            sleep(Duration::from_secs(20)).await;
+        }
+    };
+    assert_eq!(tokio::join!(status(&uplink, get("/v1/kv/blocks?index=7&wait=5m")), outages).0, 200);
 }
 
 #[tokio::test(start_paused = true)]
