@@ -34,6 +34,9 @@ use crate::target::NodeCall;
 /// An entry that was not confirmed for longer than this is stale: the other side does not answer.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
 
+/// How long a client waits for instances sorted by its address before it gets them unsorted.
+const CLIENT_SLICE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Limits of the catalog cache.
 #[derive(Debug, Clone)]
 pub struct CatalogCacheConfig {
@@ -126,6 +129,10 @@ impl SliceKey {
         shared.query.as_ref().filter(|query| query.service.near == NEAR_CLIENT)?;
         Some(Self { subject: SliceSubject::Query(name.clone(), origin.clone()), ..self.clone() })
     }
+
+    fn is_shared(&self) -> bool {
+        !matches!(self.subject, SliceSubject::Query(_, QueryOrigin { client: Some(_), .. }))
+    }
 }
 
 /// A cache of slices. Clones are cheap and share everything; dropping the last one ends the tasks that follow entries.
@@ -166,11 +173,12 @@ impl SliceTable {
         }
     }
 
-    /// Evicts the slices that are unused for longest until there is room.
+    /// Evicts the least recently used slices until there is room. Slices of single clients go first: a client chooses
+    /// its address, and must not be able to evict what the others need during an outage.
     fn make_room(&mut self) {
         while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
-            let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.last_use).map(|(key, _)| key.clone());
-            let Some(oldest) = oldest else { break };
+            let oldest = self.entries.iter().min_by_key(|(key, entry)| (key.is_shared(), entry.last_use));
+            let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { break };
             self.remove(&oldest);
         }
     }
@@ -306,10 +314,11 @@ impl RemoteLookup for CatalogCache {
             return Ok(FoundRecords { datacenter, state: Arc::default(), authority, query: None });
         };
         let shared = self.get(key.clone()).await?;
-        match key.for_client(&shared, origin) {
+        let Some(own) = key.for_client(&shared, origin) else { return Ok(shared) };
+        match tokio::time::timeout(CLIENT_SLICE_TIMEOUT, self.get(own)).await {
+            Ok(Ok(sorted)) => Ok(sorted),
             // Without the client's own slice the instances are still right, only not sorted.
-            Some(own) => Ok(self.get(own).await.unwrap_or(shared)),
-            None => Ok(shared),
+            _ => Ok(shared),
         }
     }
 }
@@ -441,4 +450,30 @@ async fn request_query(
 pub(crate) fn state_from_records(records: Vec<SnapshotRecord>) -> Result<Arc<State>, CallError> {
     let state = State::from_records(records).map(Arc::new);
     state.map_err(|error| CallError::Refused(format!("another node sent an invalid slice: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slices_of_single_clients_do_not_evict_shared_ones() {
+        let config = CatalogCacheConfig { entries_max: 3, ..CatalogCacheConfig::default() };
+        let mut table = SliceTable { config, entries: HashMap::new(), bytes: 0 };
+        let (datacenter, authority) = (DatacenterName::new("dc1").unwrap(), Authority::anonymous());
+        let shared = SliceKey::of_topic(&datacenter, &Topic::Nodes, &authority);
+        let of_client = |last: u8| {
+            let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };
+            SliceKey { subject: SliceSubject::Query(FoldedName::new("near"), origin), ..shared.clone() }
+        };
+        let records = FoundRecords { datacenter, state: Arc::default(), authority, query: None };
+        let mut now = Instant::now();
+        for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
+            let slice = CatalogSlice { index: Index(1), records: records.clone(), version: None, bytes: 0 };
+            now += Duration::from_millis(1);
+            table.insert(key, slice, tokio::spawn(async {}).abort_handle(), now);
+        }
+        assert!(table.peek(&shared, now).is_some());
+        assert!(table.peek(&of_client(9), now).is_some() && table.peek(&of_client(0), now).is_none());
+    }
 }
