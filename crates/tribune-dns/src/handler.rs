@@ -17,7 +17,7 @@ use tribune_core::dns::{
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords, ReadConsistency, State, Timestamp, Topic};
 
-use self::aliases::resolvable_names;
+use self::aliases::{is_required, resolvable_names};
 use crate::cache::{DnsAnswerCache, DnsCacheKey};
 use crate::config::{Config, LiveDnsConfig};
 use crate::convert::{DnsQuery, UnreadableQuery, unreadable_request};
@@ -352,7 +352,7 @@ impl DnsHandler {
                     return self.render_reply(&deferred, &EncodedDraft::from(&draft));
                 }
                 DeferredOutcome::Failed => {
-                    return self.render_reply(&deferred, &deferred.lookup.fallback_answer());
+                    return self.render_reply(&deferred, &deferred.lookup.fallback_answer(&deferred.config.zone));
                 }
                 DeferredOutcome::Recurse(lookup) => {
                     deferred.lookup = *lookup;
@@ -419,7 +419,8 @@ impl DnsHandler {
         let mut plan = resolve_from_slice(question, state.view(authority), zone);
         if let (DnsResolution::UnknownAddress(_), Some(address)) = (&plan, reverse_address(question)) {
             // The slice has all nodes, but the address may be that of an instance.
-            match timeout(ADDRESS_LOOKUP_TIMEOUT, self.sources.catalog.read_address(address, authority)).await {
+            let limit = if deferred.recurses { ADDRESS_LOOKUP_TIMEOUT } else { DEFERRED_QUERY_TIMEOUT };
+            match timeout(limit, self.sources.catalog.read_address(address, authority)).await {
                 Ok(Ok(state)) => plan = resolve_from_slice(question, state.view(authority), zone),
                 // Reverse lookups of foreign addresses must keep working without servers.
                 _ if deferred.recurses => {}
@@ -471,9 +472,11 @@ impl DeferredLookup {
     }
 
     /// The answer when the others do not answer.
-    fn fallback_answer(&self) -> EncodedDraft {
+    fn fallback_answer(&self, zone: &Zone) -> EncodedDraft {
         match self {
-            Self::ResolveNames { draft, .. } => EncodedDraft::from(draft),
+            Self::ResolveNames { draft, names, kind } if !names.iter().any(|name| is_required(name, *kind, zone)) => {
+                EncodedDraft::from(draft)
+            }
             _ => EncodedDraft::from_code(ResponseCode::ServFail),
         }
     }

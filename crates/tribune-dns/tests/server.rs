@@ -517,6 +517,27 @@ async fn other_datacenters_are_asked_and_answered_for() {
     server.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alias_to_an_unreachable_datacenter_is_a_failure() {
+    let server = Server::start_with(config(), Arc::new(Elsewhere));
+    for (number, datacenter) in [(2, "dc2"), (3, "dc3"), (4, "dc4")] {
+        server.catalog.register(&format!("to-{datacenter}"), number, &format!("far.service.{datacenter}.consul"));
+    }
+    server
+        .client(|client| {
+            let ask = |name, kind| {
+                let response = client.udp(&question(name, kind));
+                (code(&response), response.answers.len())
+            };
+            assert_eq!(ask("to-dc2.service.consul.", RecordType::A), (ResponseCode::NoError, 2));
+            assert_eq!(ask("to-dc3.service.consul.", RecordType::A), (ResponseCode::ServFail, 0));
+            assert_eq!(ask("to-dc3.service.consul.", RecordType::SRV), (ResponseCode::NoError, 1));
+            assert_eq!(ask("to-dc4.service.consul.", RecordType::A), (ResponseCode::NoError, 1));
+        })
+        .await;
+    server.stop().await;
+}
+
 /// What the caches of all workers may take, with what the allocator and the sockets add.
 const GROWTH_BYTES_MAX: usize = 96 << 20;
 
