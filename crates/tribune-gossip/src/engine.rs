@@ -460,8 +460,8 @@ impl GossipEngine {
     fn publish_members(&mut self, now: Instant) {
         self.published = now;
         self.dirty = false;
-        self.publish_suspicions();
         let VisibleMembers { conflicts, other_clusters: strangers, .. } = self.store_visible_members();
+        self.publish_suspicions();
         self.shared.changes.send_modify(|count| *count += 1);
         for conflict in conflicts {
             if let Some(more) = self.conflict_throttle.admit((), now) {

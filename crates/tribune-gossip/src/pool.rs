@@ -248,7 +248,8 @@ impl GossipPool {
         self.shared.changes.subscribe()
     }
 
-    /// The suspected members. A change of these alone is not signaled.
+    /// The suspected members. A change of these alone is not signaled. Read them before the members, so that a suspect
+    /// that fails between the two calls is not missed.
     pub fn suspicions(&self) -> Arc<Suspicions> {
         self.shared.suspicions.load_full()
     }

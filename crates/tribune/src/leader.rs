@@ -142,8 +142,9 @@ impl LeaderLoop {
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
         loop {
             changes.borrow_and_update();
+            let suspicions = self.pool.suspicions();
             let gossiped = self.certified_servers.trusted_members();
-            let guard = self.autopilot.mass_failure_guard.update(&gossiped, &self.pool.suspicions(), Instant::now());
+            let guard = self.autopilot.mass_failure_guard.update(&gossiped, &suspicions, Instant::now());
             let mut members = self.catalog_members(&gossiped);
             let unknown_nodes = self.judge_unknown_nodes(&mut quorum, &members, &guard);
             let state = self.replica.state();

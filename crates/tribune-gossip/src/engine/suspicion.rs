@@ -129,7 +129,11 @@ impl GossipEngine {
         self.foca.iter_members().filter(|member| member.state() == State::Suspect).map(|member| *member.id())
     }
 
+    /// Does nothing while changes of members are unpublished: a suspect that has failed must be in one of the two lists.
     pub(super) fn publish_suspicions(&self) {
+        if self.dirty {
+            return;
+        }
         let names = self.suspected_peers().map(|peer| self.member_name(peer.key)).collect();
         self.shared.suspicions.store(Arc::new(Suspicions { names, is_incomplete: self.sweep.is_running() }));
     }
