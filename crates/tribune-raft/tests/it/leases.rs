@@ -114,26 +114,25 @@ async fn a_discarded_write_that_is_committed_after_all_is_not_sent_again() {
     let network = cluster.network.clone();
     network.partition_network(&[&id(old), &id(holder)], &[&id(second), &id(third), &id(fourth)]);
     let replica = cluster.get(old).clone();
+    let term = replica.cluster().term;
     let write = try_propose(&replica, put_key("k", "once"));
     let elections = async {
-        // The second leader reaches only the old one with its first entry, and then fails.
-        sleep(Duration::from_millis(100)).await;
+        // Only `second` can win. Its links are cut while the votes travel, so its first entry reaches only the old leader.
+        network.cut_link(&id(third), &id(fourth));
         network.set_delay(Duration::from_millis(20)..Duration::from_millis(20));
-        let is_leader = |number: &usize| cluster.get(*number).cluster().is_leader;
-        until("a second leader", || [second, third, fourth].iter().any(is_leader)).await;
-        let short_lived = [second, third, fourth].into_iter().find(is_leader).unwrap();
-        let rest: Vec<_> = [second, third, fourth].into_iter().filter(|number| *number != short_lived).collect();
-        rest.iter().for_each(|other| network.cut_link(&id(short_lived), &id(*other)));
-        network.cut_link(&id(rest[0]), &id(rest[1]));
+        until("the votes", || [third, fourth].iter().all(|voter| cluster.get(*voter).cluster().term > term)).await;
+        network.partition_network(&[&id(second)], &[&id(third), &id(fourth)]);
         network.cut_link(&id(old), &id(holder));
-        network.restore_link(&id(old), &id(short_lived));
-        sleep(Duration::from_millis(1000)).await;
-        cluster.kill(short_lived).await;
-        rest.iter().for_each(|other| network.restore_link(&id(holder), &id(*other)));
-        cluster.leader_among(&[holder, rest[0], rest[1]]).await;
+        network.restore_link(&id(old), &id(second));
+        until("the second leader", || replica.cluster().leader.is_some_and(|leader| leader.id == id(second))).await;
+        sleep(Duration::from_millis(300)).await;
+        cluster.kill(second).await;
+        [third, fourth].iter().for_each(|other| network.restore_link(&id(holder), &id(*other)));
+        cluster.leader_among(&[holder, third, fourth]).await;
         network.clear_faults();
     };
     let (outcome, ()) = tokio::join!(write, elections);
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
+    assert_eq!(propose(cluster.get(holder), put_key("k", "once")).await, CommandOutcome::Unchanged);
     cluster.end().await;
 }

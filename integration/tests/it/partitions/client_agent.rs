@@ -62,8 +62,7 @@ fn no_request_fails_while_all_packets_to_the_servers_are_lost() {
 fn waits_leave_a_server_that_lost_its_leader() {
     let Some(network) = Network::create(REMOTE + 1) else { return };
     let remote = Member { hosts: vec![network.hosts()[REMOTE].clone()], ..Member::new("dc2", 1, 0) };
-    let performance = json!({"raft_multiplier": 5, "rpc_hold_timeout": "3s"});
-    let federation = start_secured(vec![first_datacenter(&network), remote], &performance);
+    let federation = start_secured(vec![first_datacenter(&network), remote], &json!({"raft_multiplier": 5}));
     let cluster = federation.dc(0);
     let (leader, followers) = cluster.roles().unwrap();
     let (isolated, majority) = (followers[0], [leader, followers[1]]);
