@@ -2,6 +2,7 @@
 //! written, the tallies of services, what a token allows, and a ping. Bodies are msgpack.
 
 mod acl_copy;
+mod call_kind;
 mod slice_changes;
 
 use std::collections::VecDeque;
@@ -38,6 +39,7 @@ use crate::response_fetcher::DatacenterTransport;
 use crate::target::{NodeCall, RequestTarget};
 
 pub use acl_copy::{AclCopyRequest, AclUpdate};
+pub(crate) use call_kind::call_kind;
 
 /// Longest answer, in bytes; a slice beyond it is refused rather than cut.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
@@ -558,27 +560,6 @@ fn watched_topic(topic: &Topic, state: &State, caller: &Authority) -> Topic {
         Topic::Node(key) if state.view(caller).node(key.as_str()).is_none() => Topic::Nodes,
         topic => topic.clone(),
     }
-}
-
-/// The kind of a forwarded call, with how long it may wait.
-pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
-    let wait_ms = match call {
-        NodeCall::Slice => {
-            decode_message::<SliceRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
-        }
-        NodeCall::Summary => {
-            decode_message::<SummaryRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
-        }
-        NodeCall::Query => {
-            decode_message::<PreparedQueryRequest>(body).ok().filter(|it| it.known.is_some()).map(|it| it.wait_ms)
-        }
-        NodeCall::AclCopy => {
-            return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
-        }
-        NodeCall::Ping | NodeCall::Authorize => None,
-        NodeCall::Propose => return RequestKind::Write,
-    };
-    wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))
 }
 
 /// An answer, marked when it is that there is no leader.
