@@ -138,8 +138,9 @@ impl DatacenterContext {
         let consistency = self.required_consistency(read_options);
         let state = self.replica.read_after_wait(consistency, until, wait).await?;
         // `max_stale` may have been exceeded during the wait.
-        if consistency == ReadConsistency::Stale && self.required_consistency(read_options) != consistency {
-            return Ok(self.replica.read(ReadConsistency::Default).await?);
+        let required = self.required_consistency(read_options);
+        if consistency == ReadConsistency::Stale && required != consistency {
+            return Ok(self.replica.read(required).await?);
         }
         Ok(state)
     }
