@@ -170,7 +170,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 /// The simulation finds what it is there to find.
 #[test]
-fn planted_faults_are_found() {
+fn the_simulation_finds_planted_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
         return;
     }
