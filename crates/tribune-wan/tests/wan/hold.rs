@@ -76,12 +76,12 @@ async fn requests_outlast_an_outage_shorter_than_the_hold_timeout() {
 async fn a_blocking_query_is_held_in_every_outage() {
     let (world, uplink) = agent_of(1);
     let outages = async {
-        for _ in 0..2 {
-            world.link("dc1", Link::Cut);
-            sleep(Duration::from_secs(6)).await;
-            world.link("dc1", UP);
-            sleep(Duration::from_secs(20)).await;
-        }
+        world.link("dc1", Link::Cut);
+        sleep(Duration::from_secs(3)).await;
+        // The query is sent on a connection that breaks a minute later.
+        world.link("dc1", Link::OneWay);
+        sleep(Duration::from_secs(20)).await;
+        world.link("dc1", UP);
     };
     assert_eq!(tokio::join!(status(&uplink, get("/v1/kv/blocks?index=7&wait=5m")), outages).0, 200);
 }
