@@ -115,7 +115,7 @@ impl DatacenterRead {
     ) -> BoxFuture<'_, Result<Response, Error>> {
         let (query, render) = self.complete(query, render);
         Box::pin(async move {
-            // The URL of a blocking query hardly comes again, and `_agent` is another node for each origin.
+            // The URL of a blocking query is rarely repeated, and `_agent` is a different node for each origin.
             let is_repeatable = self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT);
             let planned = is_repeatable.then(|| (query.clone(), Arc::clone(&render)));
             let shared = self.answer(self.read_state().await?, query, render).await?;

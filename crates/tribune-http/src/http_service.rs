@@ -62,7 +62,7 @@ impl HttpService {
         Self { routes, own, response_headers, authorizer, agent_authorizer, pool, plans }
     }
 
-    /// Has clients authorized before a request is handled. An agent's own endpoints have an authorizer of their own.
+    /// Enables access control. The agent's own endpoints use `agent_authorizer`, and all others use `authorizer`.
     #[must_use]
     pub fn with_access_control(self, authorizer: Arc<dyn Authorizer>, agent_authorizer: Arc<dyn Authorizer>) -> Self {
         Self { authorizer, agent_authorizer, ..self }

@@ -115,7 +115,7 @@ impl AgentState {
         }
     }
 
-    /// Has a command written by the one whose token it is. If that is denied, the agent's own token still removes
+    /// Proposes a command with the token that registered it. If that is denied, the agent's own token still removes
     /// registrations and reports failing checks.
     async fn propose_with_token(&self, sync: &SyncCommand) -> Result<CommandOutcome, CallError> {
         let denied = match self.propose(&sync.command, &sync.token).await {

@@ -81,7 +81,7 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// Whether so many more records may be read. Only what is behind an alias is limited.
+    /// Whether `records` more records may be read. Only lookups through an alias are limited.
     fn may_read(self, records: usize) -> bool {
         self.depth == 0 || self.budget.is_some_and(|budget| budget.try_spend(records))
     }

@@ -82,7 +82,7 @@ impl Catalog for Replica {
 }
 
 /// Whether an agent may write these checks without a token for their services: it may write their node, and they only get
-/// worse. The state is current, because the denial has just been decided by a default read.
+/// worse. The denial has just been confirmed by a quorum, but the check is not repeated when the write is applied.
 fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
     state.view(&Authority::Unrestricted).node(failing.node.name.as_str()).is_some_and(|node| {
         failing.checks.iter().all(|check| node.is_degraded_by(check))

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::TrackedTransport;
 use crate::call::discovery::{DiscoveredEndpoint, NodeEndpoint};
 
-/// Time between two pings. It equals the HTTP/2 keep-alive interval, whose pings these replace on an idle connection.
+/// Time between two pings.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The servers that hold blocking queries. Dropping it ends their tasks.

@@ -187,7 +187,7 @@ fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut V
 }
 
 async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> Result<T, String> {
-    // On the heap, for nine of them are waited for at once.
+    // Boxed, because nine of these futures are awaited together.
     match timeout(ANSWER_TIMEOUT, Box::pin(client.query(&question))).await {
         Ok(Ok(answer)) => Ok(answer.value),
         Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
