@@ -29,13 +29,7 @@ impl HttpServer {
             .max_headers(limits.header_fields_max)
             .max_buf_size(limits.header_bytes_max)
             .half_close(false);
-        let mut http2 = http2::Builder::new(StreamExecutor { stall_max: limits.answer_stall_max });
-        http2
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(limits.http2_streams_max)
-            .initial_connection_window_size(limits.http2_window)
-            .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))
-            .keep_alive_interval(limits.keep_alive_interval);
+        let http2 = http2_builder(StreamExecutor { stall_max: limits.answer_stall_max }, limits);
         Self { http1, http2, is_long_poll }
     }
 
@@ -75,4 +69,19 @@ impl HttpServer {
         }
         connection.await
     }
+}
+
+/// Returns the settings for the server side of an HTTP/2 connection, whichever side opened it.
+pub(crate) fn http2_builder<E>(executor: E, limits: &AcceptorLimits) -> http2::Builder<E> {
+    let mut builder = http2::Builder::new(executor);
+    builder
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(limits.http2_streams_max)
+        // A server that resumes after a pause reads many requests together with their cancellations. With the default
+        // of 20, h2 takes that for a rapid reset attack and closes the connection, which fails the writes on it.
+        .max_pending_accept_reset_streams(usize::try_from(limits.http2_streams_max).unwrap_or(usize::MAX))
+        .initial_connection_window_size(limits.http2_window)
+        .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))
+        .keep_alive_interval(limits.keep_alive_interval);
+    builder
 }

@@ -46,7 +46,8 @@ pub struct AcceptorLimits {
     pub header_fields_max: usize,
     /// How long requests in flight may go on after the stop.
     pub stop_grace: Duration,
-    /// Requests at a time on one HTTP/2 connection.
+    /// Concurrent requests on one HTTP/2 connection. As many more may be cancelled before the server has read them;
+    /// beyond that the connection is closed.
     pub http2_streams_max: u32,
     /// Bytes that all requests of an HTTP/2 connection together may be ahead of their readers.
     pub http2_window: u32,

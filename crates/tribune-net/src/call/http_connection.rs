@@ -33,6 +33,11 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Bytes in the header of an answer.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
+/// Frames that may arrive for cancelled requests before h2 closes the connection. It counts them over the connection's
+/// whole life, so hedged reads and cancelled blocking queries would eventually reach its default of 1,024. The limit
+/// bounds the resets that are queued for a peer that does not read.
+const LATE_FRAMES_MAX: usize = 128 * 1024;
+
 /// How long closing a connection without requests may take.
 const GOAWAY_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -205,6 +210,7 @@ pub(crate) async fn open_http2(
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(HEADER_BYTES_MAX)
+        .max_local_error_reset_streams(LATE_FRAMES_MAX)
         .keep_alive_interval(keep_alive.interval)
         .keep_alive_timeout(keep_alive.timeout)
         .keep_alive_while_idle(true);

@@ -11,8 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::uri::{Authority, Scheme};
 use http::{Request, Response};
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 use tribune_core::CallError;
 
@@ -24,6 +23,7 @@ use super::remote_body::RemoteBody;
 use super::transport::TwoWayTransport;
 use crate::connection_activity::ConnectionActivity;
 use crate::connection_service::{ClientAddress, ConnectionService, RequestHandler, SharedHandler};
+use crate::http_server::http2_builder;
 use crate::identity::{self, PeerIdentity};
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
@@ -102,12 +102,8 @@ impl ReverseTunnel {
     /// that an acceptor takes do.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
         let (tasks, limits) = (ConnectionTasks::default(), AcceptorLimits::for_nodes());
-        let mut builder = http2::Builder::new(tasks.executor());
-        builder
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(limits.http2_streams_max)
-            .keep_alive_interval(self.keep_alive.interval)
-            .keep_alive_timeout(self.keep_alive.timeout);
+        let mut builder = http2_builder(tasks.executor(), &limits);
+        builder.keep_alive_interval(self.keep_alive.interval).keep_alive_timeout(self.keep_alive.timeout);
         let service = ConnectionService {
             handler: SharedHandler::new(service),
             client: ClientAddress(self.address),

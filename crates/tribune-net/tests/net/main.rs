@@ -8,6 +8,7 @@ mod lanes;
 mod node;
 mod pki;
 
+mod cancellation;
 mod certificates;
 mod datacenter_rules;
 mod dialer;
