@@ -21,8 +21,9 @@ use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant as _, RaftMetrics, ServerState};
-use tokio::sync::{Semaphore, watch};
+use openraft::errors::Fatal;
+use openraft::{Instant as _, RaftMetrics, RaftState, ServerState};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 use tribune_core::{Authority, FoldedName, Index, State, Timestamp, Topic};
 use tribune_history::History;
@@ -327,6 +328,17 @@ impl Replica {
     pub(crate) fn stopped_error(&self) -> Error {
         let reason = self.stop_reason(&self.0.metrics.borrow_watched());
         Error::Stopped(reason.unwrap_or_else(|| "it was shut down".to_owned()))
+    }
+
+    /// Reads openraft's current state. Unlike `Raft::with_raft_state`, it logs no error when the caller is cancelled,
+    /// which happens whenever a request times out.
+    async fn read_raft_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Result<T, Fatal<TypeConfig>> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.raft.external_request(move |state| drop(sender.send(read(state)))).await?;
+        receiver.await.map_err(|_| Fatal::Stopped)
     }
 
     /// Whether this server is the only voter of its datacenter.

@@ -42,7 +42,7 @@ impl Replica {
     /// Whom this server follows, and up to where it knows the log to be committed. Asked of consensus itself: its metrics
     /// may be older than a vote that is given already.
     pub(super) async fn current_vote(&self) -> Result<(VoteRecord, u64), Fatal<TypeConfig>> {
-        let current = self.0.raft.with_raft_state(|state| {
+        let current = self.read_raft_state(|state| {
             let committed = state.local_committed().map_or(0, |last| last.index);
             (VoteRecord::from(state.vote_ref()), committed)
         });

@@ -283,7 +283,7 @@ impl Replica {
     /// its metrics may not show the end of the refill yet.
     async fn other_voters(&self) -> Option<BTreeMap<u64, ServerInfo>> {
         let own = self.0.id;
-        let voters = self.0.raft.with_raft_state(move |state| {
+        let voters = self.read_raft_state(move |state| {
             let memberships = [state.membership_state.committed(), state.membership_state.effective()];
             let others = memberships.into_iter().flat_map(|it| it.voter_ids().map(move |id| (id, it)));
             others.filter(|(id, _)| *id != own).map(|(id, it)| Some((id, it.get_node(&id)?.server_info()?))).collect()

@@ -244,7 +244,7 @@ impl Replica {
         if self.0.applied_term.clone().wait_for(|applied| *applied > term).await.is_err() {
             return false;
         }
-        let is_replaced = self.0.raft.with_raft_state(move |state| {
+        let is_replaced = self.read_raft_state(move |state| {
             let is_purged = state.log_ids.purged().is_some_and(|purged| purged.index >= discarded.index);
             !is_purged && state.log_ids.get(discarded.index) != Some(discarded)
         });

@@ -221,13 +221,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_after_an_orderly_stop_logs_no_error() {
+    async fn cancelled_reads_and_reads_after_an_orderly_stop_log_no_error() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let writer = Arc::new(log.reopen().unwrap());
         let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(writer).finish());
         // With one subscriber alone, what another thread comes by first is taken for what nobody logs.
         let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let replica = start_alone().await;
+        assert!(replica.current_vote().now_or_never().is_none());
+        replica.current_vote().await.unwrap();
         replica.shutdown().await;
         for consistency in [ReadConsistency::Default, ReadConsistency::Consistent] {
             assert!(matches!(replica.read(consistency).await, Err(Error::Stopped(_))));

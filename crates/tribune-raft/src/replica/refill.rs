@@ -123,7 +123,7 @@ impl Replica {
 
     /// Returns the last and the last committed log id, if this server is still the leader with this vote.
     async fn log_bounds_as_leader(&self, vote: Vote) -> Result<(LogId, Option<LogId>), RefillError> {
-        let bounds = self.0.raft.with_raft_state(move |state| {
+        let bounds = self.read_raft_state(move |state| {
             let leads = state.server_state.is_leader() && *state.vote_ref() == vote;
             Some((*state.log_ids.last().filter(|_| leads)?, state.local_committed().copied()))
         });
