@@ -20,14 +20,14 @@ use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, HOLD_TIMEOU
 /// Most requests that are held at a time. Further ones fail at once, which bounds memory during an outage.
 const HELD_REQUESTS_MAX: usize = 16_384;
 /// Least time between two attempts, for a server that answers pings but no requests.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Sends requests to any server of our own datacenter, which forwards those for others.
 pub(crate) struct ServerTransport {
     pub(crate) own: DatacenterName,
     balancer: Balancer,
     discovery: Arc<dyn EndpointDiscovery>,
-    hold_timeout: Duration,
+    pub(crate) hold_timeout: Duration,
     hold_permits: Semaphore,
     requests: Counter,
 }

@@ -88,7 +88,7 @@ impl Uplink {
 
     /// What tells the rights of clients of this agent, by what the servers say.
     pub fn authorizer(&self, config: UplinkAuthorizerConfig) -> UplinkAuthorizer {
-        UplinkAuthorizer::new(self.transport.clone(), self.transport.own.clone(), config)
+        UplinkAuthorizer::new(self.transport.clone(), config)
     }
 
     /// When anything last came from a server; `None` when nothing ever did.

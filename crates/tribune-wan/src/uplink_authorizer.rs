@@ -6,7 +6,8 @@
 //!                     ─▶ nobody does     ─▶ down_policy
 //! ```
 //!
-//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused.
+//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
+//! leader.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,16 +16,14 @@ use async_trait::async_trait;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
-use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, DatacenterName, LogThrottle, Timestamp, TokenAuthority,
-};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority};
 
 use crate::forwarded_request::{ForwardedRequest, HoldPolicy, RequestKind};
-use crate::response_fetcher::DatacenterTransport;
-use crate::rpc::{AuthorizeResponse, CallErrorMessage, encode_message, send_call};
+use crate::rpc::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
+use crate::server_transport::{RETRY_PAUSE, ServerTransport};
 use crate::target::NodeCall;
 
 /// How many tokens are kept. An agent has a few clients, but anybody may show it made-up tokens; those are not kept.
@@ -86,9 +85,10 @@ pub struct UplinkAuthorizer {
 
 /// What the servers have said.
 struct ServerTokens {
-    transport: Arc<dyn DatacenterTransport>,
-    datacenter: DatacenterName,
+    transport: Arc<ServerTransport>,
     known: Cache<TokenSecret, KnownAuthority>,
+    /// Since when every response has been that there is no leader.
+    leaderless_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Clone)]
@@ -105,11 +105,29 @@ impl KnownAuthority {
 }
 
 impl ServerTokens {
+    /// Resolves a token, and retries during an election: a server needs a leader to decide on a token that it does not
+    /// have. Retries end once there has been no leader for the hold timeout, so a long outage holds no more requests.
+    async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
+        let started = Instant::now();
+        loop {
+            let result = self.ask(secret, hold).await;
+            if !matches!(&result, Err(AuthorizeError::Call(error)) if *error == leaderless_error()) {
+                *self.leaderless_since.lock() = None;
+                return result;
+            }
+            let since = started.min(*self.leaderless_since.lock().get_or_insert(started));
+            if hold == HoldPolicy::Never || since.elapsed() >= self.transport.hold_timeout {
+                return result;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
     async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let (bearer, asked) = (Authority::Bearer(secret.clone()), Instant::now());
         let body = encode_message(&()).map_err(CallError::from)?;
         let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
-        let answer = send_call(&*self.transport, &self.datacenter, ForwardedRequest { hold, ..call }).await;
+        let answer = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
         let (answer, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
             answer.map_err(|error| CallError::NotSent(error.to_string()))?;
         let authority = answer.map_err(CallError::from)?.into_authority(secret);
@@ -122,12 +140,9 @@ impl ServerTokens {
 }
 
 impl UplinkAuthorizer {
-    pub(crate) fn new(
-        transport: Arc<dyn DatacenterTransport>,
-        datacenter: DatacenterName,
-        config: UplinkAuthorizerConfig,
-    ) -> Self {
-        let servers = Arc::new(ServerTokens { transport, datacenter, known: Cache::new(TOKENS_MAX) });
+    pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
+        let servers =
+            Arc::new(ServerTokens { transport, known: Cache::new(TOKENS_MAX), leaderless_since: Mutex::default() });
         Self {
             servers,
             config,
@@ -198,7 +213,7 @@ impl Authorizer for UplinkAuthorizer {
         let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
         let has_fallback = extends_cache && self.servers.known.contains_key(secret);
         let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
-        let why = match self.servers.ask(secret, hold).await {
+        let why = match self.servers.resolve(secret, hold).await {
             Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
             decided => return decided,
         };

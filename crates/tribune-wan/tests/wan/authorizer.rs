@@ -9,7 +9,7 @@ use http::Request;
 use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
-use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority};
 use tribune_wan::{DownPolicy, ForwardingConfig, RpcService, Uplink, UplinkAuthorizer, UplinkAuthorizerConfig};
 
 use crate::world::{Link, Shelf, World, dc};
@@ -40,9 +40,40 @@ impl Authorizer for Server {
     }
 }
 
+/// A server that has no leader until this time, and therefore cannot tell whether any token exists.
+struct Electing(Instant);
+
+#[async_trait]
+impl Authorizer for Electing {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(DefaultPolicy::Deny)
+    }
+
+    fn at_hand(&self, _: &TokenSecret) -> Option<Authority> {
+        None
+    }
+
+    async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        if Instant::now() < self.0 {
+            return Err(CallError::NotSent("No cluster leader".to_owned()).into());
+        }
+        Err(AuthorizeError::UnknownToken)
+    }
+}
+
 fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Server, UplinkAuthorizer) {
-    let (world, server) = (World::default(), Server(Arc::new(Mutex::new(Some(AccessLevel::Write)))));
-    let rpc = RpcService::new(Arc::new(server.clone()), dc("dc1"), Arc::new(Shelf::default()), None);
+    let server = Server(Arc::new(Mutex::new(Some(AccessLevel::Write))));
+    let (world, authorizer) = agent_of(Arc::new(server.clone()), down_policy, default_policy);
+    (world, server, authorizer)
+}
+
+fn agent_of(
+    server: Arc<dyn Authorizer>,
+    down_policy: DownPolicy,
+    default_policy: DefaultPolicy,
+) -> (World, UplinkAuthorizer) {
+    let world = World::default();
+    let rpc = RpcService::new(server, dc("dc1"), Arc::new(Shelf::default()), None);
     world.put("dc1", "a", move |request: Request<Bytes>| {
         let rpc = rpc.clone();
         async move { rpc.answer_call(request.map(Full::new)).await }
@@ -50,7 +81,7 @@ fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Serv
     let (roads, roster) = (world.roads("dc1"), world.roster("dc1"));
     let uplink = Uplink::new((dc("dc1"), NodeName::new("n").unwrap()), roads, roster, ForwardingConfig::default());
     let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
-    (world, server, uplink.authorizer(config))
+    (world, uplink.authorizer(config))
 }
 
 /// Whether the bearer may write `web`.
@@ -123,4 +154,21 @@ async fn a_new_token_is_resolved_after_a_pause() {
         world.link("dc1", Link::Up(Duration::ZERO));
     };
     assert_eq!(tokio::join!(ask(&authorizer, "known"), heal).0, Ok(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn down_policy_does_not_apply_during_an_election() {
+    let server = Electing(Instant::now() + Duration::from_secs(5));
+    let (_world, authorizer) = agent_of(Arc::new(server), DownPolicy::Allow, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "made-up").await, Err(AuthorizeError::UnknownToken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_are_held_only_at_the_start_of_a_long_time_without_a_leader() {
+    let server = Electing(Instant::now() + Duration::from_secs(60));
+    let (world, authorizer) = agent_of(Arc::new(server), DownPolicy::Deny, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "first").await, Ok(false));
+    let sent = world.sent().len();
+    assert!(sent > 1, "the first token was not retried");
+    assert_eq!((ask(&authorizer, "second").await, world.sent().len()), (Ok(false), sent + 1));
 }
