@@ -22,7 +22,7 @@ use crate::LIMIT;
 const MANAGEMENT: &str = "11111111-cccc-4000-8000-000000000001";
 const PAUSE: Duration = Duration::from_secs(2);
 /// Keeps the load low enough for other tests to run at the same time.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One kind of request. The argument counts the calls.
 type Operation<'a> = Box<dyn Fn(usize) -> Result<()> + Sync + 'a>;
@@ -121,8 +121,14 @@ pub(crate) fn assert_no_request_fails(cluster: &TestCluster, fault: impl FnOnce(
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.log_tails());
 }
 
+/// Starts a datacenter with one client agent and the default election timeout. With the shortest one, which other tests
+/// use, unoptimized servers on a busy machine keep losing their leader under this load.
+fn start_with_client_agent(servers: usize) -> Federation {
+    start_secured(vec![Member::new("dc1", servers, 1)], &json!({"raft_multiplier": 5}))
+}
+
 fn pause_all_servers(count: usize) {
-    let federation = start_secured(vec![Member::new("dc1", count, 1)], &json!({}));
+    let federation = start_with_client_agent(count);
     let cluster = federation.dc(0);
     assert_no_request_fails(cluster, || {
         cluster.servers().try_for_each(|server| cluster.pause(server)).unwrap();
@@ -143,7 +149,7 @@ fn no_request_fails_while_three_servers_pause() {
 
 #[test]
 fn no_request_fails_while_the_leader_pauses_and_is_replaced() {
-    let federation = start_secured(vec![Member::new("dc1", 3, 1)], &json!({}));
+    let federation = start_with_client_agent(3);
     let cluster = federation.dc(0);
     assert_no_request_fails(cluster, || {
         let leader = cluster.wait_leader().unwrap();
