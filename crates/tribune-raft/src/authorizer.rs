@@ -11,7 +11,7 @@ use moka::sync::Cache;
 use tokio::time::{Instant, timeout};
 use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
-use tribune_core::{Authority, AuthorizeError, Authorizer, Index, State, Timestamp, TokenAuthority, Topic};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, Index, State, Timestamp, TokenAuthority, Topic};
 
 use crate::error::Error;
 use crate::refusal_counter::RefusalCounter;
@@ -53,16 +53,17 @@ impl ReplicaAuthorizer {
         Self { first_token, ..self }
     }
 
-    /// The state as soon as the first token was made, or as it is when nothing changes until the deadline.
-    async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Arc<State> {
+    /// Returns the state once the first token has been created, or an error that callers may retry at the deadline.
+    async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Result<Arc<State>, CallError> {
         while state.acl().bootstrapped() == Index(0) {
             let seen = state.index_of(&Topic::Acl);
             state = self.replica.changed(&Topic::Acl, seen, deadline).await;
             if state.index_of(&Topic::Acl) == seen {
-                break;
+                let reason = "the leader has not created the token in acl.tokens.initial_management yet";
+                return Err(CallError::NotSent(reason.to_owned()));
             }
         }
-        state
+        Ok(state)
     }
 
     fn look_up(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
@@ -124,7 +125,7 @@ impl Authorizer for ReplicaAuthorizer {
         let state = asked.unwrap_or_else(|_| Err(Error::NoLeader(DECISION_TIMEOUT)));
         let mut state = state.map_err(|error| AuthorizeError::Call(error.into()))?;
         if self.first_token.as_ref() == Some(secret) {
-            state = self.wait_for_first_token(state, deadline).await;
+            state = self.wait_for_first_token(state, deadline).await?;
         }
         self.look_up(&state, secret).ok_or(AuthorizeError::UnknownToken)
     }

@@ -52,6 +52,10 @@ fn operations(cluster: &TestCluster) -> Vec<Operation<'_>> {
     let renew = format!("/v1/session/renew/{session}");
     client.put("/v1/kv/read", &json!(1)).unwrap();
     let index = client.get("/v1/kv/read").unwrap().header("x-consul-index").unwrap().to_owned();
+    // An agent that has resolved its DNS token before the leader created it tries again after `token_ttl`.
+    let look_up =
+        move |name: &str| anyhow::Ok(DnsProbe::new(client.dns()).query(name, RecordType::A)?.metadata.response_code);
+    eventually("DNS has its token", LIMIT, || Ok(look_up("consul.service.consul.")? == ResponseCode::NoError)).unwrap();
     let call = move |method, target: &str| send(agent, &Request::new(method, target)).map(drop);
     vec![
         Box::new(move |_| call("GET", "/v1/kv/read")),
@@ -80,8 +84,8 @@ fn operations(cluster: &TestCluster) -> Vec<Operation<'_>> {
             Ok(())
         }),
         Box::new(move |count| {
-            let answer = DnsProbe::new(client.dns()).query(&format!("new-{count}.service.consul."), RecordType::A)?;
-            ensure!(answer.metadata.response_code == ResponseCode::NXDomain, "DNS: {}", answer.metadata.response_code);
+            let code = look_up(&format!("new-{count}.service.consul."))?;
+            ensure!(code == ResponseCode::NXDomain, "DNS: {code}");
             Ok(())
         }),
     ]

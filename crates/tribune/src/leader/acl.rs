@@ -178,7 +178,7 @@ pub(crate) async fn remove_bootstrap_reset(data_dir: &Path) {
 mod tests {
     use tribune_core::acl::{DefaultPolicy, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY};
     use tribune_core::state::AccessScope;
-    use tribune_core::{Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
+    use tribune_core::{AuthorizeError, Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
     use tribune_raft::{Config, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
 
     use super::*;
@@ -242,7 +242,9 @@ mod tests {
         let (first, other) = (TokenSecret::new("first"), TokenSecret::new("other"));
         let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
         let authorizer = ReplicaAuthorizer::new(replica.clone(), scope).expect_first_token(Some(first.clone()));
-        assert!(authorizer.authorize(&other).await.is_err());
+        assert_eq!(authorizer.authorize(&other).await, Err(AuthorizeError::UnknownToken));
+        let too_early = authorizer.authorize(&first).await;
+        assert!(matches!(too_early, Err(AuthorizeError::Call(_))), "{too_early:?}");
         let mut asked = std::pin::pin!(authorizer.authorize(&first));
         let at_once = tokio::time::timeout(Duration::from_millis(100), &mut asked).await;
         assert!(at_once.is_err(), "answered before there is a token");
