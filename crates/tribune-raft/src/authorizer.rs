@@ -53,13 +53,14 @@ impl ReplicaAuthorizer {
         Self { first_token, ..self }
     }
 
-    /// Returns the state once the first token has been created, or an error that callers may retry at the deadline.
+    /// Returns the state once the first token has been created. Fails with a retryable error if the deadline passes first.
     async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Result<Arc<State>, CallError> {
         while state.acl().bootstrapped() == Index(0) {
             let seen = state.index_of(&Topic::Acl);
             state = self.replica.changed(&Topic::Acl, seen, deadline).await;
             if state.index_of(&Topic::Acl) == seen {
-                let reason = "the leader has not created the token in acl.tokens.initial_management yet";
+                let reason = "the leader has not created the token in acl.tokens.initial_management yet: retry, \
+                              and if this persists, set that token on every server";
                 return Err(CallError::NotSent(reason.to_owned()));
             }
         }
