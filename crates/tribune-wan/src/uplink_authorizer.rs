@@ -106,7 +106,8 @@ impl KnownAuthority {
 
 impl ServerTokens {
     /// Resolves a token, and retries during an election: a server needs a leader to decide on a token that it does not
-    /// have. Retries end once there has been no leader for the hold timeout, so a long outage holds no more requests.
+    /// have. A request is retried for at most the hold timeout, and not at all once every response for that long has
+    /// been that there is no leader.
     async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let started = Instant::now();
         loop {

@@ -52,7 +52,7 @@ fn operations(cluster: &TestCluster) -> Vec<Operation<'_>> {
     let renew = format!("/v1/session/renew/{session}");
     client.put("/v1/kv/read", &json!(1)).unwrap();
     let index = client.get("/v1/kv/read").unwrap().header("x-consul-index").unwrap().to_owned();
-    // An agent that has resolved its DNS token before the leader created it tries again after `token_ttl`.
+    // The agent resolves its DNS token in the background, which may finish after the cluster has formed.
     let look_up =
         move |name: &str| anyhow::Ok(DnsProbe::new(client.dns()).query(name, RecordType::A)?.metadata.response_code);
     eventually("DNS has its token", LIMIT, || Ok(look_up("consul.service.consul.")? == ResponseCode::NoError)).unwrap();

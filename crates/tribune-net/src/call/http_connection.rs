@@ -34,7 +34,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
 /// Frames that may arrive for cancelled requests before h2 closes the connection. It counts them over the connection's
-/// whole life, so hedged reads and cancelled blocking queries would eventually reach its default of 1,024. The limit
+/// whole life, so hedged reads and cancelled blocking queries could eventually reach its default of 1,024. The limit
 /// bounds the resets that are queued for a peer that does not read.
 const LATE_FRAMES_MAX: usize = 128 * 1024;
 
