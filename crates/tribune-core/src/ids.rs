@@ -35,8 +35,12 @@ pub struct FoldedName(SmolStr);
 impl FoldedName {
     /// Folds any text. Cheap for text that is lower case already and at most 23 bytes long.
     pub fn new(text: &str) -> Self {
-        let lower = |byte: u8| byte.is_ascii() && !byte.is_ascii_uppercase();
-        if text.bytes().all(lower) { Self(SmolStr::new(text)) } else { Self(SmolStr::from(text.to_lowercase())) }
+        if Self::is_plain(text) { Self(SmolStr::new(text)) } else { Self(SmolStr::from(text.to_lowercase())) }
+    }
+
+    /// Whether a text is ASCII without upper-case letters, which folding leaves as it is.
+    pub(crate) fn is_plain(text: &str) -> bool {
+        text.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase())
     }
 
     /// The folded text.

@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 
 use super::permission::{Access, Permission};
 use super::rule::{AccessLevel, Resource, Rule};
+use crate::ids::FoldedName;
 
 /// What holds where no rule does (`acl.default_policy`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -34,11 +35,16 @@ impl DefaultPolicy {
 /// no meaning.
 ///
 /// One rule decides for a name: the exact one, else the one with the longest prefix, else [`DefaultPolicy`].
+///
+/// A rule grants access to a name in its exact letter case only. Where look-ups ignore case, it restricts every spelling:
+/// `service "bank" { policy = "deny" }` also denies `BANK`, which would resolve as `bank`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rights {
     default: DefaultPolicy,
     /// By number of the resource.
     rules: [ResourceRules; Resource::ALL.len()],
+    /// The same with folded names, for the resources that ignore case and have a rule whose name is not folded.
+    folded: BTreeMap<Resource, ResourceRules>,
     digest: u64,
 }
 
@@ -61,7 +67,9 @@ impl Rights {
         merged[intentions].add_missing(implied);
         let mut hasher = DefaultHasher::new();
         (default, &merged).hash(&mut hasher);
-        Self { default, rules: merged, digest: hasher.finish() }
+        let case_insensitive = Resource::ALL.into_iter().zip(&merged).filter(|(resource, _)| resource.ignores_case());
+        let folded = case_insensitive.filter_map(|(resource, rules)| Some((resource, rules.to_folded()?))).collect();
+        Self { default, rules: merged, folded, digest: hasher.finish() }
     }
 
     /// A number that is the same for equal rights, and hardly ever for others.
@@ -76,12 +84,7 @@ impl Rights {
 
     /// All rules, merged. [`Rights::new`] makes the same rights of them.
     pub fn rules(&self) -> impl Iterator<Item = Rule> {
-        let by_resource = Resource::ALL.into_iter().zip(&self.rules);
-        by_resource.flat_map(|(resource, rules)| {
-            let exact = rules.exact.iter().map(move |(name, level)| Rule::exact(resource, name.clone(), *level));
-            let prefixes = rules.prefixes.iter().map(move |(name, level)| Rule::prefix(resource, name.clone(), *level));
-            exact.chain(prefixes)
-        })
+        Resource::ALL.into_iter().zip(&self.rules).flat_map(|(resource, rules)| rules.to_rules(resource))
     }
 
     /// Whether `access` to a name is allowed.
@@ -89,7 +92,23 @@ impl Rights {
         if resource == Resource::Intention && name == "*" {
             return self.allows_all_intentions(access);
         }
-        match self.level_of(resource, name) {
+        self.allows_spelling(resource, name, access)
+            && self.folded_rule(resource, name).is_none_or(|rule| rule.level.includes(access))
+    }
+
+    /// Whether `access` may be allowed to some spelling of a folded name. `false` means that it is allowed to none.
+    pub fn may_allow_any_spelling(&self, resource: Resource, name: &FoldedName, access: Access) -> bool {
+        match self.folded.get(&resource) {
+            Some(folded) => {
+                folded.level_of(name.as_str()).map_or(self.default == DefaultPolicy::Allow, |it| it.includes(access))
+            }
+            None => self.allows(resource, name.as_str(), access),
+        }
+    }
+
+    /// Whether the rule for a name in exactly this letter case allows `access`.
+    fn allows_spelling(&self, resource: Resource, name: &str, access: Access) -> bool {
+        match self.rules[resource as usize].level_of(name) {
             Some(level) => level.includes(access),
             // Who says nothing about the mesh or about peerings means what is said of operators.
             None if matches!(resource, Resource::Mesh | Resource::Peering) => {
@@ -116,15 +135,24 @@ impl Rights {
     /// The rule that decides about a name; `None` when that is the default policy.
     pub fn deciding_rule(&self, resource: Resource, name: &str) -> Option<Rule> {
         let rules = &self.rules[resource as usize];
-        if let Some(level) = rules.exact.get(name) {
-            return Some(Rule::exact(resource, name, *level));
+        let restricts = |folded: &Rule| {
+            let is_lost = |access| self.allows_spelling(resource, name, access) && !folded.level.includes(access);
+            is_lost(Access::Read) || is_lost(Access::Write)
+        };
+        match self.folded_rule(resource, name).filter(restricts) {
+            Some(folded) => rules.to_rules(resource).find(|rule| fold_rule(rule) == folded),
+            None => rules.rule_for(resource, name),
         }
-        rules.longest_prefix(name).map(|(prefix, level)| Rule::prefix(resource, prefix.clone(), level))
     }
 
-    fn level_of(&self, resource: Resource, name: &str) -> Option<AccessLevel> {
-        let rules = &self.rules[resource as usize];
-        rules.exact.get(name).copied().or_else(|| rules.longest_prefix(name).map(|(_, level)| level))
+    /// The rule for a name when the case of both is ignored. `None` also if that is the rule for its exact spelling.
+    fn folded_rule(&self, resource: Resource, name: &str) -> Option<Rule> {
+        let rules = match self.folded.get(&resource) {
+            Some(folded) => folded,
+            None if resource.ignores_case() && !FoldedName::is_plain(name) => &self.rules[resource as usize],
+            None => return None,
+        };
+        rules.rule_for(resource, FoldedName::new(name).as_str())
     }
 
     /// All intentions may be read by whoever may read one, and written by whoever may write each.
@@ -144,6 +172,33 @@ impl ResourceRules {
         let table = if rule.is_prefix { &mut self.prefixes } else { &mut self.exact };
         let level = table.entry(rule.name.clone()).or_insert(rule.level);
         *level = rule.level.max(*level);
+    }
+
+    fn to_rules(&self, resource: Resource) -> impl Iterator<Item = Rule> {
+        let exact = self.exact.iter().map(move |(name, level)| Rule::exact(resource, name.clone(), *level));
+        exact.chain(self.prefixes.iter().map(move |(name, level)| Rule::prefix(resource, name.clone(), *level)))
+    }
+
+    /// Returns these rules with folded names, or `None` if they have no others.
+    fn to_folded(&self) -> Option<Self> {
+        if self.exact.keys().chain(self.prefixes.keys()).all(|name| FoldedName::is_plain(name)) {
+            return None;
+        }
+        let mut folded = Self::default();
+        // The tables do not store the resource.
+        self.to_rules(Resource::Service).for_each(|rule| folded.add_rule(&fold_rule(&rule)));
+        Some(folded)
+    }
+
+    fn rule_for(&self, resource: Resource, name: &str) -> Option<Rule> {
+        if let Some((name, level)) = self.exact.get_key_value(name) {
+            return Some(Rule::exact(resource, name.clone(), *level));
+        }
+        self.longest_prefix(name).map(|(prefix, level)| Rule::prefix(resource, prefix.clone(), level))
+    }
+
+    fn level_of(&self, name: &str) -> Option<AccessLevel> {
+        self.exact.get(name).copied().or_else(|| self.longest_prefix(name).map(|(_, level)| level))
     }
 
     /// What rules for services say of intentions when they do not name them.
@@ -193,6 +248,10 @@ impl ResourceRules {
     fn levels(&self) -> impl Iterator<Item = AccessLevel> {
         self.exact.values().chain(self.prefixes.values()).copied()
     }
+}
+
+fn fold_rule(rule: &Rule) -> Rule {
+    Rule { name: FoldedName::new(&rule.name).as_str().into(), ..rule.clone() }
 }
 
 /// What both texts begin with.

@@ -84,6 +84,11 @@ impl Resource {
     pub fn has_names(self) -> bool {
         !matches!(self, Self::Acl | Self::Keyring | Self::Mesh | Self::Operator | Self::Peering)
     }
+
+    /// Whether its names are looked up without their letter case.
+    pub fn ignores_case(self) -> bool {
+        matches!(self, Self::Agent | Self::Intention | Self::Node | Self::Query | Self::Service | Self::Session)
+    }
 }
 
 impl fmt::Display for Resource {

@@ -83,6 +83,41 @@ fn intentions_follow_the_service_unless_they_are_named() {
     assert!(allows("*", Access::Read) && !allows("*", Access::Write));
 }
 
+#[test]
+fn a_rule_restricts_every_spelling_and_grants_only_its_own() {
+    let check = |resource, rules: &[Rule], name: &str, expected: &str| {
+        let rights = Rights::new(DefaultPolicy::Deny, rules);
+        let allows = |access| rights.allows(resource, name, access);
+        let most = if allows(Access::Write) {
+            "w"
+        } else if allows(Access::Read) {
+            "r"
+        } else {
+            "-"
+        };
+        assert_eq!(most, expected, "{name} under {rules:?}");
+        let deciding = rights.deciding_rule(resource, name);
+        assert!(deciding.as_ref().is_none_or(|rule| rules.contains(rule)), "{deciding:?}");
+        assert_eq!(deciding.is_some_and(|rule| rule.level.includes(Access::Write)), expected == "w");
+        assert!(expected == "-" || rights.may_allow_any_spelling(resource, &FoldedName::new(name), Access::Read));
+    };
+    for resource in [Resource::Service, Resource::Node, Resource::Session, Resource::Query] {
+        let all = Rule::prefix(resource, "", Write);
+        let exact = |name: &str, level| Rule::exact(resource, name, level);
+        check(resource, &[all.clone(), exact("bank", Deny)], "BANK", "-");
+        check(resource, &[all.clone(), exact("Bank", Deny)], "bank", "-");
+        check(resource, &[all.clone(), exact("bank", Read)], "Bank", "r");
+        check(resource, &[all.clone(), exact("bänk", Deny)], "BÄN\u{212a}", "-");
+        check(resource, &[all.clone(), Rule::prefix(resource, "Ba", Deny)], "bAnk", "-");
+        check(resource, &[all, exact("Bank", Deny)], "Other", "w");
+        check(resource, &[exact("Bank", Write)], "Bank", "w");
+        check(resource, &[exact("Bank", Write)], "bank", "-");
+        check(resource, &[exact("bank", Write)], "Bank", "-");
+    }
+    let keys = [Rule::prefix(Resource::Key, "", Write), Rule::exact(Resource::Key, "bank", Deny)];
+    check(Resource::Key, &keys, "BANK", "w");
+}
+
 proptest! {
     #[test]
     fn the_longest_prefix_is_found(prefixes in prop::collection::btree_set("[aäb/]{0,4}", 0..12), name in "[aäb/]{0,7}") {
