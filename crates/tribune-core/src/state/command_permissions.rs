@@ -15,7 +15,7 @@ use crate::ids::{FoldedName, NodeName};
 use crate::kv::{KvChange, KvKey};
 use crate::model::{CONNECT_PROXY, Check, Node, ServiceInstance};
 use crate::prepared_query::PreparedQueryDefinition;
-use crate::session::{SessionChange, SessionRefusal};
+use crate::session::{SessionChange, SessionId, SessionRefusal};
 use crate::txn::{CatalogOp, KvRead, Transaction, TxnOp, TxnResult};
 
 type Judgement = Result<(), PermissionDenied>;
@@ -61,6 +61,7 @@ impl State {
             }
             Command::PutQuery { query, .. } => {
                 judge.write_query(query)?;
+                judge.bind_query(query)?;
                 self.prepared_query(&query.id).map_or(Ok(()), |old| judge.write_query(&old.value))
             }
             Command::DeleteQuery(id) => self.prepared_query(id).map_or(Ok(()), |old| judge.write_query(&old.value)),
@@ -264,6 +265,15 @@ impl CommandJudge<'_> {
             return Ok(());
         }
         self.write(Resource::Query, &query.name)
+    }
+
+    /// A query without a name needs no query rule, so it takes the right to write the session that it is bound to.
+    fn bind_query(&self, query: &PreparedQueryDefinition) -> Judgement {
+        if !query.name.is_empty() || query.template.is_some() {
+            return Ok(());
+        }
+        let session = SessionId::new(&query.session).ok().and_then(|id| self.state.sessions.by_id.get(&id));
+        session.map_or(Ok(()), |session| self.write(Resource::Session, session.value.node.as_str()))
     }
 
     fn transaction(&self, transaction: &Transaction) -> Vec<(usize, PermissionDenied)> {
