@@ -29,7 +29,7 @@ use crate::retry::RetryPolicy;
 /// change do not all return in the same instant. What changes meanwhile is not missed.
 const JITTER_MAX: Duration = Duration::from_millis(20);
 
-/// Longest delay between two attempts while the agent or its servers are unavailable.
+/// Longest delay between two attempts while the agent or its servers are unavailable, or the token is rejected.
 const OUTAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The present value and then each change of it. Never ends by itself.
@@ -148,7 +148,7 @@ enum WatchPacing {
     Waited,
     /// This often in a row there was an error, or a response without a change that came early.
     BackingOff(u32),
-    /// The same, and the last error was an outage.
+    /// The same, and the last error was an outage or a missing permission, either of which can end at any moment.
     Outage(u32),
 }
 
@@ -159,8 +159,10 @@ impl WatchPacing {
 
     fn after_error(self, error: &Error) -> Self {
         let is_overloaded = matches!(error.error_response(), Some((429, _)));
+        let is_denied = matches!(error.error_response(), Some((403, _)));
         match error {
             Error::Unavailable { .. } if !is_overloaded => Self::Outage(self.next_attempt()),
+            _ if is_denied => Self::Outage(self.next_attempt()),
             _ => Self::BackingOff(self.next_attempt()),
         }
     }

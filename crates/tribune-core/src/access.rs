@@ -87,6 +87,10 @@ pub trait Authorizer: Send + Sync + 'static {
     /// The same, asked of others when it is not known.
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError>;
 
+    /// Returns once the token behind `authority` has other rights, has been deleted or has expired. Never returns for a
+    /// caller without a token. Waits use it through [`reauthorize_after`](crate::reauthorize_after).
+    async fn wait_for_change(&self, authority: &Authority);
+
     /// Whether there is any token, as far as known. Whoever shows one before the first was made is told so.
     fn has_tokens(&self) -> bool {
         true
@@ -146,6 +150,10 @@ impl Authorizer for NoAccessControl {
 
     async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
         Ok(Authority::Anonymous)
+    }
+
+    async fn wait_for_change(&self, _: &Authority) {
+        std::future::pending().await
     }
 }
 

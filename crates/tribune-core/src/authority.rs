@@ -5,8 +5,9 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use crate::acl::{Access, AclId, DefaultPolicy, Permission, PermissionDenied, Resource, Rights, TokenSecret};
-use crate::ids::{NodeName, ServiceName};
+use crate::ids::{Index, NodeName, ServiceName};
 use crate::kv::KvKey;
+use crate::state::{AccessScope, State, Topic};
 use crate::time::Timestamp;
 
 /// Who asks, and what they may do.
@@ -39,6 +40,26 @@ pub struct TokenAuthority {
     pub expires: Option<Timestamp>,
     /// Who counts what it lacks, if anybody does.
     pub observer: Option<Arc<dyn AccessObserver>>,
+    /// Where the rights come from.
+    pub source: TokenSource,
+}
+
+/// Where the rights of a token come from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TokenSource {
+    /// The replicated state of this server.
+    State {
+        /// The datacenter and the default policy that the token was resolved for.
+        scope: AccessScope,
+        /// The index of [`Topic::Acl`] in that state.
+        acl_index: Index,
+        /// When the token or one of its roles or policies last changed; zero if none has since the token was created.
+        changed_at: Index,
+    },
+    /// The response of a server to this client agent.
+    Server,
+    /// The configuration of this agent: its recovery token, or `acl.down_policy`.
+    Configuration,
 }
 
 /// Is told of decisions about the bearers of one token. It is asked on the way of every request, and so must be quick.
@@ -78,6 +99,30 @@ impl Authority {
             Self::Unrestricted | Self::Anonymous => return None,
         };
         (*secret != TokenSecret::ANONYMOUS).then_some(secret)
+    }
+
+    /// Returns the index at which the caller's rights last changed, as far as `state` reaches; zero if unknown.
+    ///
+    /// A response that was read from `state` must not report a higher index, or its client would skip the changes
+    /// in between.
+    pub fn rights_index(&self, state: &State) -> Index {
+        match self.source() {
+            Some(TokenSource::State { changed_at, .. }) => state.index().min(*changed_at),
+            Some(TokenSource::Server | TokenSource::Configuration) | None => Index(0),
+        }
+    }
+
+    /// Whether `state` has newer ACLs than those that the caller was authorized with.
+    pub fn predates(&self, state: &State) -> bool {
+        matches!(self.source(), Some(TokenSource::State { acl_index, .. }) if *acl_index < state.index_of(&Topic::Acl))
+    }
+
+    /// Returns where the caller's rights come from, if the caller has a resolved token.
+    pub fn source(&self) -> Option<&TokenSource> {
+        match self {
+            Self::Token(token) => Some(&token.source),
+            Self::Unrestricted | Self::Anonymous | Self::Bearer(_) => None,
+        }
     }
 
     /// Whether the caller may do this.
@@ -140,6 +185,11 @@ impl Authority {
 }
 
 impl TokenAuthority {
+    /// Returns the authority of a token whose rights are configured instead of stored.
+    pub fn configured(secret: TokenSecret, rights: Arc<Rights>) -> Self {
+        Self { accessor: None, secret, rights, expires: None, observer: None, source: TokenSource::Configuration }
+    }
+
     /// Tells the observer what was allowed, if the default policy may have done so.
     fn note(&self, resource: Resource, name: &str, access: Access, is_allowed: bool) -> bool {
         if is_allowed
@@ -187,7 +237,7 @@ mod tests {
         let rights = Rights::new(DefaultPolicy::Deny, [&Rule::prefix(Resource::Node, "", level)]);
         let accessor = Some(AclId::new("6ba7b810-9dad-11d1-80b4-00c04fd430c8").unwrap());
         let (secret, rights) = (TokenSecret::new(secret), Arc::new(rights));
-        Authority::Token(Arc::new(TokenAuthority { accessor, secret, rights, expires: None, observer: None }))
+        Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) }))
     }
 
     #[test]

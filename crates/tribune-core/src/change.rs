@@ -323,8 +323,7 @@ mod tests {
             let rules: Vec<Rule> =
                 rules.iter().map(|(resource, name)| Rule::exact(*resource, *name, AccessLevel::Read)).collect();
             let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules));
-            let (accessor, secret, expires) = (None, TokenSecret::new("s"), None);
-            Authority::Token(Arc::new(TokenAuthority { accessor, secret, rights, expires, observer: None }))
+            Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("s"), rights)))
         };
         let (node, service) = (NodeName::new("n").unwrap(), ServiceName::new("web").unwrap());
         let check = Change::Check {

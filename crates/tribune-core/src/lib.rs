@@ -1,6 +1,6 @@
 //! What the registry *means*: names, the model, commands, the state they lead to, and every decision that can be
 //! made without side effects. No IO, no clock, no randomness, no runtime, no lock: all of it is data in, data out, so each
-//! server that applies the same log holds the same state. Only [`Catalog`] is asynchronous, and others implement it.
+//! server that applies the same log holds the same state. Only [`Catalog`] and the [`Watch`] over it are asynchronous.
 //!
 //! Read the modules in this order.
 
@@ -54,10 +54,11 @@ pub mod prepared_query;
 pub mod dns;
 
 mod access;
+mod watch;
 
 pub use access::{AuthorizeError, Authorizer, Catalog, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup};
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
-pub use authority::{AccessObserver, Authority, TokenAuthority};
+pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use call_error::CallError;
 pub use change::{CHANGE_VALUE_BYTES_MAX, Change, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd};
 pub use check::{CheckKind, CheckMachine, CheckSpec, InvalidCheck};
@@ -86,3 +87,4 @@ pub use txn::{
     CatalogItem, CatalogOp, KvRead, NodeReference, TXN_RESULTS_BYTES_MAX, Transaction, TxnError, TxnOp, TxnRefusal,
     TxnResult,
 };
+pub use watch::{Watch, WatchOutcome, WatchedTopics, reauthorize_after};

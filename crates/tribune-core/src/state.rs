@@ -37,6 +37,7 @@ use crate::model::Versioned;
 
 pub use acl::{
     AccessExplanation, AccessScope, AclTable, ChangedAccess, GrantSource, GrantedRules, RightsChange, RuleRemedy,
+    TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
 pub use instance_counts::{InstanceCountChanges, InstanceCounts};

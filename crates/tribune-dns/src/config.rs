@@ -142,7 +142,10 @@ impl LiveDnsConfig {
     /// Answers on this authority from now on; without one everything fails that depends on the catalog.
     pub fn authorize(&self, authority: Option<&Authority>) {
         let current = self.0.load();
-        let is_same = |authority: &Authority| current.is_authorized && current.authority == *authority;
+        // Tokens with the same rights are equal, but other datacenters are sent the secret.
+        let is_same = |authority: &Authority| {
+            current.is_authorized && current.authority == *authority && current.authority.secret() == authority.secret()
+        };
         // What was prepared for clients is dropped with the settings.
         if authority.map_or(!current.is_authorized, is_same) {
             return;
@@ -166,8 +169,9 @@ impl LiveDnsConfig {
 
 #[cfg(test)]
 mod tests {
-    use tribune_core::DatacenterName;
+    use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
     use tribune_core::dns::DomainName;
+    use tribune_core::{DatacenterName, TokenAuthority};
 
     use super::*;
 
@@ -185,6 +189,17 @@ mod tests {
         assert!(!live.load().is_authorized);
         live.authorize(Some(&Authority::unrestricted()));
         assert!(live.load().is_authorized);
+    }
+
+    #[test]
+    fn a_new_token_with_the_same_rights_replaces_the_old_one() {
+        let rights = Arc::new(Rights::new(DefaultPolicy::Deny, []));
+        let [old, new] = ["old", "new"].map(TokenSecret::new);
+        let authority = |secret| Authority::Token(Arc::new(TokenAuthority::configured(secret, rights.clone())));
+        let zone = Zone::new(DomainName::parse("consul.").unwrap(), DatacenterName::new("dc1").unwrap());
+        let live = LiveDnsConfig::new(Config::new(zone, authority(old)));
+        live.authorize(Some(&authority(new.clone())));
+        assert_eq!(live.load().authority.secret(), Some(&new));
     }
 
     #[test]

@@ -6,8 +6,8 @@ mod registration_access;
 mod services;
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -21,7 +21,7 @@ use tribune_api::agent::AgentTokenUpdate;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource, TokenSecret};
-use tribune_core::{AuthorizeError, Authorizer, NodeName};
+use tribune_core::{Authorizer, NodeName, reauthorize_after};
 use tribune_local::LocalAgent;
 
 use crate::agent_operations::{AgentOperations, parse_log_level};
@@ -37,9 +37,6 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// The content type of Prometheus' text format.
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-
-/// How often it is looked whether somebody who follows the log still may.
-const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Configuration of the agent's endpoints.
 #[derive(Debug, Clone)]
@@ -127,14 +124,10 @@ async fn stream_logs(context: Authorized<AgentContext>, query: Query) -> Result<
 
 /// Waits until the caller may no longer read from this agent: their token was removed or changed, or has expired.
 async fn wait_for_lost_access(context: Authorized<AgentContext>) {
-    loop {
-        tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
-        match context.authorizer.renew(&context.authority).await {
-            Ok(caller) if caller.allows(Resource::Agent, context.config.name.as_str(), Access::Read) => {}
-            // What was known counts while nobody can be asked.
-            Err(AuthorizeError::Call(_)) => {}
-            Ok(_) | Err(AuthorizeError::UnknownToken) => return,
-        }
+    let mut caller = context.authority.clone();
+    while caller.allows(Resource::Agent, context.config.name.as_str(), Access::Read) {
+        let Ok((_, renewed)) = reauthorize_after(&*context.authorizer, &caller, pending::<()>()).await else { return };
+        caller = renewed;
     }
 }
 

@@ -3,13 +3,9 @@
 //! index.
 
 use std::fmt::Write;
-use std::sync::Arc;
 
-use futures::future::select_all;
-use tokio::time::Instant;
 use tribune_core::acl::{Access, Permission, PermissionDenied, Resource};
-use tribune_core::{Authority, FoldedName, Index, State, Topic};
-use tribune_raft::Replica;
+use tribune_core::{Authority, FoldedName, State, Topic, WatchedTopics};
 
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
 
@@ -24,17 +20,6 @@ pub(crate) struct CacheableQuery {
     pub(crate) needed: Option<Permission>,
     /// Whether it takes long to render however short it is, and so is always rendered by the pool.
     pub(crate) is_slow: bool,
-}
-
-/// The topics that an answer depends on.
-#[derive(Debug, Clone)]
-pub(crate) struct WatchedTopics {
-    /// What is read. Nearly always there is no other topic.
-    first: Topic,
-    /// What is watched in its place for callers who may not see its subject.
-    wider: Option<Topic>,
-    /// Those that only filter or sort it.
-    others: Vec<Topic>,
 }
 
 impl CacheableQuery {
@@ -61,7 +46,28 @@ impl CacheableQuery {
 
     /// Whether the answer at `state` is so large that the pool should render it.
     pub(crate) fn is_large(&self, state: &State) -> bool {
-        self.is_slow || is_large(state, self.covered_by.as_ref().unwrap_or(&self.topics.first))
+        self.is_slow || is_large(state, self.covered_by.as_ref().unwrap_or(self.topics.subject()))
+    }
+
+    /// Returns the one service that the response is about.
+    pub(crate) fn service(&self) -> Option<&FoldedName> {
+        if let Topic::Service(name) = self.topics.subject() { Some(name) } else { None }
+    }
+
+    /// Counts the access of a caller that gets a cached response, for `tribune acl status`. Rendering counts each name,
+    /// but only for the first of the callers that share the response.
+    pub(crate) fn note_cached_access(&self, caller: &Authority) {
+        let (resource, name) = match self.topics.subject() {
+            Topic::Catalog | Topic::Nodes | Topic::Checks | Topic::Coordinates => (Resource::Node, ""),
+            Topic::Node(name) => (Resource::Node, name.as_str()),
+            Topic::Services => (Resource::Service, ""),
+            Topic::Service(name) => (Resource::Service, name.as_str()),
+            Topic::Sessions | Topic::Session(_) => (Resource::Session, ""),
+            Topic::NodeSessions(name) => (Resource::Session, name.as_str()),
+            Topic::Prefix(prefix) => (Resource::Key, prefix.as_str()),
+            _ => return,
+        };
+        caller.allows(resource, name, Access::Read);
     }
 
     /// Adds a parameter that shapes the answer. Values are prefixed with their length, so that different lists of
@@ -75,68 +81,6 @@ impl CacheableQuery {
 /// Whether an answer from everything below a topic is so large that the pool should render it.
 pub(crate) fn is_large(state: &State, topic: &Topic) -> bool {
     state.estimated_bytes(topic, RENDERED_INLINE_BYTES_MAX) >= RENDERED_INLINE_BYTES_MAX
-}
-
-impl WatchedTopics {
-    pub(crate) fn new(first: Topic) -> Self {
-        Self { first, wider: None, others: Vec::new() }
-    }
-
-    /// Has callers who may not see a subject wait for more than that: when it last changed would tell them that it exists.
-    /// Has to be called again when their rights have changed: all who share an answer must go by the same index.
-    pub(crate) fn hide_from(&mut self, caller: &Authority) {
-        let may_read = |resource, name: &str| caller.allows(resource, name, Access::Read);
-        self.wider = match &self.first {
-            Topic::Service(name) if !may_read(Resource::Service, name.as_str()) => Some(Topic::Catalog),
-            Topic::Node(name) if !may_read(Resource::Node, name.as_str()) => Some(Topic::Catalog),
-            Topic::NodeSessions(name) if !may_read(Resource::Session, name.as_str()) => Some(Topic::Sessions),
-            Topic::Session(_) if !may_read(Resource::Session, "") => Some(Topic::Sessions),
-            Topic::Prefix(prefix) if !may_read(Resource::Key, prefix) => Some(Topic::Prefix("".into())),
-            _ => None,
-        };
-    }
-
-    /// The one service that the answer is about.
-    pub(crate) fn service(&self) -> Option<&FoldedName> {
-        if let Topic::Service(name) = &self.first { Some(name) } else { None }
-    }
-
-    /// What is watched besides the other topics.
-    fn watched(&self) -> &Topic {
-        self.wider.as_ref().unwrap_or(&self.first)
-    }
-
-    /// Has it counted when a caller is shown a list by the default policy alone. Rendering it does that for each name, but
-    /// only for the first caller of those who share the answer.
-    pub(crate) fn note_shared_list(&self, caller: &Authority) {
-        let resource = match &self.first {
-            Topic::Catalog | Topic::Nodes | Topic::Checks | Topic::Coordinates => Resource::Node,
-            Topic::Services => Resource::Service,
-            Topic::Sessions => Resource::Session,
-            _ => return,
-        };
-        caller.allows(resource, "", Access::Read);
-    }
-
-    /// Adds a topic that the answer depends on.
-    pub(crate) fn add_topic(&mut self, topic: Topic) {
-        self.others.push(topic);
-    }
-
-    /// When the answer last changed, as far as `state` knows; never 0, which clients take for "not blocking".
-    pub(crate) fn latest_index(&self, state: &State) -> Index {
-        let first = state.index_of(self.watched()).max(Index(1));
-        self.others.iter().fold(first, |latest, topic| latest.max(state.index_of(topic)))
-    }
-
-    /// Waits for a state in which a topic is newer than `after`; returns the newest state at `until`.
-    pub(crate) async fn wait_for_change(&self, replica: &Replica, after: Index, until: Instant) -> Arc<State> {
-        if self.others.is_empty() {
-            return replica.changed(self.watched(), after, until).await;
-        }
-        let topics = std::iter::once(self.watched()).chain(&self.others);
-        select_all(topics.map(|topic| Box::pin(replica.changed(topic, after, until)))).await.0
-    }
 }
 
 #[cfg(test)]

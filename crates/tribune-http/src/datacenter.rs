@@ -1,6 +1,5 @@
 //! Reads and writes of one datacenter on behalf of requests: consistency, blocking queries, cached answers.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tribune_api::ApiError;
 use tribune_api::headers;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_core::state::View;
-use tribune_core::{Authority, Authorizer, Index, ReadConsistency, State};
+use tribune_core::{Authority, Authorizer, Index, ReadConsistency, State, Watch, WatchOutcome, WatchedTopics};
 use tribune_raft::{LeaderStatus, Replica};
 
 use crate::cacheable_query::CacheableQuery;
@@ -90,6 +89,8 @@ pub(crate) struct DatacenterContext {
     pub(crate) archive_pool: Arc<RenderingPool>,
     /// Large archives are restored one at a time.
     pub(crate) restore_permit: Semaphore,
+    /// Prepared queries without a name are written one at a time.
+    pub(crate) session_query_permit: Semaphore,
     response_cache: ResponseCache,
     pub(crate) summary_cache: SummaryCache,
     pub(crate) jitter: WaitJitter,
@@ -108,6 +109,7 @@ impl DatacenterContext {
             authorizer,
             archive_pool: Arc::new(RenderingPool::new(1)),
             restore_permit: Semaphore::new(1),
+            session_query_permit: Semaphore::new(1),
             response_cache: answers,
             summary_cache: SummaryCache::default(),
             jitter,
@@ -127,25 +129,35 @@ impl DatacenterContext {
         Ok(self.replica.read(self.required_consistency(read_options)).await?)
     }
 
-    /// Runs the wait of a blocking query, which ends at `until` at the latest, and returns a state that is as current as
-    /// the read requires by then.
-    pub(crate) async fn read_after_wait(
+    /// Returns the caller's rights as of `state`. A read may have waited for a leader, or for this server to catch up,
+    /// since the request was authorized.
+    pub(crate) async fn current_authority(&self, state: &State, caller: &Authority) -> Result<Authority, Error> {
+        Ok(if caller.predates(state) { self.authorizer.renew(caller).await? } else { caller.clone() })
+    }
+
+    /// Waits until a topic has an index above `after` or the caller's rights change, but not beyond `until`. The
+    /// resulting state is as current as the read requires by then.
+    pub(crate) async fn watch(
         &self,
+        topics: &WatchedTopics,
         read_options: &EffectiveReadOptions,
+        caller: &Authority,
+        after: Index,
         until: Instant,
-        wait: impl Future<Output: Sized>,
-    ) -> Result<Arc<State>, Error> {
+    ) -> Result<WatchOutcome, Error> {
         let consistency = self.required_consistency(read_options);
-        let state = self.replica.read_after_wait(consistency, until, wait).await?;
+        let watch = Watch { catalog: &self.replica, authorizer: &*self.authorizer, topics, consistency };
+        let outcome = watch.wait(caller, after, until.saturating_duration_since(Instant::now())).await?;
         // `max_stale` may have been exceeded during the wait.
         let required = self.required_consistency(read_options);
         if consistency == ReadConsistency::Stale && required != consistency {
-            return Ok(self.replica.read(required).await?);
+            let state = self.replica.read(required).await?;
+            return Ok(WatchOutcome { authority: self.current_authority(&state, &outcome.authority).await?, state });
         }
-        Ok(state)
+        Ok(outcome)
     }
 
-    fn required_consistency(&self, read_options: &EffectiveReadOptions) -> ReadConsistency {
+    pub(crate) fn required_consistency(&self, read_options: &EffectiveReadOptions) -> ReadConsistency {
         let is_too_stale = |bound| self.replica.leader_status().staleness() > bound;
         match read_options.consistency {
             ReadConsistency::Default if read_options.cached => ReadConsistency::Stale,
@@ -171,26 +183,27 @@ impl DatacenterContext {
     /// The same for a query whose cache entry is known.
     pub(crate) async fn answer_from(
         &self,
-        mut entry: Arc<ResponseCacheEntry>,
-        query: &mut CacheableQuery,
+        entry: Arc<ResponseCacheEntry>,
+        query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
         state: Arc<State>,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        query.topics.hide_from(&read_options.authority);
-        let state_index = state.index();
-        let (mut answer, is_cache_hit) = self.find_or_render(&entry, query, read_options, state, render).await?;
-        if is_cache_hit {
-            query.topics.note_shared_list(&read_options.authority);
+        let caller = self.current_authority(&state, &read_options.authority).await?;
+        let (state_index, known) = (state.index(), read_options.index);
+        let rights_index = query.topics.rights_index(state.view(&caller));
+        let shared = self.find_or_render(entry, query, read_options, state, &caller, render).await?;
+        if shared.is_cache_hit {
+            query.note_cached_access(&caller);
         }
-        let is_news = answer.index > read_options.index && !answer.was_current_at(read_options.index);
-        if read_options.index > Index(0) && !is_news {
-            // A client with a higher index than this server's state has not seen this answer.
-            let seen = (read_options.index <= state_index).then(|| Arc::clone(&answer.json));
-            let _waiting = self.count_waiting();
-            (entry, answer) = Box::pin(self.wait_for_news(entry, query, read_options, (answer, seen), render)).await?;
+        let has_new_data = shared.answer.index > known && !shared.answer.was_current_at(known);
+        if known == Index(0) || has_new_data || rights_index > known {
+            return Ok(shared);
         }
-        Ok(CachedAnswer { entry, answer, is_cache_hit })
+        // A client with a higher index than this server's state has not seen this answer.
+        let seen = (known <= state_index).then(|| Arc::clone(&shared.answer.json));
+        let _waiting = self.count_waiting();
+        Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
     }
 
     /// The cache entry of a query for a caller, who may ask it.
@@ -211,63 +224,63 @@ impl DatacenterContext {
         WaitingQuery(self.waiting.clone())
     }
 
-    /// The first answer after this one whose JSON is not what the client has seen; the newest when the time is over. It
-    /// comes with its cache entry, which is another one when the caller may see something else by now.
-    async fn wait_for_news(
+    /// Returns the first answer after `last` whose JSON differs from what the client has `seen`, or the newest at the
+    /// timeout.
+    async fn wait_for_change(
         &self,
-        mut entry: Arc<ResponseCacheEntry>,
-        query: &mut CacheableQuery,
+        mut last: CachedAnswer,
+        seen: Option<Arc<RenderedJson>>,
+        query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
-        (mut answer, seen): (Arc<RenderedAnswer>, Option<Arc<RenderedJson>>),
+        mut caller: Authority,
         render: &Renderer,
-    ) -> Result<(Arc<ResponseCacheEntry>, Arc<RenderedAnswer>), Error> {
-        let until = Instant::now() + self.jitter.add_to(read_options.wait);
+    ) -> Result<CachedAnswer, Error> {
+        let (until, is_cache_hit) = (Instant::now() + self.jitter.add_to(read_options.wait), last.is_cache_hit);
         loop {
-            let after = answer.index.max(read_options.index);
-            let state = {
-                // Pinned here, so that the futures below hold a pointer to it instead of a copy each.
-                let wait = pin!(query.topics.wait_for_change(&self.replica, after, until));
-                self.read_after_wait(read_options, until, wait).await?
-            };
-            let changed = query.topics.latest_index(&state) > after;
-            // The entry has the authority of whoever asked first. Their token says nothing of this caller's.
-            let caller = self.authorizer.renew(&read_options.authority).await?;
-            if caller != entry.key().authority {
-                query.topics.hide_from(&caller);
-                entry = self.cache_entry(query, entry.key().query.clone(), caller).await?;
-            }
-            (answer, _) = self.find_or_render(&entry, query, read_options, state, render).await?;
-            // A topic's index may rise without a change of this answer: then the client goes on waiting.
-            let is_news = seen.as_ref().is_none_or(|seen| !seen.same_as(&answer.json));
-            if !changed || is_news || Instant::now() >= until {
-                return Ok((entry, answer));
+            let after = last.index.max(read_options.index);
+            let WatchOutcome { state, authority } =
+                self.watch(&query.topics, read_options, &caller, after, until).await?;
+            let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
+            caller = authority;
+            last = self.find_or_render(last.entry, query, read_options, state, &caller, render).await?;
+            // An index may rise without a change of this answer: then the client goes on waiting.
+            let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.answer.json));
+            if !has_changed || is_new || Instant::now() >= until {
+                return Ok(CachedAnswer { is_cache_hit, ..last });
             }
         }
     }
 
-    /// The answer at `state`, or at a newer one if the cache has that already; and whether it was a cache hit.
+    /// Returns the answer for `caller` at `state`, or at a newer one if the cache has that already. `entry` is replaced if
+    /// it is for other rights.
     async fn find_or_render(
         &self,
-        entry: &Arc<ResponseCacheEntry>,
+        mut entry: Arc<ResponseCacheEntry>,
         query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
         mut state: Arc<State>,
+        caller: &Authority,
         render: &Renderer,
-    ) -> Result<(Arc<RenderedAnswer>, bool), Error> {
-        loop {
-            match entry.lookup(query.topics.latest_index(&state)) {
-                ResponseLookup::Hit(answer) => return Ok((answer, true)),
+    ) -> Result<CachedAnswer, Error> {
+        if *caller != entry.key().authority {
+            entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
+        }
+        let rights_index = query.topics.rights_index(state.view(caller));
+        let (answer, is_cache_hit) = loop {
+            // Never 0, which clients take for "not blocking".
+            match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
+                ResponseLookup::Hit(answer) => break (answer, true),
                 ResponseLookup::Miss(rendering) => {
                     let is_large = query.is_large(&state);
-                    let (render, authority) = (Arc::clone(render), entry.key().authority.clone());
+                    let (render, authority) = (Arc::clone(render), caller.clone());
                     let render = move || {
                         let omission = AtomicBool::new(false);
                         let plain = render(state.view(&authority).noting_omissions(&omission))?;
                         Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
                     };
                     let made =
-                        self.response_cache.render_once(entry, rendering, &read_options.client, is_large, render);
-                    return Ok((Box::pin(made).await?, false));
+                        self.response_cache.render_once(&entry, rendering, &read_options.client, is_large, render);
+                    break (Box::pin(made).await?, false);
                 }
                 ResponseLookup::Outdated => {
                     let newest = self.replica.state();
@@ -280,7 +293,8 @@ impl DatacenterContext {
                     state = newest;
                 }
             }
-        }
+        };
+        Ok(CachedAnswer { index: answer.index.max(rights_index), entry, answer, is_cache_hit })
     }
 
     /// The response with a cached answer and the headers of a read.
@@ -294,7 +308,7 @@ impl DatacenterContext {
         let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
         let mut response = body.into_response();
         let headers = response.headers_mut();
-        self.insert_read_headers(headers, shared.answer.index, read_options);
+        self.insert_read_headers(headers, shared.index, read_options);
         // Whoever shows no token is not told that there is something to hide.
         if shared.answer.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
@@ -349,6 +363,8 @@ impl Drop for WaitingQuery {
 pub(crate) struct CachedAnswer {
     pub(crate) entry: Arc<ResponseCacheEntry>,
     pub(crate) answer: Arc<RenderedAnswer>,
+    /// The index for this client, which also covers the last change of its rights.
+    pub(crate) index: Index,
     is_cache_hit: bool,
 }
 

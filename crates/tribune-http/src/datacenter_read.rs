@@ -68,6 +68,13 @@ impl DatacenterRead {
         self.dc.read_state(&self.options).await
     }
 
+    /// The same, with the caller's rights as of that state. For handlers that do not use the response cache.
+    pub(crate) async fn read_authorized(&self) -> Result<(Arc<State>, Authority), Error> {
+        let state = self.read_state().await?;
+        let authority = self.dc.current_authority(&state, &self.context.authority).await?;
+        Ok((state, authority))
+    }
+
     /// Answers a query.
     ///
     /// This and its like box what they await: blocking queries wait in it, and it is compiled once and not for each handler.
@@ -156,7 +163,7 @@ impl DatacenterRead {
         let (query, render) = self.complete(query, render);
         let shared = self.answer(self.read_state().await?, query, render).await?;
         let mut response = respond(shared.answer.json.plain.clone());
-        self.insert_read_headers(&mut response, shared.answer.index);
+        self.insert_read_headers(&mut response, shared.index);
         Ok(response)
     }
 
@@ -188,7 +195,6 @@ impl DatacenterRead {
         render: Renderer,
     ) -> Result<CachedAnswer, Error> {
         let client = query
-            .topics
             .service()
             .and_then(|service| self.client.note_request(|now| self.dc.replica.asked_service(service, now)));
         let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);

@@ -70,12 +70,13 @@ impl From<Error> for ApiError {
 /// Keeps a write that may have happened apart from one that did not, so that nothing is resent blindly.
 fn from_replica(error: tribune_raft::Error) -> ApiError {
     use tribune_raft::Error::{
-        Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, Stopped, TooLong, Unknown,
+        Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, Stopped, TokenDeleted, TooLong, Unknown,
     };
     match error {
         NoLeader(_) | Deposed(_) => ApiError::server_error(NO_CLUSTER_LEADER).with_detail(error),
         Lags(_) => ApiError::server_error(NOT_READY).with_detail(error),
         Denied(denied) => denied.into(),
+        TokenDeleted => ApiError::new(403, error.to_string()),
         TooLong(_) => ApiError::new(413, error.to_string()),
         Busy => ApiError::new(429, error.to_string()),
         Unknown(_) | DiskFull { .. } | NotUnderstood { .. } | Stopped(_) => ApiError::server_error(error.to_string()),

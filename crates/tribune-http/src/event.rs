@@ -16,6 +16,7 @@ use tribune_api::query_parameters::WaitLimits;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::event::{Event, EventLog, InvalidEvent};
+use tribune_core::reauthorize_after;
 
 use crate::agent_operations::OperationError;
 use crate::datacenter::INDEX;
@@ -119,11 +120,13 @@ async fn list_received_events(
             let body = JsonBody::from(json::list_to_vec(shown, query.layout)?);
             return Ok(([(INDEX, HeaderValue::from(index))], body).into_response());
         }
-        is_over = tokio::select! {
-            changed = timeout_at(until, log.changed()) => !matches!(changed, Ok(Ok(()))),
-            _ = is_closed.wait_for(|is_closed| *is_closed) => true,
+        let wait = async {
+            tokio::select! {
+                changed = timeout_at(until, log.changed()) => !matches!(changed, Ok(Ok(()))),
+                _ = is_closed.wait_for(|is_closed| *is_closed) => true,
+            }
         };
-        // What the caller gets is decided by what they may see now.
-        authority = service.authorizer_for("/v1/event/").renew(&authority).await?;
+        let (has_ended, renewed) = reauthorize_after(service.authorizer_for("/v1/event/"), &authority, wait).await?;
+        (is_over, authority) = (has_ended == Some(true), renewed);
     }
 }

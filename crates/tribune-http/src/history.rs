@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::{ChangeKind, FoldedName, HealthStatus, KvKey, ReadConsistency};
+use tribune_core::{Authority, ChangeKind, FoldedName, HealthStatus, KvKey, ReadConsistency, reauthorize_after};
 use tribune_history::{
     HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection, PastChange, PastEvent, StatusSince,
 };
@@ -44,13 +44,13 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
     query.refuse_unsupported()?;
     // A server without data would tell of an empty history.
     context.dc.replica.read(ReadConsistency::Stale).await?;
-    let filter = parse_filter(&context, &query)?;
+    let filter = parse_filter(&context, &context.authority, &query)?;
     let after = parse_cursor(query.get_non_empty("after"))?;
     let consistency = query.read_options(context.dc.config.waits)?.consistency.unwrap_or_default();
     if headers.get(ACCEPT).is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes())) {
         let last = headers.get("last-event-id").and_then(|last| last.to_str().ok()).filter(|last| !last.is_empty());
         let after = parse_cursor(last)?.or(after);
-        return Ok(stream_events(HistoryFollower { context, filter, consistency, after, limit: STREAM_PAGE }));
+        return Ok(stream_events(HistoryFollower { context, query, filter, consistency, after, limit: STREAM_PAGE }));
     }
     let limit = query.parse_change_limit()?;
     let page = if query.has_flag("reverse") {
@@ -65,7 +65,7 @@ async fn read_history(context: Authorized<ServerContext>, query: Query, headers:
             None => Duration::ZERO,
         };
         let until = Instant::now() + wait;
-        let mut follower = HistoryFollower { context, filter, consistency, after, limit };
+        let mut follower = HistoryFollower { context, query: query.clone(), filter, consistency, after, limit };
         Box::pin(follower.next_page(until)).await?
     };
     respond_page(page, query.layout)
@@ -76,7 +76,7 @@ fn parse_cursor(text: Option<&str>) -> Result<Option<HistoryCursor>, ApiError> {
     text.map(str::parse).transpose().map_err(invalid)
 }
 
-fn parse_filter(context: &Authorized<ServerContext>, query: &Query) -> Result<HistoryFilter, Error> {
+fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> Result<HistoryFilter, Error> {
     let folded = |name| query.get_non_empty(name).map(FoldedName::new);
     let key = match (query.get_non_empty("key"), query.get_non_empty("prefix")) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("Cannot specify ?key with ?prefix").into()),
@@ -93,18 +93,18 @@ fn parse_filter(context: &Authorized<ServerContext>, query: &Query) -> Result<Hi
         None => Some(""),
     };
     if let Some(prefix) = listed.filter(|_| context.dc.config.requires_key_list)
-        && !context.authority.allows(Resource::Key, prefix, Access::List)
+        && !caller.allows(Resource::Key, prefix, Access::List)
     {
         // As for /v1/kv: whoever may read keys need not be allowed to list them.
         if key.is_some() || kinds.contains(&ChangeKind::Key) {
-            context.authority.require(Resource::Key, prefix, Access::List)?;
+            caller.require(Resource::Key, prefix, Access::List)?;
         }
         if kinds.is_empty() {
             kinds = ChangeKind::ALL.into_iter().filter(|kind| *kind != ChangeKind::Key).collect();
         }
     }
     Ok(HistoryFilter {
-        authority: context.authority.clone(),
+        authority: caller.clone(),
         kinds,
         node: folded("node"),
         service: folded("service"),
@@ -142,6 +142,7 @@ fn to_body(past: &PastChange) -> PastChangeBody {
 /// Somebody who goes through the history forwards.
 struct HistoryFollower {
     context: Authorized<ServerContext>,
+    query: Query,
     filter: HistoryFilter,
     /// Applies to waits only: what is already recorded can be read without a leader.
     consistency: ReadConsistency,
@@ -156,7 +157,10 @@ impl HistoryFollower {
         let history = self.context.dc.replica.history().clone();
         let mut waiting = None;
         loop {
-            self.filter.authority = self.context.dc.authorizer.renew(&self.filter.authority).await?;
+            // Also before the first look: the client of a stream decides when the next page is read.
+            let caller = self.context.dc.authorizer.renew(&self.filter.authority).await?;
+            let not_before = self.filter.not_before;
+            self.filter = HistoryFilter { not_before, ..parse_filter(&self.context, &caller, &self.query)? };
             let looked = Instant::now();
             let page = match self.read_page().await? {
                 Ok(page) => page,
@@ -169,8 +173,9 @@ impl HistoryFollower {
             }
             if page.is_latest {
                 waiting.get_or_insert_with(|| self.context.dc.count_waiting());
-                let wait = history.wait(page.cursor, until);
-                self.context.dc.replica.read_after_wait(self.consistency, until, wait).await?;
+                let dc = &self.context.dc;
+                let wait = dc.replica.read_after_wait(self.consistency, until, history.wait(page.cursor, until));
+                reauthorize_after(&*dc.authorizer, &caller, wait).await?.0.transpose()?;
                 sleep_until((looked + LOOK_INTERVAL_MIN).min(until)).await;
             }
         }

@@ -22,8 +22,9 @@ use tribune_api::{ApiError, OriginAgent, headers};
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
 
+use crate::body_limit::{BodyLimit, drain_refused_body};
 use crate::error::{Error, error_response};
-use crate::limits::{BodyLimit, GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX, drain_refused_body};
+use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
 use crate::path::{NormalizedPath, encode_path, normalize_path};
 use crate::plan_cache::PlanCache;
 use crate::rendering_pool::{RenderingClient, RenderingPool};

@@ -7,16 +7,19 @@
 //! datacenter, their own.
 //!
 //! ```text
-//!   HttpService ──▶ limits ─▶ extract ─▶ handler ─▶ datacenter ───▶ response_cache ─▶ response
-//!   paths, formats  bodies,   who asks,     │       consistency,    rendered once,
-//!      │            latency   for what      │       blocking        shared
-//!      ╰─ plan_cache: the same URL again ───┼──────────▶
-//!                                           └─▶ LocalAgent, AgentOperations, ServerOperations
+//!   HttpService ──▶ route_layer ─▶ extract ─▶ handler ─▶ datacenter ───▶ response_cache ─▶ response
+//!   paths, formats  token, body,   caller,       │       consistency,    rendered once,
+//!      │            latency        parameters    │       blocking        shared
+//!      ╰─ plan_cache: the same URL again ────────┼──────────▶
+//!                                                └─▶ LocalAgent, AgentOperations, ServerOperations
 //! ```
 
+mod authorize;
+mod body_limit;
 mod limits;
 mod path;
 mod route_access;
+mod route_layer;
 mod route_metrics;
 
 mod error;
@@ -87,8 +90,8 @@ pub use route_metrics::ForwardedRequestMetrics;
 use agent::AgentContext;
 use datacenter::DatacenterContext;
 use extract::Guarded;
-use limits::limit_bodies;
 use read_options::WaitJitter;
+use route_layer::guard_routes;
 use server_context::ServerContext;
 
 /// The API of this node: everything below `/v1/agent/`.
@@ -100,12 +103,12 @@ pub fn agent_router(
 ) -> Router {
     let routes = agent::routes().merge(mesh::agent_routes()).merge(unsupported::agent_routes());
     let context = AgentContext { agent, operations, authorizer, jitter: WaitJitter::new(config.seed), config };
-    limit_bodies(routes).with_state(Guarded::new(Arc::new(context)))
+    guard_routes(routes).with_state(Guarded::new(Arc::new(context)))
 }
 
 /// User events, which every agent sends and receives.
 pub fn event_router(events: Arc<dyn UserEvents>) -> Router {
-    limit_bodies(event::routes()).with_state(Guarded::new(events))
+    guard_routes(event::routes()).with_state(Guarded::new(events))
 }
 
 /// The API of the datacenter: catalog, health, status, keys, sessions, transactions, operators, and a clear error
@@ -133,5 +136,5 @@ pub fn datacenter_router(
         .merge(kv::routes())
         .merge(txn::routes())
         .merge(snapshot::routes());
-    limit_bodies(routes).with_state(Guarded::new(Arc::new(context)))
+    guard_routes(routes).with_state(Guarded::new(Arc::new(context)))
 }

@@ -121,7 +121,7 @@ async fn get_agent_roots(context: Authorized<AgentContext>, query: Query) -> Res
 async fn get_roots(read: DatacenterRead) -> Result<Response, Error> {
     if has_current_roots(&read.query)? {
         let until = Instant::now() + read.options.wait;
-        read.dc.read_after_wait(&read.options, until, sleep_until(until)).await?;
+        read.dc.replica.read_after_wait(read.dc.required_consistency(&read.options), until, sleep_until(until)).await?;
     }
     roots_response(&read.query)
 }

@@ -21,9 +21,10 @@ use http::{HeaderName, Method, Uri};
 use tribune_api::{EntrySettings, headers};
 use tribune_core::Authority;
 
+use crate::authorize::authorize_cached;
 use crate::http_service::HttpService;
 use crate::read_plan::ReadPlan;
-use crate::route_access::{RouteAccess, admit_at_once};
+use crate::route_access::RouteAccess;
 use crate::route_metrics::RouteMetrics;
 
 /// Plans that are kept. Each has its place by a hash of its request, so that a new one replaces at most one other.
@@ -89,7 +90,7 @@ impl PlanCache {
             return None;
         }
         let begun = Instant::now();
-        let authority = admit_at_once(service, RouteAccess::ByName, request)?.ok()?;
+        let authority = authorize_cached(service, RouteAccess::ByName, request)?.ok()?;
         let url = request.uri().path_and_query()?.as_str();
         let settings = &service.origin_of(request.extensions()).settings;
         let cached = places[self.place_of(url, &authority, settings)].load_full()?;

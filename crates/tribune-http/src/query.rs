@@ -15,12 +15,13 @@ use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::prepared_query::PreparedQueryDefinition;
 use tribune_core::state::View;
-use tribune_core::{Authority, Command, CommandRefusal, Index, Topic, Versioned};
+use tribune_core::{Authority, Command, CommandRefusal, FoldedName, Index, SessionId, Topic, Versioned};
 
 use crate::cacheable_query::CacheableQuery;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::limits::SESSION_QUERIES_MAX;
 use crate::operator::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
@@ -114,7 +115,20 @@ async fn put_query(
     }
     let query = Box::new(query);
     query.validate().map_err(|refusal| ApiError::from(CommandRefusal::Query(refusal)))?;
-    context.apply(Command::PutQuery { query, is_new }).await
+    let command = Command::PutQuery { query: query.clone(), is_new };
+    let session = SessionId::new(&query.session).ok().filter(|_| query.name.is_empty() && query.template.is_none());
+    let Some(session) = session else { return context.apply(command).await };
+    // A caller without the permission must not delay others.
+    context.dc.replica.confirmed_state().await?.permit(&context.authority, &command)?;
+    // One at a time, so that concurrent requests cannot all pass the check.
+    let _permit = context.dc.session_query_permit.acquire().await;
+    let bound = context.dc.replica.state().queries_bound_to(&session);
+    if bound.len() >= SESSION_QUERIES_MAX && !bound.contains(&FoldedName::new(&query.id)) {
+        let text =
+            format!("Session \"{session}\" has {SESSION_QUERIES_MAX} prepared queries already: delete one first");
+        return Err(ApiError::bad_request(text).into());
+    }
+    context.apply(command).await
 }
 
 async fn delete_query(PathTail(id): PathTail, read: DatacenterRead) -> Result<(), Error> {
@@ -167,9 +181,8 @@ async fn get_query(read: &DatacenterRead, id: String) -> Result<Response, Error>
 }
 
 async fn explain_query(read: &DatacenterRead, name: &str) -> Result<Response, Error> {
-    let state = read.read_state().await?;
-    let found = find_query(&state, name)?;
-    let caller = &read.context.authority;
+    let (state, caller) = &read.read_authorized().await?;
+    let found = find_query(state, name)?;
     require_read(caller, &found.value)?;
     let shows_token = shows_tokens(caller) && read.context.may_see_shared_secrets();
     let shown = PreparedQueryJson::from_stored(&found, shows_token);

@@ -120,10 +120,10 @@ impl RepeatedRead {
         let Self { plan: ReadPlan(plan), entry, options, client, takes_gzip } = self;
         plan.query.check_caller(&options.authority)?;
         let state = plan.dc.read_state(&options).await?;
-        if let Some(service) = plan.query.topics.service() {
+        if let Some(service) = plan.query.service() {
             client.note_request(|now| plan.asked_service(service, now));
         }
-        let answer = plan.dc.answer_from(entry, &mut plan.query.clone(), &options, state, &plan.render).await?;
+        let answer = plan.dc.answer_from(entry, &plan.query, &options, state, &plan.render).await?;
         let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;
         (plan.finish)(&mut response);
         Ok(response)

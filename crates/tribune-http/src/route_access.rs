@@ -4,19 +4,11 @@
 //! ([`Authority`]). What concerns a whole resource is decided here, and a route that is missing in the table is open to
 //! nobody but who may do everything.
 
-use axum::extract::Request;
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, Method, Uri};
-use tribune_api::{ApiError, QueryParameters, headers};
-use tribune_core::acl::{Access, Resource, TokenSecret};
-use tribune_core::{Authority, AuthorizeError};
+use http::Method;
+use tribune_core::Authority;
+use tribune_core::acl::{Access, Resource};
 
 use crate::error::Error;
-use crate::http_service::HttpService;
-
-/// What somebody is told who shows a token before the first one was made.
-const NOT_BOOTSTRAPPED: &str =
-    "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
 
 /// What a route needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -194,66 +186,17 @@ impl RouteAccess {
         row.map_or(Needs(Acl, Write), |(_, _, access)| *access)
     }
 
-    fn check(self, authority: &Authority, node: &str) -> Result<(), Error> {
+    /// Whether the route needs a permission that its handler does not check.
+    pub(crate) fn needs_permission(self) -> bool {
+        matches!(self, Needs(..) | OwnNode(..))
+    }
+
+    /// Rejects a caller that lacks the permission. `node` is the name of this agent.
+    pub(crate) fn check(self, authority: &Authority, node: &str) -> Result<(), Error> {
         match self {
             Open | ByName => Ok(()),
             Needs(resource, access) => Ok(authority.require(resource, "", access)?),
             OwnNode(resource, access) => Ok(authority.require(resource, node, access)?),
-        }
-    }
-}
-
-/// Who sends a request that reached this route, without waiting; `None` when others must be asked.
-pub(crate) fn admit_at_once(
-    service: &HttpService,
-    access: RouteAccess,
-    request: &Request,
-) -> Option<Result<Authority, Error>> {
-    let authorizer = service.authorizer_for(request.uri().path());
-    if authorizer.default_policy().is_none() || access == Open {
-        return Some(Ok(Authority::Anonymous));
-    }
-    let authority = match request_token(request.uri(), request.headers()) {
-        Ok(token) => authorizer.at_hand(&token)?,
-        Err(error) => return Some(Err(error.into())),
-    };
-    Some(access.check(&authority, service.agent_name()).map(|()| authority))
-}
-
-/// The same; others are asked who know the token.
-pub(crate) async fn admit(
-    service: &HttpService,
-    access: RouteAccess,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Result<Authority, Error> {
-    let authorizer = service.authorizer_for(uri.path());
-    let authorized = authorizer.authorize(&request_token(&uri, &headers)?).await;
-    if authorized == Err(AuthorizeError::UnknownToken) && !authorizer.has_tokens() {
-        return Err(ApiError::new(403, NOT_BOOTSTRAPPED).into());
-    }
-    let authority = authorized?;
-    access.check(&authority, service.agent_name())?;
-    Ok(authority)
-}
-
-/// The token that a request shows, or that of whoever shows none.
-pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecret, ApiError> {
-    let query = match uri.query().filter(|query| query.contains('=')) {
-        Some(query) => QueryParameters::parse(query)?,
-        None => QueryParameters::default(),
-    };
-    // What is no text is no token either, and is refused as one that nobody knows.
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("invalid"));
-    let token = headers::find_token(&query, text(headers::TOKEN), text(AUTHORIZATION.as_str()));
-    Ok(token.map_or(TokenSecret::ANONYMOUS, TokenSecret::new))
-}
-
-impl From<AuthorizeError> for Error {
-    fn from(error: AuthorizeError) -> Self {
-        match error {
-            AuthorizeError::UnknownToken => ApiError::new(403, error.to_string()).into(),
-            AuthorizeError::Call(error) => ApiError::server_error(error.reason()).into(),
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, json};
+use tribune_core::acl::ANONYMOUS_TOKEN;
 use tribune_core::{Authority, Command, CommandOutcome, FeatureLevel, State};
 
 use crate::datacenter::DatacenterContext;
@@ -19,16 +20,17 @@ pub(crate) struct ServerContext {
 }
 
 impl Authorized<ServerContext> {
-    /// Whether the caller may see secrets that hold in other datacenters, too. A token that exists only here, where those
-    /// of the primary datacenter are copied to, would otherwise open all the others.
+    /// Whether the caller may see secrets that are valid in other datacenters too. In a secondary datacenter only a global
+    /// token may: a local one would otherwise open all the others. A token that is no longer found may not.
     pub(crate) fn may_see_shared_secrets(&self) -> bool {
         let config = &self.dc.config;
-        let accessor = match &self.authority {
-            Authority::Token(token) if config.name != config.primary_datacenter => token.accessor.as_ref(),
-            _ => None,
-        };
-        let state = self.dc.replica.state();
-        !accessor.and_then(|accessor| state.acl().token(accessor)).is_some_and(|token| token.is_local)
+        match &self.authority {
+            Authority::Token(token) if config.name != config.primary_datacenter => {
+                let accessor = token.accessor.clone().unwrap_or(ANONYMOUS_TOKEN);
+                self.dc.replica.state().acl().token(&accessor).is_some_and(|token| !token.is_local)
+            }
+            _ => true,
+        }
     }
 
     /// Proposes a command and waits until it is applied or refused.

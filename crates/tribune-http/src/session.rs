@@ -57,7 +57,8 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
     let gone = || ApiError::not_found(format!("Session id '{id}' not found"));
     let state = context.dc.replica.confirmed_state().await?;
     let session = state.view(&Authority::Unrestricted).session(&id).ok_or_else(gone)?;
-    context.authority.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
+    let caller = context.dc.current_authority(&state, &context.authority).await?;
+    caller.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
     if session.value.ttl.is_some() {
         let answer = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
         match SessionRenewal::from_bytes(&answer) {

@@ -10,6 +10,7 @@ use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
 use tribune_api::snapshot::{self, ArchiveError, ArchiveMeta, ArchiveServer};
 use tribune_core::ReadConsistency;
+use tribune_core::acl::{Access, Resource};
 use tribune_raft::StateBackup;
 
 use crate::datacenter_read::DatacenterRead;
@@ -66,6 +67,9 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
     let (_, records) =
         read.map_err(|_| ApiError::server_error("the restore was given up: the server is stopping"))??;
+    // The request has waited for other restores, and the leader does not check the token of a restore.
+    let state = context.dc.replica.confirmed_state().await?;
+    context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
     context.dc.replica.admin().restore_state(records).await?;
     Ok(())
 }

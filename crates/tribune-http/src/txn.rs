@@ -107,14 +107,13 @@ fn foresee_failures(state: &State, transaction: Transaction, authority: &Authori
 /// A transaction that only reads is answered from the state, at the requested consistency.
 async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Result<Response, Error> {
     let begun = Instant::now();
-    let state = read.read_state().await?;
+    let (state, authority) = read.read_authorized().await?;
     let contact = read.dc.leader_contact(&read.options);
     let behind = contact.staleness().as_millis();
     let last_contact = u64::try_from(behind).unwrap_or(u64::MAX);
     let meta = QueryMeta { last_contact, known_leader: contact.known_leader, ..QueryMeta::default() };
     let is_large = transaction.reads_trees();
     let (datacenter, layout) = (read.dc.config.name.clone(), read.query.layout);
-    let authority = read.context.authority.clone();
     let write = move || {
         let (transaction, places) = transaction.readable_part(&authority);
         let outcome = show_outcome(state.read_transaction(&transaction, &authority), &places, &authority);

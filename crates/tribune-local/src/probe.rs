@@ -109,9 +109,8 @@ impl Prober {
     pub(crate) async fn probe(&self, check: &RegisteredCheck) -> ProbeObservation {
         let spec = &*check.spec;
         if check.kind == CheckKind::Alias {
-            // Whoever has registered it sees no more by it than by asking.
-            let result = match self.authorizer.writer(&check.registrar.sync_token()).await {
-                Ok(authority) => alias::watch_alias(&*self.catalog, &authority, check).await,
+            let result = match alias::watch_alias(&*self.catalog, &*self.authorizer, check).await {
+                Ok(result) => result,
                 Err(error) => alias::wait_for_token(&error).await,
             };
             return self.to_observation(spec, result, Duration::ZERO);

@@ -73,6 +73,7 @@ impl From<Error> for ClusterAdminError {
             other @ (Error::Lags(_)
             | Error::Deposed(_)
             | Error::Denied(_)
+            | Error::TokenDeleted
             | Error::Busy
             | Error::TooLong(_)
             | Error::NotUnderstood { .. }

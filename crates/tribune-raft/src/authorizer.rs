@@ -8,10 +8,12 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use moka::sync::Cache;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
-use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, Index, State, Timestamp, TokenAuthority, Topic};
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, Index, State, Timestamp, TokenAuthority, TokenSource, Topic,
+};
 
 use crate::error::Error;
 use crate::refusal_counter::RefusalCounter;
@@ -25,6 +27,13 @@ const RIGHTS_MAX: u64 = 4096;
 
 /// How long the leader may take to say whether there is a token that is not known here.
 const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Shortest time between two checks of a waiting caller's rights. Every login changes the ACLs, and thousands of
+/// requests may be waiting.
+const RIGHTS_CHECK_PAUSE: Duration = Duration::from_millis(500);
+
+/// Longest time between two such checks.
+const RIGHTS_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Authorizes the clients of a server.
 pub struct ReplicaAuthorizer {
@@ -113,6 +122,24 @@ impl Authorizer for ReplicaAuthorizer {
 
     fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
         self.look_up(&*self.replica.stale_state()?, secret)
+    }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let (Authority::Token(token), Some(TokenSource::State { acl_index, .. })) = (authority, authority.source())
+        else {
+            return std::future::pending().await;
+        };
+        let mut seen = *acl_index;
+        loop {
+            let now = Timestamp::from(SystemTime::now());
+            let valid_for = token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
+            let until = Instant::now() + valid_for.min(RIGHTS_CHECK_INTERVAL_MAX);
+            seen = self.replica.changed(&Topic::Acl, seen, until).await.index_of(&Topic::Acl);
+            if self.at_hand(&token.secret).as_ref() != Some(authority) {
+                return;
+            }
+            sleep(RIGHTS_CHECK_PAUSE).await;
+        }
     }
 
     /// A token that is not known here may have been made on another server a moment ago. Without a leader to ask, its

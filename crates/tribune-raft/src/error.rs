@@ -26,6 +26,9 @@ pub enum Error {
     /// The caller may not do this. Nothing was written.
     #[error(transparent)]
     Denied(PermissionDenied),
+    /// The caller's token was deleted before the write reached the leader. Nothing was written.
+    #[error("ACL not found")]
+    TokenDeleted,
     /// More proposals are waiting than this server takes. Nothing was written: try again later.
     #[error("too many writes are waiting: nothing was written, try again later")]
     Busy,

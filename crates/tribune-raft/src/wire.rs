@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tribune_core::FeatureLevel;
+use tribune_core::state::{TokenReference, TokenRevoked};
 
 use crate::admin::{ClusterAdminError, ReplicationProgress};
 use crate::codec::{self, CodecError, EntryRecord, LogIdRecord, VoteRecord};
@@ -144,6 +145,9 @@ pub(crate) struct ProposeCall {
     pub(crate) proposal: LogProposal,
     /// How long the proposer still waits.
     pub(crate) hold_ms: u64,
+    /// The token that the proposer has authorized the write with. Earlier versions neither send nor check it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) caller: Option<TokenReference>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -155,6 +159,8 @@ pub(crate) enum ProposeReply {
     DiskFull { directory: String, available: u64, needed: u64 },
     NotUnderstood { needed: FeatureLevel, held_back_by: String },
     Unknown(String),
+    // Only for proposers that have sent a `caller`.
+    Revoked(TokenRevoked),
 }
 
 /// Read index, asked of the leader.

@@ -193,12 +193,10 @@ impl SliceTable {
     fn update(&mut self, key: &SliceKey, slice: CatalogSlice, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
         (entry.confirmed_at, entry.is_lost) = (now, false);
-        // Users of the slice reuse what they have prepared from it while it is the same.
-        if slice.index != entry.slice.index || slice.version != entry.slice.version {
-            self.bytes = self.bytes - entry.slice.bytes + slice.bytes;
-            entry.slice = slice;
-            self.make_room();
-        }
+        // Also if the index is the same: a server of an earlier version leaves changes of permissions out of it.
+        self.bytes = self.bytes - entry.slice.bytes + slice.bytes;
+        entry.slice = slice;
+        self.make_room();
     }
 
     fn mark_lost(&mut self, key: &SliceKey) {
@@ -414,6 +412,9 @@ pub(crate) async fn request_slice(
     wait: Duration,
     fresh: bool,
 ) -> Fetched {
+    if !topic.is_of_catalog() {
+        return Ok(Err(CallError::Refused(format!("a slice holds only nodes, services and checks, not {topic:?}"))));
+    }
     let question =
         SliceRequest { topic: topic.clone(), index: after, wait_ms: rpc::wait_ms(wait), fresh, address: None };
     let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };

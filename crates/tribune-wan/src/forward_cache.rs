@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tribune_api::headers::CacheControl;
 
 /// How old an answer may be for those who accept the cache and say no more.
-const DEFAULT_AGE_MAX: Duration = Duration::from_secs(10);
+pub(crate) const DEFAULT_AGE_MAX: Duration = Duration::from_secs(10);
 /// Heartbeats come about once a second: what is not older than this is current.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
 /// What an entry costs beside its headers and body.

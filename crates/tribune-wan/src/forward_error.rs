@@ -55,6 +55,13 @@ impl ForwardError {
         }
     }
 
+    /// The token that is stored in a prepared query no longer exists. Callers drop what they have cached for the query,
+    /// as they do if their own token is unknown.
+    pub(crate) fn unknown_query_token() -> Self {
+        let text = format!("the token of the prepared query is invalid: {}", AuthorizeError::UnknownToken);
+        Self::refused(StatusCode::FORBIDDEN, text)
+    }
+
     /// Whether another node does not know the token of whoever asks.
     pub(crate) fn is_unknown_token(&self) -> bool {
         let unknown = AuthorizeError::UnknownToken.to_string();

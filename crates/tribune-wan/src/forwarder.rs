@@ -182,8 +182,8 @@ impl DatacenterTransport for FederationTransport {
         self.balancer.last_contact(datacenter)
     }
 
-    fn token_standing(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
-        self.tokens.standing(datacenter, secret)
+    fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
+        Some(self.tokens.standing(datacenter, secret))
     }
 }
 

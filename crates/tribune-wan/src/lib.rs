@@ -60,6 +60,8 @@ mod uplink;
 
 mod uplink_authorizer;
 
+mod token_aware_transport;
+
 pub use acl_buckets::{AclDigests, RedactedTokens};
 pub use catalog_cache::{CatalogCache, CatalogCacheConfig};
 pub use dc_layer::DcLayer;
@@ -74,4 +76,4 @@ pub use rpc::{AclCopyRequest, AclUpdate, RpcService};
 pub use summary::{ServicePresence, ServiceSummaries};
 pub use target::{NodeCall, is_api_path};
 pub use uplink::Uplink;
-pub use uplink_authorizer::{DownPolicy, UplinkAuthorizer, UplinkAuthorizerConfig};
+pub use uplink_authorizer::{DownPolicy, UplinkAuthorizerConfig};

@@ -23,18 +23,19 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tribune_core::acl::TokenSecret;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{
-    NEAR_AGENT, NEAR_CLIENT, PreparedQueryDefinition, QueryOrigin, failover_datacenters, has_match,
+    NEAR_AGENT, NEAR_CLIENT, PreparedQueryDefinition, QueryOrigin, ServiceQuery, failover_datacenters, has_match,
 };
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
-    Authority, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, Index, RemoteLookup, State, Topic,
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, Index,
+    ReadConsistency, RemoteLookup, State, Topic, Watch, WatchedTopics, reauthorize_after,
 };
 
 use crate::catalog_cache::{CachedRecords, CatalogCache, SliceKey};
 use crate::forward_error::ForwardError;
 use crate::forwarder::Forwarder;
 use crate::outbound_tokens::authorize_in;
-use crate::rpc::{self, PreparedQueryResponse, QueryResultVersion};
+use crate::rpc::{self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion};
 use crate::summary::ServiceSummaries;
 
 /// How long all other datacenters together may take; less than a client agent waits for its server.
@@ -47,12 +48,29 @@ const CONCURRENT_DATACENTERS: usize = 4;
 const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(5);
 /// How soon those who watch a query learn of changes in other datacenters.
 const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest time between two results that are sent only because ACLs, nodes or coordinates have changed.
+/// Shortest time between two results that are sent only because nodes or coordinates have changed.
 const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
 
 /// Executes prepared queries. Clones are cheap and share everything.
 #[derive(Clone)]
 pub struct PreparedQueryExecutor(Arc<QueryExecutorInner>);
+
+/// Why a prepared query has no result.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryFailure {
+    /// The caller's token is unknown, or a server or datacenter is unavailable.
+    #[error(transparent)]
+    Caller(#[from] AuthorizeError),
+    /// The token that is stored in the query no longer exists.
+    #[error("the token of the query is unknown")]
+    QueryToken,
+}
+
+impl From<CallError> for QueryFailure {
+    fn from(error: CallError) -> Self {
+        Self::Caller(error.into())
+    }
+}
 
 struct QueryExecutorInner {
     own: DatacenterName,
@@ -109,55 +127,63 @@ impl PreparedQueryExecutor {
     }
 
     /// The same; other datacenters are asked when it is not known.
-    async fn execute(&self, name: &str, caller: &Authority) -> Result<FoundRecords, CallError> {
+    async fn execute(&self, name: &str, caller: &Authority) -> Result<FoundRecords, QueryFailure> {
         let (local, remotes) = self.0.look_up_locally(name, caller)?;
-        let (Some(remotes), Some(query)) = (remotes, &local.query) else { return Ok(local) };
-        Ok(match remotes.search(&self.0.own, query, &local.authority).await? {
-            Some(found) => FoundRecords { query: local.query, ..found },
-            None => local,
-        })
+        Ok(self.fail_over(&local, remotes).await?.unwrap_or(local))
     }
 
-    /// What a query finds as soon as it is not what `known` is the mark of, or at `until`.
+    /// Returns what other datacenters have, if the query fails over to them.
+    async fn fail_over(
+        &self,
+        local: &FoundRecords,
+        remotes: Option<&RemoteDatacenters>,
+    ) -> Result<Option<FoundRecords>, CallError> {
+        let (Some(remotes), Some(query)) = (remotes, &local.query) else { return Ok(None) };
+        let found = remotes.search(&self.0.own, query, &local.authority).await?;
+        Ok(found.map(|found| FoundRecords { query: local.query.clone(), ..found }))
+    }
+
+    /// Returns the result of a query as soon as it differs from the version that the caller knows, or at `until`.
     pub(crate) async fn execute_when_changed(
         &self,
-        name: &str,
-        origin: &QueryOrigin,
-        known: Option<&QueryResultVersion>,
+        request: &PreparedQueryRequest,
         until: Instant,
-        authority: &Authority,
-    ) -> Result<PreparedQueryResponse, CallError> {
-        let mut has_waited = false;
+        authorizer: &dyn Authorizer,
+        mut caller: Authority,
+    ) -> Result<PreparedQueryResponse, QueryFailure> {
+        let (known, mut has_waited) = (request.known.as_ref(), false);
         loop {
-            // Taken before the query is executed, so that no change in between is missed.
-            let before = self.0.newest_state(authority)?;
-            let result = self.execute(name, authority).await?;
-            let topics = query_topics(result.query.as_deref(), &before);
-            let context = context_topics(result.query.as_deref(), authority);
-            let context_index = context.iter().map(|topic| before.index_of(topic)).max().unwrap_or_default();
-            let mark = self.result_version(&result, &topics, context_index);
-            let is_news = known.is_none_or(|known| {
-                // Servers may see the other datacenters differently: that alone is reported only after a wait. A server
-                // that is behind another has no news.
-                let has_new_context = known.context.is_some_and(|index| context_index > index);
-                let differs = (mark.elsewhere != known.elsewhere || has_new_context) && has_waited;
-                mark.index > known.index || (mark.index == known.index && differs)
-            });
-            if is_news || Instant::now() >= until {
-                return Ok(build_response(result, mark, origin));
+            let (local, remotes) = self.0.look_up_locally(&request.name, &caller)?;
+            let remote = self.fail_over(&local, remotes).await?;
+            let (topics, context) = (query_topics(local.query.as_deref()), context_topics(local.query.as_deref()));
+            let version = result_version(&local, remote.as_ref(), &topics, &context);
+            if known.is_none_or(|known| version.is_newer_than(known, has_waited)) || Instant::now() >= until {
+                // Other datacenters may have taken a while.
+                authorizer.renew(&caller).await?;
+                return Ok(build_response(remote.unwrap_or(local), version, &request.origin));
             }
             let mut wait = until.saturating_duration_since(Instant::now());
-            if !self.is_final(&result) {
+            if remotes.is_some() {
                 wait = wait.min(REMOTE_CHECK_INTERVAL);
             }
-            let catalog = &self.0.catalog;
-            let changes = topics.iter().map(|(topic, after)| catalog.wait_for_change(topic, *after, wait, authority));
-            let seen = known.filter(|known| known.index == mark.index).and_then(|known| known.context);
-            tokio::select! {
-                (changed, ..) = select_all(changes) => drop(changed?),
-                changed = self.wait_for_context(&context, seen, wait, authority) => changed?,
+            let FoundRecords { authority, state, .. } = local;
+            drop(state);
+            let watch =
+                Watch { catalog: &*self.0.catalog, authorizer, topics: &topics, consistency: ReadConsistency::Stale };
+            let seen = known.filter(|known| known.index == version.index).and_then(|known| known.context);
+            // The query may run with a token of its own. A change of either token ends the wait.
+            let changed = async {
+                tokio::select! {
+                    changed = watch.wait(&authority, version.index, wait) => changed.map(drop),
+                    changed = self.wait_for_context(&context, seen, wait, &authority) => Ok(changed?),
+                }
+            };
+            let (changed, renewed) = reauthorize_after(authorizer, &caller, changed).await?;
+            match changed {
+                Some(Err(AuthorizeError::UnknownToken)) => return Err(QueryFailure::QueryToken),
+                Some(Err(error)) => return Err(error.into()),
+                Some(Ok(())) | None => (caller, has_waited) = (renewed, true),
             }
-            has_waited = true;
         }
     }
 
@@ -174,21 +200,6 @@ impl PreparedQueryExecutor {
         sleep(CONTEXT_PAUSE).await;
         let changes = topics.iter().map(|topic| self.0.catalog.wait_for_change(topic, seen, wait, authority));
         select_all(changes).await.0.map(drop)
-    }
-
-    /// Whether other datacenters cannot change what was found.
-    fn is_final(&self, result: &FoundRecords) -> bool {
-        let FoundRecords { query: Some(query), datacenter, state, authority } = result else { return true };
-        let is_here = *datacenter == self.0.own && has_match(state.view(authority), &query.service);
-        self.0.remotes.is_none() || !query.service.fails_over() || is_here
-    }
-
-    fn result_version(&self, result: &FoundRecords, topics: &[(Topic, Index)], context: Index) -> QueryResultVersion {
-        let index = topics.iter().map(|(_, index)| *index).max().unwrap_or_default();
-        let elsewhere = result.query.as_ref().filter(|_| result.datacenter != self.0.own);
-        let there = |query: &Arc<PreparedQueryDefinition>| result.state.index_of(&service_topic(query));
-        let elsewhere = elsewhere.map(|query| (result.datacenter.clone(), there(query)));
-        QueryResultVersion { index, elsewhere, context: Some(context) }
     }
 
     /// The name of a query that is to be executed here.
@@ -224,7 +235,10 @@ impl RemoteLookup for PreparedQueryExecutor {
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
         match (self.own_query(datacenter, subject), &self.0.remotes) {
-            (Some(name), _) => self.execute(name, authority).await,
+            (Some(name), _) => self.execute(name, authority).await.map_err(|failure| match failure {
+                QueryFailure::Caller(error) => error.into(),
+                QueryFailure::QueryToken => CallError::Unknown(failure.to_string()),
+            }),
             (None, Some(remotes)) => remotes.catalog_cache.fetch(datacenter, subject, origin, authority).await,
             (None, None) => Err(ForwardError::UnknownDatacenter.into()),
         }
@@ -241,11 +255,11 @@ impl QueryExecutorInner {
         &self,
         name: &str,
         caller: &Authority,
-    ) -> Result<(FoundRecords, Option<&RemoteDatacenters>), CallError> {
+    ) -> Result<(FoundRecords, Option<&RemoteDatacenters>), QueryFailure> {
         let state = self.newest_state(caller)?;
         let own = |query, state, authority| FoundRecords { query, datacenter: self.own.clone(), state, authority };
         let Some(query) = state.find_prepared_query(name).ok().flatten().map(|found| Arc::new(found.value)) else {
-            return Ok((own(None, Arc::default(), caller.clone()), None));
+            return Ok((own(None, state, caller.clone()), None));
         };
         let authority = self.executing_authority(&state, &query, caller)?;
         let goes_on = query.service.fails_over() && !has_match(state.view(&authority), &query.service);
@@ -258,13 +272,12 @@ impl QueryExecutorInner {
         state: &State,
         query: &PreparedQueryDefinition,
         caller: &Authority,
-    ) -> Result<Authority, CallError> {
+    ) -> Result<Authority, QueryFailure> {
         match caller {
             Authority::Token(token) if !query.token.is_empty() => {
                 let secret = TokenSecret::new(query.token.clone());
                 let found = authorize_in(state, &secret, (&self.own, token.rights.default_policy()));
-                let found = found.ok_or_else(|| CallError::Unknown("the token of the query is unknown".to_owned()))?;
-                Ok(Authority::Token(Arc::new(found)))
+                Ok(Authority::Token(Arc::new(found.ok_or(QueryFailure::QueryToken)?)))
             }
             caller => Ok(caller.clone()),
         }
@@ -363,23 +376,51 @@ fn service_topic(query: &PreparedQueryDefinition) -> Topic {
     Topic::Service(FoldedName::new(&query.service.service))
 }
 
-/// What a result depends on in the datacenter of the query, with the indexes in `state`.
-fn query_topics(query: Option<&PreparedQueryDefinition>, state: &State) -> Vec<(Topic, Index)> {
-    let mut topics = vec![Topic::Queries];
-    topics.extend(query.map(service_topic));
-    topics.extend(query.and_then(|query| query.service.near_node()).map(|_| Topic::Coordinates));
-    topics.into_iter().map(|topic| (topic.clone(), state.index_of(&topic))).collect()
+/// Returns the topics that a result depends on in the datacenter of the query.
+fn query_topics(query: Option<&PreparedQueryDefinition>) -> WatchedTopics {
+    let mut topics = WatchedTopics::new(Topic::Queries);
+    if let Some(query) = query {
+        topics.add_topic(service_topic(query));
+        if query.service.near_node().is_some() {
+            topics.add_topic(Topic::Coordinates);
+        }
+    }
+    topics
 }
 
-/// The other topics that a result depends on. They change often and mostly without effect on it.
-fn context_topics(query: Option<&PreparedQueryDefinition>, caller: &Authority) -> Vec<Topic> {
-    let mut topics = match query.map(|query| query.service.near.as_str()) {
+/// Returns the other topics that a result depends on. They change often and mostly without effect on it.
+fn context_topics(query: Option<&PreparedQueryDefinition>) -> Vec<Topic> {
+    match query.map(|query| query.service.near.as_str()) {
         Some(NEAR_AGENT) => vec![Topic::Coordinates],
         Some(NEAR_CLIENT) => vec![Topic::Coordinates, Topic::Nodes],
         _ => Vec::new(),
+    }
+}
+
+fn result_version(
+    local: &FoundRecords,
+    remote: Option<&FoundRecords>,
+    topics: &WatchedTopics,
+    context: &[Topic],
+) -> QueryResultVersion {
+    let there = |(found, query): (&FoundRecords, &PreparedQueryDefinition)| {
+        (found.datacenter.clone(), found.state.index_of(&service_topic(query)))
     };
-    topics.extend(matches!(caller, Authority::Token(_)).then_some(Topic::Acl));
-    topics
+    QueryResultVersion {
+        index: topics.visible_index(local.state.view(&local.authority)),
+        elsewhere: remote.zip(local.query.as_deref()).map(there),
+        context: Some(context.iter().map(|topic| local.state.index_of(topic)).max().unwrap_or_default()),
+    }
+}
+
+impl QueryResultVersion {
+    /// Servers may see the other datacenters differently, so that alone counts only after a wait. A server that is
+    /// behind another has nothing newer.
+    fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
+        let has_new_context = known.context.is_some() && self.context > known.context;
+        let differs = (self.elsewhere != known.elsewhere || has_new_context) && has_waited;
+        self.index > known.index || (self.index == known.index && differs)
+    }
 }
 
 fn build_response(result: FoundRecords, mark: QueryResultVersion, origin: &QueryOrigin) -> PreparedQueryResponse {
@@ -388,11 +429,17 @@ fn build_response(result: FoundRecords, mark: QueryResultVersion, origin: &Query
         Some(query) => state.view(&authority).prepared_query_slice(&query.service, origin),
         None => State::default().view(&authority).slice(&Topic::Queries),
     };
-    // The token that a query is executed with, and its session, concern its own servers only.
-    let plain = |query: &PreparedQueryDefinition| PreparedQueryDefinition {
-        token: "".into(),
-        session: "".into(),
-        ..query.clone()
-    };
-    PreparedQueryResponse { mark, query: query.as_deref().map(plain), datacenter, records }
+    PreparedQueryResponse { mark, query: query.as_deref().map(public_part), datacenter, records }
+}
+
+/// Returns what a caller needs to order the instances that a query has selected. Reading the rest of the definition
+/// takes `query:read`, which executing it does not.
+fn public_part(query: &PreparedQueryDefinition) -> PreparedQueryDefinition {
+    let ServiceQuery { service, near, ignore_check_ids, .. } = query.service.clone();
+    PreparedQueryDefinition {
+        service: ServiceQuery { service, near, ignore_check_ids, ..ServiceQuery::default() },
+        dns_ttl: query.dns_ttl.clone(),
+        dns_ttl_span: query.dns_ttl_span,
+        ..PreparedQueryDefinition::default()
+    }
 }

@@ -26,10 +26,10 @@ pub(crate) struct RequestFingerprint(Vec<u8>, Option<EntrySettings>);
 /// What a request for the cache amounts to.
 pub(crate) struct CachedRead {
     pub(crate) datacenter: DatacenterName,
-    /// Where its answer is in the cache, for as long as its token has this standing.
+    /// Where its answer is in the cache, for as long as its token has this version.
     pub(crate) key: Arc<str>,
     pub(crate) token: TokenSecret,
-    pub(crate) standing: u64,
+    pub(crate) token_version: u64,
     pub(crate) control: CacheControl,
 }
 
@@ -120,7 +120,7 @@ mod tests {
             let request = || fingerprint("dc2", Request::get(URL).header("a", number), "").unwrap();
             let (key, token, control) = ("key".into(), TokenSecret::ANONYMOUS, CacheControl::default());
             let datacenter = DatacenterName::new("dc2").unwrap();
-            reads.insert(request(), CachedRead { datacenter, key, token, standing: 0, control });
+            reads.insert(request(), CachedRead { datacenter, key, token, token_version: 0, control });
             assert!(reads.get(&request()).is_some() && reads.0.read().len() <= READS_MAX);
         }
     }

@@ -17,8 +17,8 @@ use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
 
-use crate::cache_refresher::{CacheRefresher, QUERY_WAIT};
-use crate::forward_cache::{AgedResponse, ForwardCache, ForwardedResponse};
+use crate::cache_refresher::CacheRefresher;
+use crate::forward_cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
 use crate::forward_error::ForwardError;
 use crate::forwarded_request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::remote_body;
@@ -35,9 +35,6 @@ const COLLECTING_BYTES_MAX: usize = 128 << 20;
 const MEMORY_UNIT_BYTES: usize = 16 << 10;
 /// Within this time an answer that has begun must be here in full.
 const COLLECT_MAX: Duration = Duration::from_secs(30);
-/// How old an answer may be that is given to the bearer of a token without asking: it may have ended since. What is kept
-/// fresh is asked for at least as often.
-const TOKEN_ANSWER_AGE_MAX: Duration = QUERY_WAIT;
 /// Questions that may be answered from the cache; for others `?cached` has no meaning.
 const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
 /// Answers that are never shared between clients.
@@ -60,10 +57,14 @@ pub(crate) trait DatacenterTransport: Send + Sync + 'static {
     /// When anything last came from there.
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
 
-    /// A number that changes when a token ends, or what it allows there, as far as that is known here.
-    fn token_standing(&self, _datacenter: &DatacenterName, _secret: &TokenSecret) -> u64 {
-        0
+    /// Returns a number that changes when a token is deleted or its rights in `datacenter` change, as far as this node
+    /// knows. `None` means that the cache must not be used for the token.
+    fn token_version(&self, _datacenter: &DatacenterName, _secret: &TokenSecret) -> Option<u64> {
+        Some(0)
     }
+
+    /// Tries to look up a token that has no version.
+    async fn resolve_token(&self, _secret: &TokenSecret) {}
 }
 
 /// How answers are fetched and kept.
@@ -84,6 +85,9 @@ pub struct ForwardingConfig {
     /// How long a client agent holds and retries a request while none of its servers responds
     /// (`performance.rpc_hold_timeout`; default 7 seconds).
     pub hold_timeout: Duration,
+    /// With ACLs, how long a cached response is served as fresh without the other side confirming it, whatever the
+    /// client accepts (`acl.token_ttl`). `None` without ACLs, the default.
+    pub token_ttl: Option<Duration>,
     /// Seed of the random choices: which of several like nodes is asked, and how long one stays ejected. Random by
     /// default; a simulation sets it.
     pub seed: u64,
@@ -98,6 +102,7 @@ impl Default for ForwardingConfig {
             refreshed_max: 256,
             idle_max: Duration::from_secs(600),
             hold_timeout: HOLD_TIMEOUT_DEFAULT,
+            token_ttl: None,
             seed: rand::random(),
         }
     }
@@ -129,8 +134,8 @@ pub(crate) struct ResponseFetcher {
 #[derive(Debug)]
 struct ShareableRequest {
     key: Arc<str>,
-    /// That of its token, which is a part of the key.
-    standing: u64,
+    /// The version of its token, which is a part of the key.
+    token_version: u64,
     mode: FetchMode,
     /// Whether an answer may be given when no newer one can be had.
     allows_stale: bool,
@@ -166,11 +171,13 @@ impl ResponseFetcher {
     }
 
     /// The answer to a request that was answered from the cache before, if nothing else is to be done for it: its token
-    /// stands as it did, and a task keeps the answer fresh.
+    /// has the same version, and a task keeps the answer fresh.
     pub(crate) fn answer_repeated(&self, fingerprint: &RequestFingerprint) -> Option<Response<RemoteBody>> {
         let read = self.repeated_reads.get(fingerprint)?;
-        let CachedRead { datacenter, key, token, standing, control } = &*read;
-        if self.transport.token_standing(datacenter, token) != *standing || !self.cache.lock().has_refresher(key) {
+        let CachedRead { datacenter, key, token, token_version, control } = &*read;
+        if self.transport.token_version(datacenter, token) != Some(*token_version)
+            || !self.cache.lock().has_refresher(key)
+        {
             return None;
         }
         self.fresh_answer(datacenter, key, control)
@@ -183,7 +190,7 @@ impl ResponseFetcher {
         fingerprint: Option<RequestFingerprint>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // All that waits is in a box, so that an answer from the cache has no room for it.
-        let Some(question) = self.classify_request(datacenter, &forwarded)? else {
+        let Some(question) = self.classify_request(datacenter, &forwarded).await? else {
             return Box::pin(self.stream_response(datacenter, forwarded)).await;
         };
         match question.mode {
@@ -194,11 +201,12 @@ impl ResponseFetcher {
                 let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
                     return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
                 };
-                let ShareableRequest { key, standing, .. } = question;
+                let ShareableRequest { key, token_version, .. } = question;
                 self.refresher.start_refresh(datacenter, &forwarded, &key);
                 if let Some(fingerprint) = fingerprint {
                     let (datacenter, token) = (datacenter.clone(), forwarded.token());
-                    self.repeated_reads.insert(fingerprint, CachedRead { datacenter, key, token, standing, control });
+                    self.repeated_reads
+                        .insert(fingerprint, CachedRead { datacenter, key, token, token_version, control });
                 }
                 Ok(response)
             }
@@ -244,9 +252,16 @@ impl ResponseFetcher {
         control: &CacheControl,
     ) -> Option<Response<RemoteBody>> {
         let last_contact = self.transport.last_contact(datacenter);
-        let (answer, age) = self.cache.lock().get_fresh(key, control, Instant::now(), last_contact)?;
+        let control = self.fresh_within(*control);
+        let (answer, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
         metrics::counter!("tribune.wan.cache_hits").increment(1);
         Some(cache_hit(&answer, age))
+    }
+
+    /// Limits the age that a client accepts to `token_ttl`: its permissions may have changed since.
+    fn fresh_within(&self, control: CacheControl) -> CacheControl {
+        let Some(token_ttl) = self.config.token_ttl else { return control };
+        CacheControl { max_age: Some(control.max_age.unwrap_or(DEFAULT_AGE_MAX).min(token_ttl)), ..control }
     }
 
     /// A new answer for a client that accepts kept ones.
@@ -320,7 +335,7 @@ impl ResponseFetcher {
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
         let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
-        let room = self.memory_permits.clone();
+        let (room, fresh) = (self.memory_permits.clone(), accepts.map(|control| self.fresh_within(control)));
         // Those who wait for something newer wait with others who know as much.
         let flight_key: Arc<str> = match forwarded.kind {
             RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query).into(),
@@ -330,7 +345,7 @@ impl ResponseFetcher {
         };
         let call = move || async move {
             // Another call may have filled the cache since the caller looked.
-            if let (Some(cache), Some(control)) = (&cache, accepts) {
+            if let (Some(cache), Some(control)) = (&cache, fresh) {
                 let last_contact = transport.last_contact(&datacenter);
                 let kept = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
                 if let Some((answer, _)) = kept {
@@ -338,8 +353,13 @@ impl ResponseFetcher {
                 }
             }
             let answer = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
-            if let Some(cache) = cache.filter(|_| answer.status == StatusCode::OK) {
-                cache.lock().insert(&key, answer.clone(), Instant::now());
+            match cache {
+                Some(cache) if answer.status == StatusCode::OK => {
+                    cache.lock().insert(&key, answer.clone(), Instant::now())
+                }
+                // A rejection or a 404 supersedes the cached response.
+                Some(cache) if !answer.is_unavailable() => drop(cache.lock().remove(&key)),
+                Some(_) | None => {}
             }
             Ok(answer)
         };
@@ -347,7 +367,7 @@ impl ResponseFetcher {
     }
 
     /// What the request asks, if the answer may be shared at all.
-    fn classify_request(
+    async fn classify_request(
         &self,
         datacenter: &DatacenterName,
         forwarded: &ForwardedRequest,
@@ -363,22 +383,25 @@ impl ResponseFetcher {
         let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
         let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
-        let manner = if wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits {
-            let mut control = cache_control(&forwarded.headers)?;
-            if forwarded.token() != TokenSecret::ANONYMOUS {
-                control.max_age = control.max_age.map(|age| age.min(TOKEN_ANSWER_AGE_MAX));
-            }
-            FetchMode::Cached(control)
+        let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
+        let is_discovery =
+            self.config.keeps_catalog_answers && may_be_cached && !waits && !query.has_flag("consistent");
+        let token = forwarded.token();
+        let mut version = self.transport.token_version(datacenter, &token);
+        if version.is_none() && (accepts_cached || is_discovery) {
+            self.transport.resolve_token(&token).await;
+            version = self.transport.token_version(datacenter, &token);
+        }
+        let mode = if accepts_cached && version.is_some() {
+            FetchMode::Cached(cache_control(&forwarded.headers)?)
         } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
             FetchMode::New(JoinPolicy::Any)
         } else {
             FetchMode::New(JoinPolicy::NotStarted)
         };
-        let standing = self.transport.token_standing(datacenter, &forwarded.token());
-        let key = cache_key((datacenter, standing), forwarded, &query, matches!(manner, FetchMode::Cached(_)));
-        let is_discovery =
-            self.config.keeps_catalog_answers && may_be_cached && !waits && !query.has_flag("consistent");
-        Ok(Some(ShareableRequest { key, standing, mode: manner, allows_stale: is_discovery }))
+        let token_version = version.unwrap_or_default();
+        let key = cache_key(datacenter, token_version, forwarded, &query, matches!(mode, FetchMode::Cached(_)));
+        Ok(Some(ShareableRequest { key, token_version, mode, allows_stale: is_discovery && version.is_some() }))
     }
 }
 
@@ -391,9 +414,10 @@ fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
 }
 
 /// Everything the answer depends on. The order of parameters of different names is none of that. What is kept for a
-/// token is found no more when its standing has changed.
+/// token is found no more when its version has changed.
 fn cache_key(
-    (datacenter, standing): (&DatacenterName, u64),
+    datacenter: &DatacenterName,
+    token_version: u64,
     forwarded: &ForwardedRequest,
     query: &QueryParameters,
     is_cached: bool,
@@ -414,7 +438,7 @@ fn cache_key(
         forwarded.entry_settings();
     let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
     // Answers from a cache on the other side are not mixed with others.
-    let caller = format!("{token:x} {standing:x}");
+    let caller = format!("{token:x} {token_version:x}");
     format!(
         "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{settings:?}\n{is_cached}"
     )

@@ -3,9 +3,8 @@
 
 mod acl_copy;
 mod call_kind;
-mod slice_changes;
+mod slice;
 
-use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +13,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body::Body;
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{Access, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
@@ -25,15 +22,15 @@ use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use tribune_core::state::{InstanceCounts, SnapshotRecord};
 use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, Index,
-    ReadConsistency, ServiceName, State, Timestamp, TokenAuthority, Topic,
+    ServiceName, Timestamp, TokenAuthority, TokenSource, Topic,
 };
 use tribune_net::{CollectError, add_no_leader_hint, collect_body};
 
-use self::slice_changes::slice_index;
+use self::slice::SharedSlices;
 use crate::forward_error::{ForwardError, mark_leaderless, text_response};
 use crate::forwarded_request::{self, ForwardedRequest, RequestKind};
 use crate::forwarder::Forwarder;
-use crate::prepared_query::PreparedQueryExecutor;
+use crate::prepared_query::{PreparedQueryExecutor, QueryFailure};
 use crate::remote_body::{RemoteBody, full_body};
 use crate::response_fetcher::DatacenterTransport;
 use crate::target::{NodeCall, RequestTarget};
@@ -47,11 +44,6 @@ const ANSWER_BYTES_MAX: usize = 32 << 20;
 const COLLECT_MAX: Duration = Duration::from_secs(30);
 /// Longest wait for something newer.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// From so many bytes on a slice is encoded once for all who ask for it.
-const SHARED_SLICE_BYTES_MIN: usize = 64 << 10;
-/// How many of those are kept.
-const SHARED_SLICES_MAX: usize = 4;
 
 /// A [`CallError`] as nodes send it to one another: the words that all versions know.
 #[derive(Debug, Serialize, Deserialize)]
@@ -127,7 +119,7 @@ pub(crate) struct QueryResultVersion {
     pub(crate) index: Index,
     /// The datacenter that it failed over to, and when the service last changed there.
     pub(crate) elsewhere: Option<(DatacenterName, Index)>,
-    /// When the ACLs, nodes or coordinates that it depends on last changed. Earlier versions do not send it.
+    /// When the nodes or coordinates that its order depends on last changed. Earlier versions do not send it.
     #[serde(default)]
     pub(crate) context: Option<Index>,
 }
@@ -203,6 +195,7 @@ impl AuthorizeResponse {
                     rights,
                     expires,
                     observer: None,
+                    source: TokenSource::Server,
                 })))
             }
         }
@@ -281,16 +274,7 @@ pub struct RpcService {
     forwarder: Option<Forwarder>,
     query_executor: PreparedQueryExecutor,
     /// The last long slices: what many wait for is encoded once.
-    shared_slices: Arc<Mutex<VecDeque<SharedSlice>>>,
-}
-
-/// A slice for all who ask for the same.
-struct SharedSlice {
-    authority: Authority,
-    topic: Topic,
-    /// That of the state it is taken from.
-    index: Index,
-    encoded: Arc<OnceCell<Bytes>>,
+    shared_slices: Arc<SharedSlices>,
 }
 
 impl RpcService {
@@ -407,38 +391,14 @@ impl RpcService {
             };
             match call {
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
-                NodeCall::Slice => {
-                    let question: SliceRequest = decode_message(body)?;
-                    if let Some(address) = question.address {
-                        let state = self.catalog.at_hand(&Topic::Catalog, &caller).ok_or_else(leaderless_error);
-                        let slice = |state: Arc<State>| state.view(&caller).address_slice(address);
-                        return result_response(
-                            state.map(slice).map(|records| SliceResponse { index: Index(0), records }),
-                        );
-                    }
-                    let topic = question.topic.clone();
-                    let read = self.read_slice(question, &caller).await;
-                    // The rights that count are those after the wait.
-                    match (read, self.authorizer.renew(&caller).await) {
-                        (Ok((state, watched)), Ok(caller)) => {
-                            Box::pin(self.encode_slice(topic, state, watched, caller)).await
-                        }
-                        (Err(error), _) => result_response(Err::<SliceResponse, _>(error)),
-                        (_, Err(error)) => refuse_caller(error),
-                    }
-                }
+                NodeCall::Slice => self.answer_slice(decode_message(body)?, caller).await,
                 NodeCall::Query => {
-                    let PreparedQueryRequest { name, origin, known, wait_ms } = decode_message(body)?;
-                    let until = Instant::now() + Duration::from_millis(wait_ms).min(WAIT_MAX);
-                    let executor = &self.query_executor;
-                    let found = executor.execute_when_changed(&name, &origin, known.as_ref(), until, &caller).await;
-                    match self.authorizer.renew(&caller).await {
-                        Ok(renewed) if renewed == caller => result_response(found),
-                        // What was found is no longer what the caller may see.
-                        Ok(renewed) => result_response(
-                            executor.execute_when_changed(&name, &origin, None, Instant::now(), &renewed).await,
-                        ),
-                        Err(error) => refuse_caller(error),
+                    let request: PreparedQueryRequest = decode_message(body)?;
+                    let until = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+                    match self.query_executor.execute_when_changed(&request, until, &*self.authorizer, caller).await {
+                        Ok(response) => result_response(Ok(response)),
+                        Err(QueryFailure::Caller(error)) => refuse_caller(error),
+                        Err(QueryFailure::QueryToken) => Err(ForwardError::unknown_query_token()),
                     }
                 }
                 NodeCall::Propose => {
@@ -448,58 +408,6 @@ impl RpcService {
                 NodeCall::Summary | NodeCall::AclCopy => Err(agent_refusal()),
             }
         })
-    }
-
-    /// The state that a slice is taken from, and the topic that tells when it changes.
-    async fn read_slice(&self, question: SliceRequest, caller: &Authority) -> Result<(Arc<State>, Topic), CallError> {
-        let SliceRequest { topic, index, wait_ms, fresh, .. } = question;
-        let mut state = match fresh {
-            true => self.catalog.read(&topic, ReadConsistency::Default, caller).await?,
-            false => self.catalog.at_hand(&topic, caller).ok_or_else(leaderless_error)?,
-        };
-        let mut watched = watched_topic(&topic, &state, caller);
-        if index > Index(0) && slice_index(&state, &watched, caller) <= index {
-            let wait = Duration::from_millis(wait_ms).min(WAIT_MAX);
-            state = self.wait_for_slice_change(&watched, index, wait, fresh, caller).await?;
-            watched = watched_topic(&topic, &state, caller);
-        }
-        Ok((state, watched))
-    }
-
-    async fn encode_slice(
-        &self,
-        topic: Topic,
-        state: Arc<State>,
-        watched: Topic,
-        caller: Authority,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let is_long = state.estimated_bytes(&topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
-        let packed = is_long.then(|| self.shared_slice(caller.clone(), &topic, state.index()));
-        let answer = move || SliceResponse {
-            index: slice_index(&state, &watched, &caller),
-            records: state.view(&caller).slice(&topic),
-        };
-        let Some(packed) = packed else { return result_response(Ok(answer())) };
-        let pack = async || {
-            let packing = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(answer())));
-            packing.await.unwrap_or(Err(ForwardError::Unreachable))
-        };
-        bounded_response(packed.get_or_try_init(pack).await?.clone())
-    }
-
-    /// Where a long slice of the state at `index` is encoded, for all who ask for it now.
-    fn shared_slice(&self, authority: Authority, topic: &Topic, index: Index) -> Arc<OnceCell<Bytes>> {
-        let mut slices = self.shared_slices.lock();
-        let is_same = |it: &&SharedSlice| it.authority == authority && it.topic == *topic && it.index == index;
-        if let Some(slice) = slices.iter().find(is_same) {
-            return slice.encoded.clone();
-        }
-        if slices.len() == SHARED_SLICES_MAX {
-            slices.pop_front();
-        }
-        let packed = Arc::<OnceCell<Bytes>>::default();
-        slices.push_back(SharedSlice { authority, topic: topic.clone(), index, encoded: packed.clone() });
-        packed
     }
 
     /// To a datacenter that shows nobody more than they may see, everything is told; otherwise to those who may see it.
@@ -527,9 +435,12 @@ impl RpcService {
 
     async fn read_summary(&self, question: SummaryRequest, caller: &Authority) -> Result<SummaryResponse, CallError> {
         let SummaryRequest { index, wait_ms, .. } = question;
-        let whole_catalog = SliceRequest { topic: Topic::Catalog, index, wait_ms, fresh: false, address: None };
-        // The index of a summary is that of the catalog alone, so changes of ACLs must not end the wait.
-        let (state, _) = self.read_slice(whole_catalog, &Authority::Unrestricted).await?;
+        let (topic, wait) = (Topic::Catalog, Duration::from_millis(wait_ms).min(WAIT_MAX));
+        let mut state = self.catalog.at_hand(&topic, caller).ok_or_else(leaderless_error)?;
+        if index > Index(0) {
+            state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
+        }
+        let caller = &self.authorizer.renew(caller).await?;
         // A caller that knows more than this server has followed another one: it gets everything.
         let known = Some(index).filter(|index| *index <= state.index());
         let changes = known.and_then(|index| state.instance_counts_after(index, caller));
@@ -551,15 +462,6 @@ fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardE
 /// For a node of this datacenter that asks for what servers of other datacenters are trusted with, here or through here.
 fn agent_refusal() -> ForwardError {
     ForwardError::refused(StatusCode::FORBIDDEN, "this is answered for servers of other datacenters only")
-}
-
-/// The topic that tells when a slice has changed: a node that is not there may be named by its id, which any change
-/// of nodes can bring about.
-fn watched_topic(topic: &Topic, state: &State, caller: &Authority) -> Topic {
-    match topic {
-        Topic::Node(key) if state.view(caller).node(key.as_str()).is_none() => Topic::Nodes,
-        topic => topic.clone(),
-    }
 }
 
 /// An answer, marked when it is that there is no leader.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
-use tribune_core::{DatacenterName, NodeName};
+use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName};
 use tribune_net::{EndpointDiscovery, NodeTransport};
 
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
@@ -18,6 +18,7 @@ use crate::remote_catalog::RemoteCatalog;
 use crate::repeated_reads::RequestFingerprint;
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use crate::server_transport::ServerTransport;
+use crate::token_aware_transport::TokenAwareTransport;
 use crate::uplink_authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
 
 /// How long an uncached DNS question waits for servers that pause: just under the five seconds of resolvers.
@@ -30,6 +31,7 @@ pub struct Uplink {
     transport: Arc<ServerTransport>,
     fetcher: Arc<ResponseFetcher>,
     catalogs: CatalogCache,
+    authorizer: Arc<dyn Authorizer>,
 }
 
 impl Uplink {
@@ -41,12 +43,35 @@ impl Uplink {
         discovery: Arc<dyn EndpointDiscovery>,
         config: ForwardingConfig,
     ) -> Self {
-        let connection = Arc::new(ServerTransport::new(own, transport, discovery, &config));
+        let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
+        Self::build(node, servers.clone(), servers, Arc::new(NoAccessControl), config)
+    }
+
+    /// The same for a datacenter with ACLs.
+    pub fn with_access_control(
+        (own, node): (DatacenterName, NodeName),
+        transport: Arc<dyn NodeTransport>,
+        discovery: Arc<dyn EndpointDiscovery>,
+        config: ForwardingConfig,
+        acl: UplinkAuthorizerConfig,
+    ) -> Self {
+        let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
+        let authorizer = Arc::new(UplinkAuthorizer::new(servers.clone(), acl));
+        let transport = Arc::new(TokenAwareTransport { servers: servers.clone(), authorizer: authorizer.clone() });
+        Self::build(node, servers, transport, authorizer, ForwardingConfig { token_ttl: Some(acl.token_ttl), ..config })
+    }
+
+    fn build(
+        node: NodeName,
+        servers: Arc<ServerTransport>,
+        transport: Arc<dyn DatacenterTransport>,
+        authorizer: Arc<dyn Authorizer>,
+        config: ForwardingConfig,
+    ) -> Self {
         let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
-        let exchange = Arc::new(ResponseFetcher::new(connection.clone(), config));
+        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
         let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
-        let catalogs = CatalogCache::new(connection.clone(), catalog_config);
-        Self { node, transport: connection, fetcher: exchange, catalogs }
+        Self { node, transport: servers, fetcher, catalogs: CatalogCache::new(transport, catalog_config), authorizer }
     }
 
     /// Whether a request is for another datacenter, and not for this agent whatever datacenter it names.
@@ -86,9 +111,9 @@ impl Uplink {
         self.catalogs.clone()
     }
 
-    /// What tells the rights of clients of this agent, by what the servers say.
-    pub fn authorizer(&self, config: UplinkAuthorizerConfig) -> UplinkAuthorizer {
-        UplinkAuthorizer::new(self.transport.clone(), config)
+    /// Returns the authorizer for the clients of this agent, which asks the servers.
+    pub fn authorizer(&self) -> Arc<dyn Authorizer> {
+        self.authorizer.clone()
     }
 
     /// When anything last came from a server; `None` when nothing ever did.

@@ -10,9 +10,11 @@
 //! leader.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use moka::ops::compute::Op;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -31,6 +33,9 @@ const TOKENS_MAX: u64 = 4096;
 
 /// How many tokens are asked for behind the backs of their bearers at once.
 const REFRESHES_MAX: usize = 64;
+
+/// Shortest time between two checks of the token of a waiting request, for a very short `token_ttl`.
+const RECHECK_PAUSE: Duration = Duration::from_millis(500);
 
 /// How often in a minute the log tells that nobody could be asked.
 const OUTAGE_LINES_MAX: u32 = 2;
@@ -76,7 +81,7 @@ pub struct UplinkAuthorizerConfig {
 }
 
 /// Authorizes the clients of a client agent.
-pub struct UplinkAuthorizer {
+pub(crate) struct UplinkAuthorizer {
     servers: Arc<ServerTokens>,
     config: UplinkAuthorizerConfig,
     refreshes: Mutex<JoinSet<()>>,
@@ -89,12 +94,18 @@ struct ServerTokens {
     known: Cache<TokenSecret, KnownAuthority>,
     /// Since when every response has been that there is no leader.
     leaderless_since: Mutex<Option<Instant>>,
+    next_version: AtomicU64,
 }
 
 #[derive(Clone)]
 struct KnownAuthority {
     authority: Authority,
+    /// When a server was asked for it.
     asked: Instant,
+    /// When a server was last asked, whether it responded or not.
+    attempted: Instant,
+    /// Differs from that of any other rights that the token has had.
+    version: u64,
 }
 
 impl KnownAuthority {
@@ -133,17 +144,25 @@ impl ServerTokens {
             answer.map_err(|error| CallError::NotSent(error.to_string()))?;
         let authority = answer.map_err(CallError::from)?.into_authority(secret);
         match &authority {
-            Ok(authority) => self.known.insert(secret.clone(), KnownAuthority { authority: authority.clone(), asked }),
+            Ok(authority) => self.store(secret, authority, asked),
             Err(_) => self.known.invalidate(secret),
         }
         authority
+    }
+
+    fn store(&self, secret: &TokenSecret, authority: &Authority, asked: Instant) {
+        self.known.entry_by_ref(secret).and_upsert_with(|old| {
+            let same = old.map(moka::Entry::into_value).filter(|old| old.authority == *authority);
+            let version = same.map_or_else(|| self.next_version.fetch_add(1, Ordering::Relaxed), |old| old.version);
+            KnownAuthority { authority: authority.clone(), asked, attempted: asked, version }
+        });
     }
 }
 
 impl UplinkAuthorizer {
     pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
-        let servers =
-            Arc::new(ServerTokens { transport, known: Cache::new(TOKENS_MAX), leaderless_since: Mutex::default() });
+        let (known, next_version) = (Cache::new(TOKENS_MAX), AtomicU64::new(1));
+        let servers = Arc::new(ServerTokens { transport, known, leaderless_since: Mutex::default(), next_version });
         Self {
             servers,
             config,
@@ -152,18 +171,48 @@ impl UplinkAuthorizer {
         }
     }
 
-    /// Asks a server while the bearer is served by what was known last. It counts as new until then, so that one
-    /// request asks and not each.
+    /// Returns the version under which responses are cached for a token, or `None` if the cache must not be used: the
+    /// token was never resolved, was rejected, has expired, or is older than `token_ttl` under `down_policy = "deny"`.
+    pub(crate) fn token_version(&self, secret: &TokenSecret) -> Option<u64> {
+        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        if known.asked.elapsed() >= self.config.token_ttl {
+            if self.config.down_policy == DownPolicy::Deny {
+                return None;
+            }
+            self.refresh(secret, &known);
+        }
+        Some(known.version)
+    }
+
+    /// Asks a server about a token once, without holding the request.
+    pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
+        // After a failure the token has no version, which is all that the caller needs to know.
+        let _ = self.servers.ask(secret, HoldPolicy::Never).await;
+    }
+
+    /// Forgets a token that a server has rejected.
+    pub(crate) fn forget(&self, secret: &TokenSecret) {
+        self.servers.known.invalidate(secret);
+    }
+
+    /// Asks a server in the background, at most once in `token_ttl`.
     fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority) {
+        if known.attempted.elapsed() < self.config.token_ttl {
+            return;
+        }
         let mut refreshes = self.refreshes.lock();
         while refreshes.try_join_next().is_some() {}
         if refreshes.len() >= REFRESHES_MAX {
             return;
         }
-        self.servers.known.insert(secret.clone(), KnownAuthority { asked: Instant::now(), ..known.clone() });
+        // Must not bring back a token that has just been rejected.
+        self.servers.known.entry_by_ref(secret).and_compute_with(|current| match current {
+            Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
+            None => Op::Nop,
+        });
         let (servers, secret) = (Arc::clone(&self.servers), secret.clone());
         refreshes.spawn(async move {
-            // Without an answer the next request asks that comes after `token_ttl`.
+            // Without a response, the first request after another `token_ttl` asks again.
             let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;
         });
     }
@@ -180,13 +229,7 @@ impl UplinkAuthorizer {
             },
         };
         let rights = Arc::new(Rights::new(policy, []));
-        Ok(Authority::Token(Arc::new(TokenAuthority {
-            accessor: None,
-            secret: secret.clone(),
-            rights,
-            expires: None,
-            observer: None,
-        })))
+        Ok(Authority::Token(Arc::new(TokenAuthority::configured(secret.clone(), rights))))
     }
 }
 
@@ -205,6 +248,17 @@ impl Authorizer for UplinkAuthorizer {
             self.refresh(secret, &known);
         }
         Some(known.authority)
+    }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let Authority::Token(token) = authority else { return std::future::pending().await };
+        loop {
+            let age = self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.asked.elapsed());
+            sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
+            if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
+                return;
+            }
+        }
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {

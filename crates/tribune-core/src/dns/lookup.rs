@@ -575,7 +575,7 @@ mod tests {
         state.apply(Index(2), &query("own", "secret"));
         let rights = Arc::new(Rights::new(DefaultPolicy::Allow, []));
         let secret = TokenSecret::new("caller");
-        let token = TokenAuthority { accessor: None, secret, rights, expires: None, observer: None };
+        let token = TokenAuthority::configured(secret, rights);
         let zone = Zone::new(DomainName::parse("consul.").unwrap(), DatacenterName::new("dc1").unwrap());
         let is_executed = |name: &str, caller: &Authority| {
             let name = DomainName::parse(&format!("{name}.query.consul.")).unwrap();

@@ -63,8 +63,7 @@ pub fn select_instances<'a>(
     near: Option<&NearNode>,
     chance: u64,
 ) -> Vec<InstanceView<'a>> {
-    let wanted = InstanceCriteria::new(query);
-    let mut found: Vec<_> = view.instances(&query.service).filter(|instance| wanted.is_met_by(instance)).collect();
+    let mut found: Vec<_> = matching_instances(view, query).collect();
     shuffle(&mut found, chance);
     let Some(near) = near else { return found };
     if let Some(from) = &near.coordinate {
@@ -81,8 +80,13 @@ pub fn select_instances<'a>(
 
 /// Whether a query returns any instance.
 pub fn has_match(view: View<'_>, query: &ServiceQuery) -> bool {
+    matching_instances(view, query).next().is_some()
+}
+
+/// The instances that a query returns, ordered by node and instance id.
+pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> impl Iterator<Item = InstanceView<'a>> {
     let wanted = InstanceCriteria::new(query);
-    view.instances(&query.service).any(|instance| wanted.is_met_by(&instance))
+    view.instances(&query.service).filter(move |instance| wanted.is_met_by(instance))
 }
 
 /// The datacenters to fail over to: the nearest first, then those that are named. Each once, never this one, and only

@@ -1,10 +1,12 @@
 //! The objects of access control as part of the state, and what a token is granted by them.
 
 mod explanation;
+mod resolution;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
@@ -14,7 +16,7 @@ use super::tables::{PersistentMap, PersistentSet};
 use super::topic::Topic;
 use crate::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken, AuthMethod,
-    BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rights, Rule, TokenSecret,
+    BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -22,6 +24,7 @@ use crate::model::Versioned;
 use crate::time::Timestamp;
 
 pub use explanation::{AccessExplanation, ChangedAccess, RightsChange, RuleRemedy};
+pub use resolution::{TokenReference, TokenRevoked};
 
 /// The table of all objects of access control.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,7 +50,7 @@ enum NamedKind {
 }
 
 /// Where access control is decided: what counts depends on the datacenter.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessScope {
     /// The datacenter that answers.
     pub datacenter: DatacenterName,
@@ -369,15 +372,7 @@ impl State {
         if token.is_none() && !is_anonymous {
             return None;
         }
-        let granted = token.map(|token| self.acl.rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
-        let rights = Rights::new(scope.default, granted.iter().flat_map(|granted| granted.rules.iter()));
-        Some(TokenAuthority {
-            accessor: token.map(|token| token.accessor.clone()).filter(|accessor| *accessor != ANONYMOUS_TOKEN),
-            secret: secret.clone(),
-            rights: Arc::new(rights),
-            expires: token.and_then(|token| token.expires),
-            observer: None,
-        })
+        Some(self.acl.resolve(token, secret.clone(), scope))
     }
 }
 

@@ -126,6 +126,11 @@ impl State {
         self.queries.by_id.get(&FoldedName::new(id)).map(Arc::as_ref)
     }
 
+    /// Returns the ids of the queries that end with a session.
+    pub fn queries_bound_to(&self, session: &SessionId) -> Vec<FoldedName> {
+        self.queries.bound_to(session)
+    }
+
     /// The query for an id or a name: the one with that id, else the one with that name, else the template with the
     /// longest prefix of it, rendered. An error when the template cannot be rendered.
     pub fn find_prepared_query(

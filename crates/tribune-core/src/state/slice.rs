@@ -2,21 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::command_permissions::retain_visible;
 use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use super::topic::Topic;
-use super::{State, View};
+use super::{InstanceView, State, View};
 use crate::ids::FoldedName;
-use crate::prepared_query::{NEAR_CLIENT, NearNode, QueryOrigin, ServiceQuery};
+use crate::prepared_query::{NEAR_CLIENT, NearNode, QueryOrigin, ServiceQuery, matching_instances};
+use crate::watch::WatchedTopics;
 
 /// A prefix of several node ids is ambiguous; two nodes are enough to show that.
 const ALIKE_MAX: usize = 2;
 
 impl View<'_> {
     /// The records from which [`State::from_records`] builds a small state that answers questions about `topic` as this
-    /// one does, with the same index. It holds nothing about other topics, and nothing that the caller may not see.
+    /// one does, with the index that the caller may know. It holds nothing about other topics, and nothing that the caller may not see.
     ///
     /// A node may be named by a prefix of its id: when no node has that name, the nodes whose ids start with it are
     /// included.
@@ -27,14 +29,27 @@ impl View<'_> {
             // Where a hidden service runs is as hidden.
             records.retain(|it| !matches!(it, SnapshotRecord::Node(_) | SnapshotRecord::Check(_)));
         }
+        if matches!(topic, Topic::Node(key) if self.node(key.as_str()).is_none()) {
+            // Which node a prefix of an id refers to changes with the nodes.
+            records.push(self.index_record(Topic::Nodes));
+        }
+        records.push(self.index_record(topic.clone()));
         records
     }
 
-    /// The slice for a prepared query that is executed for `origin`: its service, with the node and the coordinates
-    /// that its order depends on.
+    /// The slice for a prepared query that is executed for `origin`: the instances that it returns, with the node and the
+    /// coordinates that their order depends on. The query may run with a token of its own, so the caller must not get
+    /// any other instance.
     pub fn prepared_query_slice(self, query: &ServiceQuery, origin: &QueryOrigin) -> Vec<SnapshotRecord> {
-        let mut records = self.state().whole_slice(&Topic::Service(FoldedName::new(&query.service)));
-        retain_visible(&mut records, self.authority());
+        let mut records = vec![self.state().header_record()];
+        let instances: Vec<_> = matching_instances(self, query).collect();
+        for on_node in instances.chunk_by(|one, next| std::ptr::eq(one.node, next.node)) {
+            records.push(SnapshotRecord::Node(Box::new(on_node[0].node.clone())));
+            records.extend(on_node.iter().map(|it| SnapshotRecord::Instance(Box::new(it.service.clone()))));
+            let checks = on_node[0].node_checks().chain(on_node.iter().flat_map(InstanceView::own_checks));
+            records.extend(checks.map(|check| SnapshotRecord::Check(Arc::new(check.clone()))));
+        }
+        records.push(self.index_record(Topic::Service(FoldedName::new(&query.service))));
         let Some(near) = NearNode::resolve(self, &query.near, origin) else { return records };
         let named = |record: &SnapshotRecord| {
             let SnapshotRecord::Node(node) = record else { return None };
@@ -65,6 +80,11 @@ impl View<'_> {
         retain_visible(&mut records, self.authority());
         records
     }
+
+    fn index_record(self, topic: Topic) -> SnapshotRecord {
+        let index = WatchedTopics::new(topic.clone()).visible_index(self);
+        SnapshotRecord::Topic(topic, index)
+    }
 }
 
 impl State {
@@ -78,11 +98,7 @@ impl State {
                     // The coordinate is included, but a change of it alone does not change the topic.
                     records.extend(self.coordinate_record(key));
                 }
-                None => {
-                    records.extend(self.nodes_by_id_prefix(key).flat_map(NodeRow::records));
-                    // Which node a prefix of an id refers to changes with the nodes.
-                    records.push(SnapshotRecord::Topic(Topic::Nodes, self.index_of(&Topic::Nodes)));
-                }
+                None => records.extend(self.nodes_by_id_prefix(key).flat_map(NodeRow::records)),
             },
             Topic::Nodes => {
                 records.extend(self.nodes.values().map(|entry| entry.record()));
@@ -106,7 +122,6 @@ impl State {
             | Topic::Queries
             | Topic::Acl => {}
         }
-        records.push(SnapshotRecord::Topic(topic.clone(), self.index_of(topic)));
         records
     }
 

@@ -60,7 +60,7 @@ pub enum Topic {
 
 impl Topic {
     /// Whether it is about a part of the catalog.
-    pub(super) fn is_of_catalog(&self) -> bool {
+    pub fn is_of_catalog(&self) -> bool {
         matches!(self, Self::Catalog | Self::Nodes | Self::Services | Self::Checks | Self::Node(_) | Self::Service(_))
     }
 }

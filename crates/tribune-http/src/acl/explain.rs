@@ -23,10 +23,10 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
     let request = ExplainRequest::decode(&body)?;
     let own = own_accessor(&context.authority).unwrap_or(ANONYMOUS_TOKEN);
     let accessor = request.accessor.unwrap_or_else(|| own.clone());
-    if accessor != own {
-        context.authority.require(Resource::Acl, "", Access::Read)?;
-    }
     let state = context.dc.replica.confirmed_state().await?;
+    if accessor != own {
+        context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Read)?;
+    }
     let token = find_token(state.acl(), &accessor, now());
     // The anonymous token need not be there.
     if token.is_none() && accessor != ANONYMOUS_TOKEN {

@@ -57,8 +57,10 @@ async fn get_service(
         && content_hash(&found.instance)? == seen
     {
         let until = Instant::now() + context.jitter.add_to(query.parse_wait(context.config.waits)?);
-        found = agent.wait_for_service_change(&id, Some(&found), until).await.ok_or_else(unknown)?;
-        let authority = context.authorizer.renew(&context.authority).await?;
+        let wait = agent.wait_for_service_change(&id, Some(&found), until);
+        let (changed, authority) =
+            tribune_core::reauthorize_after(&*context.authorizer, &context.authority, wait).await?;
+        found = changed.unwrap_or_else(|| agent.snapshot().service(id.as_str()).cloned()).ok_or_else(unknown)?;
         authority.require(Resource::Service, found.instance.name.as_str(), Access::Read)?;
     }
     let hash = content_hash(&found.instance)?;

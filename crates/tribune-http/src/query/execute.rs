@@ -16,10 +16,10 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::prepared_query::{
     NearNode, PreparedQueryDefinition, QueryOrigin, failover_datacenters, select_instances,
 };
-use tribune_core::{Authority, FoldedName, Index, NodeName, State, Topic};
+use tribune_core::{Authority, FoldedName, Index, NodeName, State, Topic, WatchedTopics, reauthorize_after};
 
 use super::{REMOTE_EXECUTE_PATH, find_query, query_meta};
-use crate::cacheable_query::{WatchedTopics, is_large};
+use crate::cacheable_query::is_large;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::Query;
@@ -34,18 +34,26 @@ pub(super) async fn execute_query(
     name: &str,
 ) -> Result<Response, Error> {
     let limit = parse_limit(&read.query)?;
-    let mut state = read.read_state().await?;
+    let (mut state, mut caller) = read.read_authorized().await?;
     let mut query = find_query_for(&state, name, &read.query)?;
+    let mut authority = executing_authority(read, &query, &caller).await?;
     let seen = read.options.index;
-    if seen > Index(0) && query_topics(&query).latest_index(&state) <= seen {
+    if seen > Index(0) && query_topics(&query).visible_index(state.view(&authority)) <= seen {
+        drop(state);
         let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
         let (topics, _waiting) = (query_topics(&query), read.dc.count_waiting());
-        let wait = topics.wait_for_change(&read.dc.replica, seen, until);
-        state = Box::pin(read.dc.read_after_wait(&read.options, until, wait)).await?;
+        // The query may run with a token of its own. A change of either token ends the wait.
+        let watch = Box::pin(read.dc.watch(&topics, &read.options, &authority, seen, until));
+        let (outcome, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, watch).await?;
+        state = match outcome {
+            Some(outcome) => outcome?.state,
+            None => read.read_state().await?,
+        };
+        caller = read.dc.current_authority(&state, &renewed).await?;
         query = find_query_for(&state, name, &read.query)?;
+        authority = executing_authority(read, &query, &caller).await?;
     }
-    let index = query_topics(&query).latest_index(&state);
-    let authority = executing_authority(read, &query).await?;
+    let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
     let origin = QueryOrigin { node, client: client_address(&call) };
     let mut answer = execute_locally(read, &origin, state, &query, &authority).await?;
@@ -60,12 +68,15 @@ pub(super) async fn execute_query(
     Ok(response)
 }
 
-/// The bearer of the token that is stored in the query, whoever asks; without one the caller, as they are now.
-async fn executing_authority(read: &DatacenterRead, query: &PreparedQueryDefinition) -> Result<Authority, Error> {
-    let authorizer = &read.dc.authorizer;
+/// Returns the authority of the token that is stored in the query, or the caller's if there is none.
+async fn executing_authority(
+    read: &DatacenterRead,
+    query: &PreparedQueryDefinition,
+    caller: &Authority,
+) -> Result<Authority, Error> {
     match query.token.as_str() {
-        "" => Ok(authorizer.renew(&read.context.authority).await?),
-        token => Ok(authorizer.authorize(&TokenSecret::new(token)).await?),
+        "" => Ok(caller.clone()),
+        token => Ok(read.dc.authorizer.authorize(&TokenSecret::new(token)).await?),
     }
 }
 
@@ -159,8 +170,8 @@ async fn ask_other_datacenters(
 pub(super) async fn execute_remote_query(read: DatacenterRead, call: ForwardedCall) -> Result<JsonBody, Error> {
     let query = decode_prepared_query(&call.body)?;
     let origin = QueryOrigin { node: None, client: client_address(&call) };
-    let state = read.read_state().await?;
-    let answer = execute_locally(&read, &origin, state, &query, &read.context.authority).await?;
+    let (state, caller) = read.read_authorized().await?;
+    let answer = execute_locally(&read, &origin, state, &query, &caller).await?;
     Ok(json::to_vec(&answer, read.query.layout)?.into())
 }
 

@@ -373,7 +373,7 @@ async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
     let (answer, changed) = tokio::join!(reader.get(&waiting), manager.put(&policy, changed));
     assert_eq!(changed.status, 200, "{}", changed.text());
     assert_eq!((answer.said(), hidden.text()), ((200, "[]"), "[]"));
-    assert_eq!(answer.index(), other.get("health/service/topsecret").await.index());
+    assert!(answer.index() > index, "a client ignores a response with the index that it knows");
 }
 
 /// What is hidden looks like what is not there, in answers, errors, headers and indexes.

@@ -5,10 +5,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tribune_core::check::{OUTPUT_BYTES_DEFAULT, truncate_output};
 use tribune_core::state::View;
-use tribune_core::{Authority, AuthorizeError, Catalog, FoldedName, HealthStatus, ReadConsistency, Topic};
+use tribune_core::{AuthorizeError, Catalog, FoldedName, HealthStatus, ReadConsistency, Topic};
 
 use super::ProbeResult;
 use crate::snapshot::RegisteredCheck;
+use crate::sync_authorizer::SyncAuthorizer;
 
 /// How long another node is watched before the result is reported again, changed or not.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,8 +38,15 @@ pub(crate) fn worst_state<'a>(
     }
 }
 
-/// Waits until the state on the other node differs from that of the alias, and returns it.
-pub(super) async fn watch_alias(catalog: &dyn Catalog, authority: &Authority, alias: &RegisteredCheck) -> ProbeResult {
+/// Waits until the state on the other node differs from that of the alias, and returns it. The alias shows only what
+/// the token of its registration may read once the wait is over.
+pub(super) async fn watch_alias(
+    catalog: &dyn Catalog,
+    authorizer: &dyn SyncAuthorizer,
+    alias: &RegisteredCheck,
+) -> Result<ProbeResult, AuthorizeError> {
+    let token = alias.registrar.sync_token();
+    let mut authority = authorizer.writer(&token).await?;
     let definition = &alias.spec.definition;
     let topic = Topic::Node(FoldedName::new(&definition.alias_node));
     let until = Instant::now() + WATCH_TIMEOUT;
@@ -46,21 +54,22 @@ pub(super) async fn watch_alias(catalog: &dyn Catalog, authority: &Authority, al
     loop {
         let wait = until.saturating_duration_since(Instant::now());
         let answer = match known {
-            None => catalog.read(&topic, ReadConsistency::Default, authority).await,
-            Some(index) => catalog.wait_for_change(&topic, index, wait, authority).await,
+            None => catalog.read(&topic, ReadConsistency::Default, &authority).await,
+            Some(index) => catalog.wait_for_change(&topic, index, wait, &authority).await,
         };
+        authority = authorizer.writer(&token).await?;
         let is_over = Instant::now() >= until;
         match answer {
             Ok(state) => {
-                let result = aliased_state(state.view(authority), &definition.alias_node, &definition.alias_service);
+                let result = aliased_state(state.view(&authority), &definition.alias_node, &definition.alias_service);
                 let same = result.status == alias.status && result.output == *alias.output;
                 if !same || is_over {
-                    return result;
+                    return Ok(result);
                 }
                 known = Some(state.index_of(&topic));
             }
             Err(error) if is_over => {
-                return ProbeResult::critical(format!("the catalog cannot be read: {}", error.reason()));
+                return Ok(ProbeResult::critical(format!("the catalog cannot be read: {}", error.reason())));
             }
             Err(_) => sleep(RETRY_PAUSE).await,
         }

@@ -103,14 +103,15 @@ impl ClusterAdmin {
 
     async fn propose_step(&self, step: RestoreStep) -> Result<(), ClusterAdminError> {
         let is_end = matches!(step, RestoreStep::End { .. });
-        let (_, reply) =
-            self.0.write_entry(None, LogProposal::Restore(Arc::new(step))).await.map_err(|error| match error {
+        let (_, reply) = self.0.write_entry(None, None, LogProposal::Restore(Arc::new(step))).await.map_err(
+            |error| match error {
                 // As long as the end has not been proposed, the steps before have no effect.
                 Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
                     "the restore was interrupted, nothing was changed; begin again: {reason}"
                 )),
                 other => other.into(),
-            })?;
+            },
+        )?;
         match reply {
             ApplyResult::Restored(Ok(())) => Ok(()),
             ApplyResult::Restored(Err(reason)) => {

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::raft::ClientWriteResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
+use tribune_core::state::{TokenReference, TokenRevoked};
 use tribune_core::{
     Authority, CallError, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
 };
@@ -76,7 +78,7 @@ impl Replica {
             }
             self.check_running()?;
             let proposal = LogProposal::Command(Arc::new(command));
-            let (index, reply) = self.write_entry(term, proposal).await?;
+            let (index, reply) = self.write_entry(TokenReference::of(authority), term, proposal).await?;
             // Even a stale read on this server shall see the write from now on. It is committed in any case, so it has not
             // failed when this server lags beyond the hold timeout.
             if !self.catch_up(index).await {
@@ -112,6 +114,9 @@ impl Replica {
             true => self.read(ReadConsistency::Default).await?,
             false => self.confirmed_state().await?,
         };
+        if let Some(caller) = TokenReference::of(authority) {
+            confirmed.permit_again(&caller, command).map_err(revoked_error)?;
+        }
         if Arc::ptr_eq(&state, &confirmed) { outcome } else { preview_outcome(&confirmed, authority, command) }
     }
 
@@ -131,6 +136,7 @@ impl Replica {
     /// the hold timeout.
     pub(crate) async fn write_entry(
         &self,
+        caller: Option<TokenReference>,
         term: Option<u64>,
         proposal: LogProposal,
     ) -> Result<(u64, ApplyResult), Error> {
@@ -138,8 +144,10 @@ impl Replica {
         let deadline = Instant::now() + hold;
         loop {
             let attempt = match self.remote_leader() {
-                Some(leader) if term.is_none() => self.forward_to_leader(&leader, proposal.clone()).await,
-                _ => self.propose_locally(proposal.clone(), term, hold).await,
+                Some(leader) if term.is_none() => {
+                    self.forward_to_leader(&leader, caller.clone(), proposal.clone()).await
+                }
+                _ => self.propose_for(caller.as_ref(), proposal.clone(), term, hold).await,
             };
             match (attempt, term) {
                 (ProposeAttempt::Done { index, reply }, _) => return Ok((index, reply)),
@@ -150,15 +158,33 @@ impl Replica {
         }
     }
 
-    /// Writes to this server's log, if it leads, and in `term` if one is given. Waits for a majority no longer than
-    /// `patience`. What only the leader of another term may say is refused here and not by the state: servers of older
-    /// versions would apply it.
-    pub(super) async fn propose_locally(
+    /// Checks the caller's token against this server's state, then writes to its log. The token was first checked by a
+    /// server that may lag behind, and the write may have waited for an election since.
+    pub(super) async fn propose_for(
         &self,
+        caller: Option<&TokenReference>,
         proposal: LogProposal,
         term: Option<u64>,
         timeout: Duration,
     ) -> ProposeAttempt {
+        if let (Some(caller), LogProposal::Command(command)) = (caller, &proposal) {
+            // A new leader may not have applied a revocation that its predecessor has acknowledged. The proposer
+            // retries, as it does during the election.
+            let current_term = self.0.metrics.borrow_watched().current_term;
+            if *self.0.applied_term.borrow() < current_term {
+                return ProposeAttempt::NotLeader;
+            }
+            if let Err(revoked) = self.state().permit_again(caller, command) {
+                return ProposeAttempt::Failed(revoked_error(revoked));
+            }
+        }
+        self.propose_locally(proposal, term, timeout).await
+    }
+
+    /// Writes to this server's log, if it leads, and in `term` if one is given. Waits for a majority no longer than
+    /// `patience`. What only the leader of another term may say is refused here and not by the state: servers of older
+    /// versions would apply it.
+    async fn propose_locally(&self, proposal: LogProposal, term: Option<u64>, timeout: Duration) -> ProposeAttempt {
         let permit = match self.check_running().and_then(|()| self.acquire_permit(&proposal)) {
             Ok(permit) => permit,
             Err(error) => return ProposeAttempt::Failed(error),
@@ -252,7 +278,12 @@ impl Replica {
     }
 
     /// Forwards a proposal to the leader. What certainly did not arrive may be tried again.
-    async fn forward_to_leader(&self, leader: &ServerInfo, proposal: LogProposal) -> ProposeAttempt {
+    async fn forward_to_leader(
+        &self,
+        leader: &ServerInfo,
+        caller: Option<TokenReference>,
+        proposal: LogProposal,
+    ) -> ProposeAttempt {
         let _share =
             match encoded_length(&proposal).and_then(|length| acquire_share(&self.0.forwarded_proposals, length)) {
                 Ok(share) => share,
@@ -260,7 +291,7 @@ impl Replica {
             };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
-        let question = ProposeCall { proposal, hold_ms };
+        let question = ProposeCall { proposal, hold_ms, caller };
         // The leader answers within the hold timeout; a little more lets its answer arrive.
         let deadline = Instant::now() + hold + ANSWER_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, question, deadline).await {
@@ -274,6 +305,7 @@ impl Replica {
             Ok(ProposeReply::NotUnderstood { needed, held_back_by }) => {
                 ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by })
             }
+            Ok(ProposeReply::Revoked(revoked)) => ProposeAttempt::Failed(revoked_error(revoked)),
             Ok(ProposeReply::Unknown(reason)) => ProposeAttempt::Failed(Error::Unknown(reason)),
             Err(CallError::NotSent(_) | CallError::Refused(_)) => ProposeAttempt::NotLeader,
             Err(CallError::Unknown(_)) if Fault::ResentBlindly.is_planted() => ProposeAttempt::NotLeader,
@@ -319,6 +351,13 @@ fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> R
         return Ok(None);
     }
     Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
+}
+
+fn revoked_error(revoked: TokenRevoked) -> Error {
+    match revoked {
+        TokenRevoked::Deleted => Error::TokenDeleted,
+        TokenRevoked::Denied(denied) => Error::Denied(denied),
+    }
 }
 
 /// The term whose leader alone may propose this.

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use std::cmp::Ordering;
 use std::fmt::Display;
 use std::time::{Duration, Instant};
+use tribune_core::state::TokenRevoked;
 
 use super::Replica;
 use super::propose::ProposeAttempt;
@@ -302,9 +303,9 @@ impl Replica {
     }
 
     async fn serve_propose(&self, body: &[u8]) -> Result<ProposeReply, ServeError> {
-        let ProposeCall { proposal, hold_ms } = self.open_envelope::<ProposeCall>(body)?.payload;
+        let ProposeCall { proposal, hold_ms, caller } = self.open_envelope::<ProposeCall>(body)?.payload;
         let timeout = Duration::from_millis(hold_ms).min(self.0.config.rpc_hold_timeout);
-        Ok(match self.propose_locally(proposal, None, timeout).await {
+        Ok(match self.propose_for(caller.as_ref(), proposal, None, timeout).await {
             ProposeAttempt::Done { index, reply } => ProposeReply::Done { index, reply },
             ProposeAttempt::NotLeader => ProposeReply::NotLeader,
             ProposeAttempt::Failed(Error::Busy) => ProposeReply::Busy,
@@ -315,10 +316,12 @@ impl Replica {
             ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by }) => {
                 ProposeReply::NotUnderstood { needed, held_back_by }
             }
+            ProposeAttempt::Failed(Error::TokenDeleted) => ProposeReply::Revoked(TokenRevoked::Deleted),
+            ProposeAttempt::Failed(Error::Denied(denied)) => ProposeReply::Revoked(TokenRevoked::Denied(denied)),
             // This server has stopped; another one will lead.
-            ProposeAttempt::Failed(
-                Error::Stopped(_) | Error::NoLeader(_) | Error::Lags(_) | Error::Deposed(_) | Error::Denied(_),
-            ) => ProposeReply::NotLeader,
+            ProposeAttempt::Failed(Error::Stopped(_) | Error::NoLeader(_) | Error::Lags(_) | Error::Deposed(_)) => {
+                ProposeReply::NotLeader
+            }
             ProposeAttempt::Failed(Error::Unknown(reason)) => ProposeReply::Unknown(reason),
         })
     }

@@ -12,7 +12,7 @@ use crate::harness::{instance, instance_id, node, propose, start};
 fn token_for(node: &str) -> Authority {
     let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &[Rule::exact(Resource::Node, node, AccessLevel::Write)]));
     let secret = TokenSecret::new("secret");
-    Authority::Token(Arc::new(TokenAuthority { accessor: None, secret, rights, expires: None, observer: None }))
+    Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
 }
 
 fn check(id: &str, status: HealthStatus) -> Check {

@@ -17,5 +17,6 @@ mod lost_log;
 mod members;
 mod recovery;
 mod replica;
+mod revocation;
 mod storage;
 mod waits;

@@ -10,7 +10,7 @@ use http_body_util::Full;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority};
-use tribune_wan::{DownPolicy, ForwardingConfig, RpcService, Uplink, UplinkAuthorizer, UplinkAuthorizerConfig};
+use tribune_wan::{DownPolicy, ForwardingConfig, RpcService, Uplink, UplinkAuthorizerConfig};
 
 use crate::world::{Link, Shelf, World, dc};
 
@@ -32,11 +32,15 @@ impl Authorizer for Server {
         let rules = [Rule::exact(Resource::Service, "web", level), Rule::prefix(Resource::Node, "", AccessLevel::Read)];
         let (accessor, rights) = (AclId::new(ACCESSOR).ok(), Arc::new(Rights::new(DefaultPolicy::Deny, &rules)));
         let secret = secret.clone();
-        Some(Authority::Token(Arc::new(TokenAuthority { accessor, secret, rights, expires: None, observer: None })))
+        Some(Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) })))
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
         self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
+    }
+
+    async fn wait_for_change(&self, _: &Authority) {
+        std::future::pending().await
     }
 }
 
@@ -59,9 +63,13 @@ impl Authorizer for Electing {
         }
         Err(AuthorizeError::UnknownToken)
     }
+
+    async fn wait_for_change(&self, _: &Authority) {
+        std::future::pending().await
+    }
 }
 
-fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Server, UplinkAuthorizer) {
+fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Server, Arc<dyn Authorizer>) {
     let server = Server(Arc::new(Mutex::new(Some(AccessLevel::Write))));
     let (world, authorizer) = agent_of(Arc::new(server.clone()), down_policy, default_policy);
     (world, server, authorizer)
@@ -71,7 +79,7 @@ fn agent_of(
     server: Arc<dyn Authorizer>,
     down_policy: DownPolicy,
     default_policy: DefaultPolicy,
-) -> (World, UplinkAuthorizer) {
+) -> (World, Arc<dyn Authorizer>) {
     let world = World::default();
     let rpc = RpcService::new(server, dc("dc1"), Arc::new(Shelf::default()), None);
     world.put("dc1", "a", move |request: Request<Bytes>| {
@@ -79,13 +87,13 @@ fn agent_of(
         async move { rpc.answer_call(request.map(Full::new)).await }
     });
     let (roads, roster) = (world.roads("dc1"), world.roster("dc1"));
-    let uplink = Uplink::new((dc("dc1"), NodeName::new("n").unwrap()), roads, roster, ForwardingConfig::default());
+    let own = (dc("dc1"), NodeName::new("n").unwrap());
     let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
-    (world, uplink.authorizer(config))
+    (world, Uplink::with_access_control(own, roads, roster, ForwardingConfig::default(), config).authorizer())
 }
 
 /// Whether the bearer may write `web`.
-async fn ask(authorizer: &UplinkAuthorizer, secret: &str) -> Result<bool, AuthorizeError> {
+async fn ask(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, AuthorizeError> {
     let authority = authorizer.authorize(&TokenSecret::new(secret)).await;
     authority.map(|authority| authority.allows(Resource::Service, "web", Access::Write))
 }

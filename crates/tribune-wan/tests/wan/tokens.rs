@@ -45,6 +45,14 @@ impl Authorizer for Guard {
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
         self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
     }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let Authority::Token(token) = authority else { return std::future::pending().await };
+        while self.at_hand(&token.secret).as_ref() == Some(authority) {
+            let seen = self.1.newest().index_of(&Topic::Acl);
+            self.1.wait_for_change(&Topic::Acl, seen, Duration::from_secs(60), authority).await.unwrap();
+        }
+    }
 }
 
 /// Stores a policy to see services, and a token for it of the same number.

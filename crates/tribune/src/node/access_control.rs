@@ -5,23 +5,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval_at, sleep};
 use tracing::{info, warn};
 use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule};
-use tribune_core::{Authority, AuthorizeError, Catalog, Index, Topic};
+use tribune_core::{Authority, AuthorizeError, Catalog, Index, TokenSource, Topic};
+use tribune_wan::DownPolicy;
 
 use super::{RunningNode, RunningRole};
 use crate::agent_tokens::AgentTokenPurpose;
 use crate::membership::{self, ACCESS_CONTROL_TAG};
 
-/// How soon a token is looked at again that nobody could be asked about.
+/// How soon a token is looked at again that is unknown, or that no server could be asked about.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a round takes at least.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-/// How soon, at the latest, a server sees that the token of DNS has expired: that changes nothing in the state.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long one wait for a change of the ACLs lasts.
+const ACL_WAIT: Duration = Duration::from_secs(10);
 
 /// How often DNS judges anew what it has prepared: what it may see by the default policy alone is counted for an hour only
 /// (`tribune acl status`).
@@ -40,14 +41,15 @@ impl RunningNode {
     pub(crate) async fn follow_dns_authority(&self) {
         let mut tokens_changed = self.parts.tokens.subscribe();
         let (mut is_known, mut sees_something) = (true, true);
-        let mut renewed = Instant::now();
+        let mut renewals = interval_at(Instant::now() + DNS_RENEWAL_INTERVAL, DNS_RENEWAL_INTERVAL);
         loop {
             tokens_changed.mark_unchanged();
-            // Taken before the token is looked up, so that no change in between is missed.
-            let index = self.acl_index();
-            let answer = self.dns_authority().await;
-            if let Ok((_, is_blind)) = &answer {
-                if *is_blind && sees_something {
+            let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
+            let resolved = self.parts.authorizer.authorize(&secret).await;
+            let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));
+            if let Some(authority) = usable {
+                let is_blind = sees_nothing(authority);
+                if is_blind && sees_something {
                     warn!(
                         "DNS may see no node and no service, and finds nothing: give this agent a token for it with tribune \
                          acl setup, or set acl.tokens.dns"
@@ -55,46 +57,39 @@ impl RunningNode {
                 }
                 sees_something = !is_blind;
             }
-            if renewed.elapsed() >= DNS_RENEWAL_INTERVAL {
-                renewed = Instant::now();
-                self.parts.dns_config.renew();
+            if is_known && resolved == Err(AuthorizeError::UnknownToken) {
+                warn!(
+                    "DNS has a token that nobody knows and answers no question about the catalog: set acl.tokens.dns"
+                );
             }
-            let pause: BoxFuture<'static, ()> = match &answer {
-                Ok((authority, _)) => {
-                    self.parts.dns_config.authorize(Some(authority));
-                    self.until_acl_changes(index)
+            is_known = resolved != Err(AuthorizeError::UnknownToken);
+            match (&resolved, &self.parts.role) {
+                // What was known stays in force.
+                (Err(AuthorizeError::Call(_)), _) => {}
+                (_, RunningRole::Server(..)) => self.parts.dns_config.authorize(usable),
+                // The servers filter the slices by the token.
+                (_, RunningRole::Client(_)) => {
+                    self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
                 }
-                Err(AuthorizeError::UnknownToken) => {
-                    self.parts.dns_config.authorize(None);
-                    if is_known {
-                        warn!(
-                            "DNS has a token that nobody knows and answers no question about the catalog: set acl.tokens.dns"
-                        );
-                    }
-                    self.until_acl_changes(index)
+            }
+            let changed = async {
+                match usable {
+                    Some(authority) => self.parts.authorizer.wait_for_change(authority).await,
+                    None => sleep(RETRY_PAUSE).await,
                 }
-                // What was known goes on.
-                Err(AuthorizeError::Call(_)) => Box::pin(sleep(RETRY_PAUSE)),
             };
-            is_known = !matches!(answer, Err(AuthorizeError::UnknownToken));
             tokio::select! {
-                () = pause => {}
+                () = changed => {}
+                _ = renewals.tick() => self.parts.dns_config.renew(),
                 changed = tokens_changed.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// The authority of the token for DNS, and whether it shows nothing of the catalog. On a client agent the servers judge
-    /// by it; here it only counts whether they know the token.
-    async fn dns_authority(&self) -> Result<(Authority, bool), AuthorizeError> {
-        let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
-        let authority = self.parts.authorizer.authorize(&secret).await?;
-        let is_blind = sees_nothing(&authority);
-        let authority = match &self.parts.role {
-            RunningRole::Server(..) => authority,
-            RunningRole::Client(_) => Authority::Bearer(secret),
-        };
-        Ok((authority, is_blind))
+    /// Whether no server responds and `acl.down_policy` forbids answering from the cache.
+    fn is_denied_by_down_policy(&self, authority: &Authority) -> bool {
+        authority.source() == Some(&TokenSource::Configuration)
+            && self.settings.load().acl.down_policy == DownPolicy::Deny
     }
 
     fn acl_index(&self) -> Index {
@@ -110,7 +105,7 @@ impl RunningNode {
             RunningRole::Server(server, _) => {
                 let replica = server.replica.clone();
                 Box::pin(async move {
-                    let (topic, wait) = (Topic::Acl, EXPIRY_CHECK_INTERVAL);
+                    let (topic, wait) = (Topic::Acl, ACL_WAIT);
                     let changed = Catalog::wait_for_change(&replica, &topic, index, wait, &Authority::Unrestricted);
                     // A replica that is stopping says at once that nothing more will change.
                     let (changed, ()) = tokio::join!(changed, sleep(ROUND_PAUSE));
@@ -181,7 +176,7 @@ mod tests {
     fn who_needs_a_rule_and_has_none_sees_nothing() {
         let check = |default, rules: &[Rule], expected| {
             let (secret, rights) = (TokenSecret::ANONYMOUS, Arc::new(Rights::new(default, rules)));
-            let token = TokenAuthority { accessor: None, secret, rights, expires: None, observer: None };
+            let token = TokenAuthority::configured(secret, rights);
             assert_eq!(sees_nothing(&Authority::Token(Arc::new(token))), expected, "{default:?} {rules:?}");
         };
         let rule = |resource, level| [Rule::prefix(resource, "", level)];

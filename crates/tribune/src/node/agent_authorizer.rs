@@ -1,6 +1,7 @@
 //! Authorizes whoever asks an agent about itself: everybody whom the datacenter knows, and the bearer of the agent's
 //! recovery token, for which no server is needed. Servers do not know that one, and so it opens nothing else.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -32,7 +33,7 @@ impl AgentAuthorizer {
         let recovery = tokens.get(AgentTokenPurpose::AgentRecovery)?;
         recovery.is_same(secret).then(|| {
             let (secret, rights) = (secret.clone(), Arc::clone(&self.recovery));
-            Authority::Token(Arc::new(TokenAuthority { accessor: None, secret, rights, expires: None, observer: None }))
+            Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
         })
     }
 }
@@ -52,6 +53,16 @@ impl Authorizer for AgentAuthorizer {
             Some(authority) => Ok(authority),
             None => self.datacenter.authorize(secret).await,
         }
+    }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let mut tokens = self.tokens.subscribe();
+        let Authority::Token(token) = authority else { return pending().await };
+        if !Arc::ptr_eq(&token.rights, &self.recovery) {
+            return self.datacenter.wait_for_change(authority).await;
+        }
+        // `self` owns the sender, so the channel cannot close.
+        while self.authorize_recovery(&token.secret).is_some() && tokens.changed().await.is_ok() {}
     }
 }
 
@@ -77,6 +88,10 @@ mod tests {
 
         async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
             Err(AuthorizeError::UnknownToken)
+        }
+
+        async fn wait_for_change(&self, _: &Authority) {
+            pending().await
         }
     }
 

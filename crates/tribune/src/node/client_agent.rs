@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
-use tribune_wan::{ForwardingConfig, Uplink};
+use tribune_wan::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use super::cluster_affinity::ClusterAffinity;
 use super::security::NodeSecurity;
@@ -23,7 +23,16 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
         cluster_affinity: ClusterAffinity::default(),
     });
     let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
-    Uplink::new((own_datacenter, settings.identity.name.clone()), client, discovery, config)
+    let (own, acl) = ((own_datacenter, settings.identity.name.clone()), &settings.acl);
+    if !acl.enabled {
+        return Uplink::new(own, client, discovery, config);
+    }
+    let acl = UplinkAuthorizerConfig {
+        default_policy: acl.default_policy,
+        down_policy: acl.down_policy,
+        token_ttl: acl.token_ttl,
+    };
+    Uplink::with_access_control(own, client, discovery, config, acl)
 }
 
 /// Finds the servers of this datacenter among the members of its pool.

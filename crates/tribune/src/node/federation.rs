@@ -91,7 +91,9 @@ impl Federation {
         let discovery = Arc::new(WanDiscovery { pool: pool.clone(), own_datacenter: settings.datacenter.clone() });
         let own_datacenter = settings.datacenter.clone();
         let own = (own_datacenter.clone(), catalog.clone());
-        let forwarder = Forwarder::new(own, Arc::new(transport.clone()), discovery, ForwardingConfig::default());
+        let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
+        let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
+        let forwarder = Forwarder::new(own, Arc::new(transport.clone()), discovery, config);
         let summaries = ServiceSummaries::new(own_datacenter.clone(), catalog.clone(), forwarder.clone());
         let query_executor = PreparedQueryExecutor::with_failover(
             own_datacenter.clone(),

@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use tribune_core::{Authorizer, Catalog, NoAccessControl};
+use tribune_core::{Authorizer, Catalog};
 use tribune_gossip::GossipPool;
-use tribune_wan::{Uplink, UplinkAuthorizerConfig};
+use tribune_wan::Uplink;
 
 use super::client_agent;
 use super::federation::Federation;
 use super::security::NodeSecurity;
 use super::server_agent::ServerAgent;
 use super::start::StartContext;
-use crate::settings::Settings;
 
 /// What a node runs for its role: a server takes part in the consensus, a client agent asks the servers.
 #[derive(Clone)]
@@ -58,15 +57,10 @@ impl RunningRole {
     }
 
     /// What says who may do what: this server, by its own state, or the servers.
-    pub(crate) fn authorizer(&self, settings: &Settings) -> Arc<dyn Authorizer> {
+    pub(crate) fn authorizer(&self) -> Arc<dyn Authorizer> {
         match self {
             Self::Server(server, _) => server.authorizer.clone(),
-            Self::Client(_) if !settings.acl.enabled => Arc::new(NoAccessControl),
-            Self::Client(uplink) => Arc::new(uplink.authorizer(UplinkAuthorizerConfig {
-                default_policy: settings.acl.default_policy,
-                down_policy: settings.acl.down_policy,
-                token_ttl: settings.acl.token_ttl,
-            })),
+            Self::Client(uplink) => uplink.authorizer(),
         }
     }
 

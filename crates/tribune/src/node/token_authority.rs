@@ -22,7 +22,7 @@ pub(crate) struct TokenAuthorities {
 impl TokenAuthorities {
     /// The authority of these tokens on a node of this role.
     pub(crate) fn new(tokens: Arc<AgentTokenStore>, role: &RunningRole, settings: &Settings) -> Self {
-        Self { tokens, authorizer: role.authorizer(settings), is_server: settings.cluster.is_server() }
+        Self { tokens, authorizer: role.authorizer(), is_server: settings.cluster.is_server() }
     }
 
     /// The authority of the token that the agent has for this.

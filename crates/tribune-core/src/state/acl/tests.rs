@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::acl::{Access, AccessLevel, BindType, Resource, ServiceIdentity};
+use crate::authority::Authority;
 use crate::command::{Command, CommandOutcome, CommandRefusal};
 
 fn id(number: u32) -> AclId {
@@ -60,6 +61,25 @@ impl Log {
         let caller = self.0.authorize(&TokenSecret::new(secret), &scope, Timestamp(1000))?;
         Some(caller.rights.allows(Resource::Key, key, Access::Write))
     }
+}
+
+#[test]
+fn the_rights_index_follows_only_what_a_token_is_linked_to() {
+    let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
+    let caller = |log: &Log| {
+        Authority::Token(Arc::new(log.0.authorize(&TokenSecret::new("s"), &scope, Timestamp(1000)).unwrap()))
+    };
+    let mut log = Log::default();
+    log.put(AclObject::Policy(policy(1, "a", keys("a/", AccessLevel::Read)))).unwrap();
+    log.put(AclObject::Token(token(9, "s", &[1]))).unwrap();
+    log.put(AclObject::Token(token(8, "other", &[1]))).unwrap();
+    assert_eq!(caller(&log).rights_index(&log.0), Index(0), "an unchanged token leaves indexes as they are");
+    let before = log.0.clone();
+    log.put(AclObject::Policy(policy(1, "a", keys("b/", AccessLevel::Read)))).unwrap();
+    let changed = log.0.index();
+    log.put(AclObject::Policy(policy(2, "unrelated", Vec::new()))).unwrap();
+    assert_eq!(caller(&log).rights_index(&log.0), changed);
+    assert_eq!(caller(&log).rights_index(&before), before.index(), "no index is beyond the state that was read");
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn caller(rules: &str) -> Authority {
     });
     let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &rules.collect::<Vec<_>>()));
     let secret = TokenSecret::new("s");
-    Authority::Token(Arc::new(TokenAuthority { accessor: None, secret, rights, expires: None, observer: None }))
+    Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
 }
 
 fn node(name: &str) -> Node {

@@ -1,0 +1,91 @@
+//! Resolves a stored token to its rights, and again when a write that it has authorized reaches the leader.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{AccessScope, AclTable};
+use crate::acl::{ANONYMOUS_TOKEN, AclId, AclKey, AclToken, Grants, PermissionDenied, Rights, TokenSecret};
+use crate::authority::{Authority, TokenAuthority, TokenSource};
+use crate::command::Command;
+use crate::ids::Index;
+use crate::state::State;
+
+/// Identifies the token that a server has authorized a write with. Holds no secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenReference {
+    /// `None` for the anonymous token.
+    accessor: Option<AclId>,
+    scope: AccessScope,
+    /// The index of the ACLs that the write was authorized with.
+    acl_index: Index,
+}
+
+/// Why a write that was authorized earlier is rejected now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TokenRevoked {
+    /// The token has been deleted.
+    Deleted,
+    /// The token has lost a permission that the write needs.
+    Denied(PermissionDenied),
+}
+
+impl TokenReference {
+    /// Returns the reference to the caller's token, if that was resolved from the replicated state.
+    pub fn of(authority: &Authority) -> Option<Self> {
+        let Authority::Token(token) = authority else { return None };
+        let TokenSource::State { scope, acl_index, .. } = &token.source else { return None };
+        Some(Self { accessor: token.accessor.clone(), scope: scope.clone(), acl_index: *acl_index })
+    }
+}
+
+impl State {
+    /// Checks a command again if this state has newer ACLs than those that it was authorized with.
+    pub fn permit_again(&self, caller: &TokenReference, command: &Command) -> Result<(), TokenRevoked> {
+        if self.acl.index <= caller.acl_index {
+            return Ok(());
+        }
+        let token = match &caller.accessor {
+            Some(accessor) => Some(self.acl.token(accessor).ok_or(TokenRevoked::Deleted)?),
+            None => self.acl.token(&ANONYMOUS_TOKEN),
+        };
+        // The secret plays no part in the decision.
+        let authority = Authority::Token(Arc::new(self.acl.resolve(token, TokenSecret::ANONYMOUS, &caller.scope)));
+        self.permit(&authority, command).map_err(TokenRevoked::Denied)
+    }
+}
+
+impl AclTable {
+    /// Returns the authority of `token`. `None` stands for an anonymous token that has not been created yet.
+    pub(super) fn resolve(&self, token: Option<&AclToken>, secret: TokenSecret, scope: &AccessScope) -> TokenAuthority {
+        let granted = token.map(|token| self.rules_of(token, scope.datacenter.as_str())).unwrap_or_default();
+        let rights = Rights::new(scope.default, granted.iter().flat_map(|granted| granted.rules.iter()));
+        let changed_at = token.and_then(|token| self.changed_at(token)).unwrap_or_default();
+        TokenAuthority {
+            accessor: token.map(|token| token.accessor.clone()).filter(|accessor| *accessor != ANONYMOUS_TOKEN),
+            secret,
+            rights: Arc::new(rights),
+            expires: token.and_then(|token| token.expires),
+            observer: None,
+            source: TokenSource::State { scope: scope.clone(), acl_index: self.index, changed_at },
+        }
+    }
+
+    /// Returns when a token or one of its roles or policies last changed, if that was after the token was created.
+    fn changed_at(&self, token: &AclToken) -> Option<Index> {
+        // A deleted role or policy leaves no index of its own.
+        let modified = |key: AclKey| self.object(&key).map_or(self.index, |object| object.modified);
+        let of_policies = |grants: &Grants| grants.policies.iter().map(|id| modified(AclKey::Policy(id.clone()))).max();
+        let of_role = |id: &AclId| {
+            let policies = self.role(id).and_then(|role| of_policies(&role.grants));
+            modified(AclKey::Role(id.clone())).max(policies.unwrap_or_default())
+        };
+        let stored = self.object(&AclKey::Token(token.accessor.clone()))?;
+        let latest =
+            token.roles.iter().map(of_role).chain(of_policies(&token.grants)).fold(stored.modified, Index::max);
+        // The anonymous token is in use before a secondary datacenter has copied it, with its policies.
+        let is_copied_late =
+            token.accessor == ANONYMOUS_TOKEN && (token.grants != Grants::default() || !token.roles.is_empty());
+        (latest > stored.created || is_copied_late).then_some(latest)
+    }
+}

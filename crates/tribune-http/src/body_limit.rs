@@ -1,0 +1,160 @@
+//! Collects the body of a request within its route's limits on length and time, and drains rejected bodies.
+
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use axum::extract::{DefaultBodyLimit, Request};
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use tribune_api::{ApiError, EntrySettings};
+use tribune_net::{CollectError, collect_body};
+
+use crate::limits::{CONFIGURED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
+
+/// How many bytes of a refused body are still read and dropped, and for how long. Many clients read no answer before they
+/// have sent everything.
+const DRAINED_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const TOO_LARGE: u16 = 413;
+
+/// Longest archive of a snapshot in bytes. A state of a million instances packs into less.
+const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// Within this time an archive must have arrived; it may come over a slow link.
+const SNAPSHOT_BODY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long the bodies of a route may be, and how soon they must have arrived.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BodyLimit {
+    bytes_max: usize,
+    timeout: Duration,
+    /// The configuration key that sets the length.
+    setting: Option<&'static str>,
+}
+
+impl BodyLimit {
+    /// For all routes without a limit of their own.
+    const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, timeout: REQUEST_BODY_TIMEOUT, setting: None };
+
+    /// For archives of snapshots. They may come over a slow link.
+    const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, timeout: SNAPSHOT_BODY_TIMEOUT, setting: None };
+
+    /// Returns the limit for a request to `path` that entered at an agent with these settings.
+    pub(crate) fn of(path: &str, settings: &EntrySettings) -> Self {
+        match path {
+            "/v1/snapshot" => Self::SNAPSHOT,
+            "/v1/txn" => Self::configured(settings.txn_bytes_max, "limits.txn_max_req_len"),
+            _ if path.starts_with("/v1/kv/") => Self::configured(settings.value_bytes_max, "limits.kv_max_value_size"),
+            _ => Self::STANDARD,
+        }
+    }
+
+    /// A length that a configuration key sets, possibly on another node.
+    fn configured(bytes_max: usize, setting: &'static str) -> Self {
+        Self { bytes_max: bytes_max.min(CONFIGURED_BYTES_MAX), setting: Some(setting), ..Self::STANDARD }
+    }
+
+    /// Rejects a body whose `Content-Length` exceeds the limit, without reading it.
+    pub(crate) fn check_announced_length(self, body: &Body) -> Result<(), ApiError> {
+        let bytes = body.size_hint().lower();
+        if bytes > self.bytes_max as u64 { Err(self.too_large_error(bytes)) } else { Ok(()) }
+    }
+
+    fn too_large_error(self, bytes: u64) -> ApiError {
+        match self.setting {
+            Some(setting) => tribune_api::kv::body_too_large(bytes, self.bytes_max, setting),
+            None => ApiError::new(
+                TOO_LARGE,
+                format!("Request body({bytes} bytes) too large, max size: {} bytes.", self.bytes_max),
+            ),
+        }
+    }
+}
+
+/// The request with its whole body in memory.
+pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> Result<Request, ApiError> {
+    let body = read_body(std::mem::take(request.body_mut()), limit).await?;
+    *request.body_mut() = Body::from(body);
+    // Without this axum refuses more than two megabytes, though they are here already.
+    DefaultBodyLimit::disable().apply(&mut request);
+    Ok(request)
+}
+
+/// Reads the whole body, or fails with the limit that it exceeds.
+async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> {
+    let read = collect_body(&mut body, limit.bytes_max, limit.timeout).await.map_err(|error| match error {
+        CollectError::TooLong(bytes) => limit.too_large_error(bytes),
+        CollectError::TimedOut => {
+            let seconds = limit.timeout.as_secs();
+            let text = format!("Request body did not arrive within {seconds} seconds: send it faster");
+            ApiError::new(408, text)
+        }
+        CollectError::Broken(reason) => ApiError::body_not_received(&reason),
+    });
+    if read.as_ref().is_err_and(|error| error.status == TOO_LARGE) {
+        let _drained = tokio::time::timeout(DRAIN_TIMEOUT.min(limit.timeout), drain_body(&mut body)).await;
+    }
+    read
+}
+
+/// Reads and drops the body of a request that is answered without it, for as long as that may take.
+pub(crate) async fn drain_refused_body(body: &mut Body) {
+    if !body.is_end_stream() {
+        let _drained = tokio::time::timeout(DRAIN_TIMEOUT, drain_body(body)).await;
+    }
+}
+
+/// Reads and drops the rest of a refused body: a client that is still sending when the connection is closed sees a broken
+/// connection instead of the response.
+async fn drain_body(body: &mut Body) {
+    let mut left = DRAINED_BYTES_MAX;
+    while left > 0
+        && let Some(Ok(frame)) = body.frame().await
+    {
+        left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures::{Stream, StreamExt, stream};
+
+    use super::*;
+
+    const LIMIT: BodyLimit = BodyLimit { bytes_max: 3, timeout: Duration::from_secs(5), setting: Some("the limit") };
+
+    fn body(chunks: impl Stream<Item = &'static str> + Send + 'static) -> Body {
+        Body::from_stream(chunks.map(|chunk| Ok::<_, Infallible>(Bytes::from(chunk))))
+    }
+
+    #[tokio::test]
+    async fn bodies_are_read_up_to_the_limit() {
+        let read = async |chunks: &'static [&'static str]| {
+            let read = read_body(body(stream::iter(chunks.iter().copied())), LIMIT).await;
+            read.map_err(|error| error.status)
+        };
+        assert_eq!(read(&[]).await, Ok(Bytes::new()));
+        assert_eq!(read(&["abc"]).await, Ok(Bytes::from("abc")));
+        assert_eq!(read(&["a", "b", "c"]).await, Ok(Bytes::from("abc")));
+        assert_eq!(read(&["ab", "cd"]).await, Err(413));
+        let announced = read_body(Body::from("abcd"), LIMIT).await.unwrap_err();
+        assert_eq!(announced.message, "Request body(4 bytes) too large, max size: 3 bytes. See the limit.");
+    }
+
+    #[tokio::test]
+    async fn a_refused_body_is_read_to_its_end() {
+        let (taken, taking) = std::sync::mpsc::channel();
+        let chunks = stream::iter(1..=5).inspect(move |turn| taken.send(*turn).unwrap());
+        let refused = read_body(body(chunks.map(|_| "ab")), LIMIT).await;
+        assert_eq!((refused.unwrap_err().status, taking.iter().last()), (TOO_LARGE, Some(5)));
+    }
+
+    #[tokio::test]
+    async fn a_body_that_does_not_come_is_given_up() {
+        let limit = BodyLimit { timeout: Duration::from_millis(20), ..LIMIT };
+        assert_eq!(read_body(body(stream::pending()), limit).await.unwrap_err().status, 408);
+    }
+}
