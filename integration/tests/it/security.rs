@@ -1,7 +1,13 @@
 //! Attacks on the whole program: each was possible once, and its test fails without what was done about it.
 
+mod client_cache;
 mod connections;
 mod cross_site;
+mod delayed_requests;
+mod hidden_data;
+mod letter_case;
+mod query_limit;
+mod revocation;
 mod routes;
 mod secrets;
 mod small_disk;

@@ -1,0 +1,72 @@
+//! What the calls between nodes return to a caller without a token, such as a host with only a client certificate.
+
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+use tribune_integration::{ClusterSettings, NodeSettings, Request, Response, TestCluster, eventually};
+
+use crate::LIMIT;
+
+/// A server without TLS, which treats the calls of this test like those of a client agent.
+fn start() -> (TestCluster, SocketAddr) {
+    let configuration = NodeSettings::with_access_control().configuration;
+    let settings = ClusterSettings { servers: 1, configuration, ..ClusterSettings::default() };
+    let cluster = TestCluster::start_with(settings).unwrap();
+    let address = cluster.peer_address(0).parse().unwrap();
+    (cluster, address)
+}
+
+fn call(server: SocketAddr, path: &str, request: &Value) -> Response {
+    let body = rmp_serde::to_vec_named(request).unwrap();
+    Request::new("POST", path).header("Host", &server.to_string()).body(body).send(server).unwrap()
+}
+
+fn register(cluster: &TestCluster, node: &str, service: &str, tag: &str) {
+    let instance = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": service, "Tags": [tag]}});
+    cluster.node(0).put("/v1/catalog/register", &instance).unwrap();
+}
+
+#[test]
+fn a_prepared_query_returns_only_what_it_selects() {
+    let (cluster, server) = start();
+    register(&cluster, "selected-node", "db", "public");
+    register(&cluster, "filtered-node", "db", "internal-tag");
+    let rules = r#"service "db" { policy = "read" } node_prefix "" { policy = "read" }"#;
+    let token = cluster.node(0).token("db", rules).unwrap();
+    for query in [
+        json!({"Name": "with-token", "Token": token, "Service": {"Service": "db", "Tags": ["!internal-tag"]}}),
+        json!({"Name": "without-token", "Service": {"Service": "db"}}),
+    ] {
+        let created = Request::new("POST", "/v1/query").body(query.to_string()).send(cluster.http(0)).unwrap();
+        assert_eq!(created.status, 200);
+    }
+    let execute = |name| call(server, "/rpc/query", &json!({"name": name, "known": null, "wait_ms": 0})).text();
+    let result = execute("with-token");
+    assert!(result.contains("selected-node"), "{result}");
+    assert!(!result.contains("filtered-node") && !result.contains("internal-tag"), "{result}");
+    assert!(!execute("without-token").contains("-node"));
+}
+
+#[test]
+fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
+    let (cluster, server) = start();
+    register(&cluster, "hidden", "hidden", "a");
+    register(&cluster, "later", "later", "a");
+    cluster.node(0).put("/v1/kv/hidden", &json!(1)).unwrap();
+    let slice = |kind: &str, name: &str| {
+        call(server, "/rpc/slice", &json!({"topic": {kind: name}, "index": 0, "wait_ms": 0, "fresh": false}))
+    };
+    for kind in ["Service", "Node"] {
+        // The names have the same length, so the bodies are equal once the name is masked, unless the leader has written
+        // something in between.
+        let masked = |name| {
+            let response = slice(kind, name);
+            assert_eq!(response.status, 200, "{}", response.text());
+            response.body.escape_ascii().to_string().replace(name, "*")
+        };
+        eventually("hidden and absent look alike", LIMIT, || Ok(masked("hidden") == masked("absent"))).unwrap();
+    }
+    for kind in ["Key", "Prefix", "NodeSessions"] {
+        assert_eq!(slice(kind, "hidden").status, 400, "{kind}");
+    }
+}
