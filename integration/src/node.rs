@@ -83,7 +83,7 @@ impl NodeSettings {
     pub fn with_access_control() -> Self {
         let secret = "11111111-bbbb-4000-8000-000000000001";
         // `master` is the name that an old Consul knows as well.
-        let tokens = json!({"master": secret, "default": secret});
+        let tokens = json!({"master": secret, "default": secret, "replication": secret});
         let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
         Self { configuration: json!({"acl": acl}), ..Self::default() }
     }

@@ -1,5 +1,6 @@
 //! `/v1/acl/…`: how the objects of access control are written, and why one is refused.
 
+mod admission;
 mod auth_method;
 mod authorize;
 mod binding_rule;
@@ -25,6 +26,7 @@ use tribune_core::acl::{AclId, AclKey, AclRefusal};
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
+pub use admission::AdmissionBody;
 pub use auth_method::{AuthMethodBody, AuthMethodJson};
 pub use authorize::{AuthorizationRequest, AuthorizedJson, decode_authorizations};
 pub use binding_rule::{BindingRuleBody, BindingRuleJson};
@@ -94,6 +96,7 @@ pub(crate) fn refused_change(refusal: &AclRefusal) -> ApiError {
             AclKey::Token(id) => format!("Cannot find token \"{id}\""),
             AclKey::AuthMethod(name) => format!("cannot find auth method with name {:?}", name.as_str()),
             AclKey::BindingRule(id) => format!("cannot find binding rule {id}"),
+            AclKey::Admission(datacenter) => format!("datacenter {datacenter} is not admitted"),
         },
         AclRefusal::Bootstrapped(index) => {
             let text = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {index})");

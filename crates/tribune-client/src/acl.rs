@@ -3,6 +3,7 @@
 //! Tokens, policies, roles, auth methods and binding rules are [`AclEntry`]s: all are read, listed, written and removed
 //! in the same way. What only one kind can do stands with it.
 
+mod admission;
 mod auth_method;
 mod binding_rule;
 mod explanation;
@@ -18,6 +19,7 @@ use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use admission::{AdmissionBody, admissions};
 pub use auth_method::AuthMethodEntry;
 pub use binding_rule::{BindingRuleEntry, binding_rules_of};
 pub use explanation::{AclExplanation, AclQuestion, AclRuleChange, AclRuleSource};

@@ -19,6 +19,7 @@ mod refusal;
 mod replication;
 mod rights;
 mod rule;
+mod stored_secret;
 
 pub use auth_method::{AuthMethod, BindType, BindingRule, TokenLocality};
 pub use bind_name::{BindName, InvalidBindName};
@@ -27,11 +28,12 @@ pub use grants::{Grants, NodeIdentity, PolicyTemplate, ServiceIdentity, Template
 pub use jwt::{JwtAlgorithm, JwtKeySource};
 pub use login::{LoginClaims, LoginGrants};
 pub use object::{
-    ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY,
-    InvalidAclId, TokenSecret,
+    ANONYMOUS_TOKEN, AclId, AclKey, AclObject, AclPolicy, AclRole, AclToken, DatacenterAdmission, GLOBAL_MANAGEMENT,
+    GLOBAL_READ_ONLY, InvalidAclId, TokenSecret,
 };
 pub use permission::{Access, Permission, PermissionDenied};
 pub use refusal::RefusalCount;
 pub use replication::AclReplicationStatus;
 pub use rights::{DefaultPolicy, Rights};
 pub use rule::{AccessLevel, Resource, Rule};
+pub use stored_secret::{SecretHash, StoredSecret};

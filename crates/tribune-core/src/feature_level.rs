@@ -38,8 +38,11 @@ impl FeatureLevel {
     /// Adds the links to other datacenters.
     pub const DATACENTER_LINKS: Self = Self(5);
 
+    /// Adds hashed token secrets and the admission of datacenters.
+    pub const HASHED_SECRETS: Self = Self(6);
+
     /// What this build understands. Level 2 adds [`Command::RaiseFeatureLevel`], the others what is named above.
-    pub const CURRENT: Self = Self(5);
+    pub const CURRENT: Self = Self(6);
 
     /// The level that a server says it has. One that says nothing is older than levels; what is beyond
     /// [`FeatureLevel::CURRENT`] makes no difference here.
@@ -106,7 +109,7 @@ impl Command {
             | Self::PutCoordinates(_)
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => FeatureLevel::FIRST,
-            Self::Acl(_) => FeatureLevel::ACCESS_CONTROL,
+            Self::Acl(change) => change.feature_level(),
             Self::SetDatacenterLink { .. } => FeatureLevel::DATACENTER_LINKS,
             Self::RaiseFeatureLevel(level) => (*level).max(FeatureLevel(2)),
         }
@@ -202,6 +205,6 @@ mod tests {
     #[test]
     fn a_newer_level_is_refused_with_a_reason() {
         let error = FeatureLevel::try_from(9).unwrap_err().to_string();
-        assert_eq!(error, "feature level 9 is in use, and this version knows level 5 only");
+        assert_eq!(error, "feature level 9 is in use, and this version knows level 6 only");
     }
 }

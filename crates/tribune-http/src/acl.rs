@@ -2,6 +2,7 @@
 //!
 //! Who may come here at all stands in the table of routes. What is refused after that may tell what there is.
 
+mod admission;
 mod auth_method;
 mod authorize;
 mod binding_rule;
@@ -9,6 +10,7 @@ mod bootstrap;
 mod explain;
 mod login;
 mod policy;
+mod primary_secrets;
 mod refusals;
 mod role;
 mod template;
@@ -45,6 +47,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .merge(authorize::routes())
         .merge(explain::routes())
         .merge(refusals::routes())
+        .merge(admission::routes())
         .merge(login::routes());
     routes.route_layer(from_fn(require_access_control))
 }
@@ -100,9 +103,13 @@ async fn respond_if_found(
     render: impl RenderJson,
     missing: ApiError,
 ) -> Result<Response, Error> {
-    let response = read.respond_without_consistency(query, render).await?;
+    Ok(refuse_if_empty(read.respond_without_consistency(query, render).await?, missing))
+}
+
+/// Replaces the empty body of a read by the error `missing`.
+fn refuse_if_empty(response: Response, missing: ApiError) -> Response {
     if !axum::body::HttpBody::is_end_stream(response.body()) {
-        return Ok(response);
+        return response;
     }
     let mut headers = response.into_parts().0.headers;
     for described in [CONTENT_TYPE, CONTENT_LENGTH] {
@@ -110,7 +117,7 @@ async fn respond_if_found(
     }
     let mut refused = error_response(missing);
     refused.headers_mut().extend(headers);
-    Ok(refused)
+    refused
 }
 
 /// Where this server decides, and by what.

@@ -175,6 +175,8 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/acl/binding-rule/{*id}", ACL_WRITE),
     ("*", "/v1/tribune/acl/explain", ByName),
     ("*", "/v1/tribune/acl/refusals", ACL_READ),
+    ("*", "/v1/tribune/acl/datacenters", ACL_READ),
+    ("*", "/v1/tribune/acl/datacenters/{*name}", ACL_WRITE),
 ];
 
 impl RouteAccess {

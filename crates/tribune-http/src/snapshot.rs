@@ -9,8 +9,9 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
 use tribune_api::snapshot::{self, ArchiveError, ArchiveMeta, ArchiveServer};
-use tribune_core::ReadConsistency;
 use tribune_core::acl::{Access, Resource};
+use tribune_core::state::SnapshotRecord;
+use tribune_core::{FeatureLevel, ReadConsistency};
 use tribune_raft::StateBackup;
 
 use crate::datacenter_read::DatacenterRead;
@@ -65,13 +66,26 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     let _permit = context.dc.restore_permit.acquire().await;
     // Reading a large one takes seconds, during which a thread of the runtime would serve no other request.
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
-    let (_, records) =
+    let (_, mut records) =
         read.map_err(|_| ApiError::server_error("the restore was given up: the server is stopping"))??;
     // The request has waited for other restores, and the leader does not check the token of a restore.
     let state = context.dc.replica.confirmed_state().await?;
     context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
+    if context.dc.config.name != context.dc.config.primary_datacenter {
+        hash_global_secrets(&mut records, state.feature_level());
+    }
     context.dc.replica.admin().restore_state(records).await?;
     Ok(())
+}
+
+/// Keeps the global secrets in an archive out of the log of a secondary datacenter. While some servers cannot store hashes, the
+/// secrets are restored as they are, and erased after the upgrade.
+fn hash_global_secrets(records: &mut [SnapshotRecord], level: FeatureLevel) {
+    for record in records.iter_mut().filter(|_| level >= FeatureLevel::HASHED_SECRETS) {
+        if let SnapshotRecord::Acl(object) = record {
+            object.value = object.value.with_hashed_secret().into_owned();
+        }
+    }
 }
 
 impl From<ArchiveError> for Error {

@@ -363,7 +363,7 @@ mod tests {
         let unknown = refused(Later::Vanish { everything: true });
         assert!(unknown.contains("Vanish"), "{unknown}");
         let level = refused(Later::RaiseFeatureLevel(9));
-        assert!(level.contains("feature level 9 is in use, and this version knows level 5 only"), "{level}");
+        assert!(level.contains("feature level 9 is in use, and this version knows level 6 only"), "{level}");
     }
 
     #[test]

@@ -170,7 +170,7 @@ fn missing_error(directory: &Path, name: &str, detail: &str) -> ReplicaStartErro
 /// Renames a damaged snapshot that an older one replaces, so that it is neither read nor counted again.
 fn set_aside(damaged: Option<(PathBuf, String)>) -> Result<(), ReplicaStartError> {
     let Some((path, detail)) = damaged else { return Ok(()) };
-    let aside = path.with_extension("damaged");
+    let aside = path.with_extension(file::DAMAGED_EXTENSION);
     tracing::warn!(
         path = %aside.display(),
         %detail,

@@ -183,6 +183,18 @@ impl LogStore {
         let _ = self.queue_job(LogWriteJob::Compact);
     }
 
+    /// Rewrites the files so that nothing remains of removed entries. The log must be purged up to `purged`. Writes wait
+    /// while the remaining entries are copied.
+    pub(crate) async fn rewrite(&self, purged: u64) -> Result<(), io::Error> {
+        self.write_durably(|done| LogWriteJob::Rewrite(purged, done)).await
+    }
+
+    /// Returns the `purged` of the last [`Self::rewrite`], also from before a restart; 0 if there was none.
+    pub(crate) async fn erased_up_to(&self) -> Result<u64, io::Error> {
+        let Some(disk) = self.0.disk.load_full() else { return Err(self.0.failure.to_io_error()) };
+        self.0.offload.run_blocking(move || disk.erased_up_to()).await?.map_err(io::Error::other)
+    }
+
     /// Writes what is queued and closes the database.
     pub(crate) async fn close(&self) {
         let writer = self.0.writer.lock().take();

@@ -9,6 +9,7 @@ mod log_recovery;
 mod propose;
 mod read;
 mod refill;
+mod secret_erasure;
 mod serve;
 mod start;
 mod wait;

@@ -102,6 +102,8 @@ struct NewestSnapshot {
     snapshot: Option<Snapshot>,
     /// When the last one was begun, whatever came of it.
     begun: Option<Instant>,
+    /// Whether the next one is due regardless of the interval and of the log's growth.
+    is_forced: bool,
 }
 
 impl SnapshotStore {
@@ -118,7 +120,7 @@ impl SnapshotStore {
             offload,
             interval,
             growth,
-            newest: Mutex::new(NewestSnapshot { snapshot, begun: None }),
+            newest: Mutex::new(NewestSnapshot { snapshot, begun: None, is_forced: false }),
             writing: Arc::default(),
             receiving: Arc::default(),
             received: Arc::default(),
@@ -135,7 +137,22 @@ impl SnapshotStore {
     /// or the log has grown by too much since.
     pub(crate) fn is_due(&self) -> bool {
         let is_old = || self.newest.lock().begun.is_none_or(|begun| begun.elapsed() >= self.interval);
-        self.growth.is_exceeded() || (self.growth.is_worth_snapshot() && is_old())
+        let is_forced = self.newest.lock().is_forced;
+        is_forced || self.growth.is_exceeded() || (self.growth.is_worth_snapshot() && is_old())
+    }
+
+    /// Makes the next snapshot due at once.
+    pub(crate) fn make_due(&self) {
+        self.newest.lock().is_forced = true;
+    }
+
+    /// Removes every file of a snapshot that ends before the log position `index`. A newer one must exist.
+    pub(crate) async fn remove_before(&self, index: u64) -> Result<(), io::Error> {
+        let SnapshotLocation::Directory(directory) = self.location.clone() else { return Ok(()) };
+        self.discard_received().await;
+        let writing = self.take_turn(&self.writing).await?;
+        let remove = move || (file::remove_snapshots_before(&directory, index), writing);
+        self.offload.run_blocking(remove).await?.0
     }
 
     /// The newest snapshot.
@@ -197,6 +214,7 @@ impl SnapshotStore {
         let asked = Instant::now();
         let writing = self.take_turn(&self.writing).await?;
         self.newest.lock().begun = Some(Instant::now());
+        self.newest.lock().is_forced = false;
         if self.newest_snapshot().is_some_and(|newest| newest.meta.last_log_id >= meta.last_log_id) {
             return Ok(());
         }

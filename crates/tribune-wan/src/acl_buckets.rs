@@ -5,19 +5,19 @@
 //! ```
 //!
 //! Whole buckets are compared, never a list of changes: what was missed once, a deletion above all, is found the next
-//! time. Pure; time is an argument.
+//! time. Objects are compared and sent with hashed secrets, however they are stored. Pure; time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tribune_core::Timestamp;
-use tribune_core::acl::{AclChange, AclKey, AclObject};
+use tribune_core::acl::{AclChange, AclKey, AclObject, StoredSecret, TokenSecret};
 use tribune_core::state::AclTable;
 
 /// Buckets per kind of object: a change of one of a hundred thousand tokens sends some hundred of them.
 const BUCKETS_PER_KIND: u16 = 256;
-/// Policies, roles and tokens.
+/// Policies, roles and tokens. Admissions share the buckets of policies.
 const KINDS: u16 = 3;
 /// Encoded bytes of one proposal, unless a single object has more. It is far less than a proposal may have, so that
 /// other writes do not wait for it.
@@ -42,7 +42,7 @@ impl AclDigests {
         let mut digests = vec![0; usize::from(KINDS * BUCKETS_PER_KIND)];
         for object in global_objects(acl) {
             // No order matters, and two equal objects, which would cancel each other out, there are none.
-            digests[usize::from(bucket_of(&object.key()))] ^= digest(&encode(object));
+            digests[usize::from(bucket_of(&object.key()))] ^= digest(&encode(&object.with_hashed_secret()));
         }
         Self(digests)
     }
@@ -61,7 +61,7 @@ impl AclDigests {
         let mut objects: BTreeMap<u16, Vec<AclObject>> = differing.map(|(number, _)| (number, Vec::new())).collect();
         for object in global_objects(acl) {
             if let Some(bucket) = objects.get_mut(&bucket_of(&object.key())) {
-                bucket.push(object.clone());
+                bucket.push(object.with_hashed_secret().into_owned());
             }
         }
         let (mut buckets, mut bytes) = (Vec::new(), 0);
@@ -85,6 +85,7 @@ pub struct RedactedTokens;
 
 /// What has to be written so that these buckets are here as they are in the primary datacenter. Each change fits into
 /// one proposal. Tokens that have expired are nobody's any more, and are left to those who clean up.
+/// Secrets stay as they were received: a primary of an older version sends them in plaintext.
 pub(crate) fn changes_to_copy(
     there: &[AclBucket],
     here: &AclTable,
@@ -92,7 +93,8 @@ pub(crate) fn changes_to_copy(
 ) -> Result<Vec<AclChange>, RedactedTokens> {
     let numbers: BTreeSet<u16> = there.iter().map(|bucket| bucket.number).collect();
     let objects = || there.iter().flat_map(|bucket| &bucket.objects).filter(|object| object.is_global());
-    if objects().any(|it| matches!(it, AclObject::Token(token) if token.secret.expose_secret() == REDACTED)) {
+    let redacted = StoredSecret::Plain(TokenSecret::new(REDACTED));
+    if objects().any(|it| matches!(it, AclObject::Token(token) if token.secret == redacted)) {
         return Err(RedactedTokens);
     }
     let kept: BTreeSet<AclKey> = objects().map(AclObject::key).collect();
@@ -101,7 +103,8 @@ pub(crate) fn changes_to_copy(
     let (tokens, others): (Vec<_>, Vec<_>) = removed.partition(|key| matches!(key, AclKey::Token(_)));
     let is_new = |object: &&AclObject| {
         let is_expired = matches!(object, AclObject::Token(token) if token.expires.is_some_and(|ends| ends <= now));
-        !is_expired && here.object(&object.key()).is_none_or(|held| held.value != **object)
+        let held = here.object(&object.key()).map(|held| held.value.with_hashed_secret());
+        !is_expired && held != Some(object.with_hashed_secret())
     };
     // A policy may narrow a token: it comes before the tokens and goes after them.
     let steps = tokens.into_iter().map(CopyStep::Remove);
@@ -145,6 +148,7 @@ fn global_objects(acl: &AclTable) -> impl Iterator<Item = &AclObject> {
 fn bucket_of(key: &AclKey) -> u16 {
     let (kind, id) = match key {
         AclKey::Policy(id) => (0, id.as_str()),
+        AclKey::Admission(datacenter) => (0, datacenter.as_str()),
         AclKey::Role(id) => (1, id.as_str()),
         AclKey::Token(id) | AclKey::BindingRule(id) => (2, id.as_str()),
         AclKey::AuthMethod(name) => (2, name.as_str()),

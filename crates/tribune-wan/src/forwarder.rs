@@ -22,6 +22,7 @@ use crate::forwarded_request::{self, ForwardedRequest};
 use crate::outbound_tokens::OutboundTokens;
 use crate::repeated_reads::RequestFingerprint;
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
+use crate::target::NodeCall;
 
 /// The part of the contact timeout that the direct way gets while there are relays.
 const DIRECT_TIME_SHARE: f64 = 0.5;
@@ -152,11 +153,15 @@ impl DatacenterTransport for FederationTransport {
         if !known.contains(datacenter) {
             return Err(ForwardError::UnknownDatacenter);
         }
-        let shown = self.tokens.shown_elsewhere(forwarded.token());
+        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. It goes to the configured
+        // primary, which this datacenter may not have learned to trust yet.
+        let (shown, relays) = match forwarded.target.node_call() {
+            Some(NodeCall::AclCopy) => (forwarded.token(), Vec::new()),
+            _ => (self.tokens.shown_in(datacenter, forwarded.token()), self.usable_relays(known, datacenter)),
+        };
         let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown));
         let request = forwarded.with_datacenter(datacenter).via(&self.own).to_balanced()?;
         let gateways = self.discovery.gateways(datacenter);
-        let relays = self.usable_relays(known, datacenter);
         let distance = self.balancer.latency_allowance(&gateways);
         let contact_timeout = match relays.is_empty() {
             true => CONTACT_TIMEOUT,
@@ -214,7 +219,7 @@ impl FederationTransport {
     /// The third datacenters that may reach it, as far as known.
     fn usable_relays(&self, known: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
         let now = Instant::now();
-        let others = known.into_iter().filter(|dc| *dc != self.own && dc != to);
+        let others = known.into_iter().filter(|dc| *dc != self.own && dc != to && self.tokens.may_relay(dc));
         let mut relays = self.failed_relays.lock();
         relays.retain(|_, until| *until > now);
         others.filter(|dc| !relays.contains_key(&(dc.clone(), to.clone()))).collect()

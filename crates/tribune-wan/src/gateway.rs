@@ -140,7 +140,7 @@ impl Gateway {
                 let forwarded = forwarded.restore_via(&via);
                 Ok(self.forwarder.relay(&datacenter, forwarded).await?.into_response())
             }
-            (None, Some(call)) => Ok(self.rpc.answer_datacenter(call, &forwarded).await?.into_response()),
+            (None, Some(call)) => Ok(self.rpc.answer_datacenter(call, &forwarded, &via).await?.into_response()),
             (None, None) => {
                 // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
                 let mut request = forwarded.restore_via(&via).to_request()?.map(Body::from);

@@ -72,7 +72,7 @@ pub use origin_header::{accept_origin, write_origin};
 pub use prepared_query::PreparedQueryExecutor;
 pub use remote_catalog::RemoteCatalog;
 pub use response_fetcher::ForwardingConfig;
-pub use rpc::{AclCopyRequest, AclUpdate, RpcService};
+pub use rpc::{AclCopyRequest, AclUpdate, AdmissionWriter, RpcService};
 pub use summary::{ServicePresence, ServiceSummaries};
 pub use target::{NodeCall, is_api_path};
 pub use uplink::Uplink;

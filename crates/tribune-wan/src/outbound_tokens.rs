@@ -22,29 +22,33 @@ impl OutboundTokens {
         self.catalog.at_hand(&Topic::Acl, &Authority::Unrestricted)
     }
 
-    /// The token to show in other datacenters. One that exists here only is unknown there, and its bearer is anonymous.
-    /// What is unknown here may be known there.
-    pub(crate) fn shown_elsewhere(&self, secret: TokenSecret) -> TokenSecret {
-        let is_local = self.state().is_some_and(|state| is_local(&state, &secret));
-        if is_local { TokenSecret::ANONYMOUS } else { secret }
+    /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any token
+    /// of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
+    pub(crate) fn shown_in(&self, datacenter: &DatacenterName, secret: TokenSecret) -> TokenSecret {
+        let is_withheld = self.state().is_some_and(|state| is_withheld(&state, datacenter, &secret));
+        if is_withheld { TokenSecret::ANONYMOUS } else { secret }
+    }
+
+    /// Returns whether a datacenter may relay requests. A relay sees their tokens and can forge the responses.
+    pub(crate) fn may_relay(&self, datacenter: &DatacenterName) -> bool {
+        self.state().is_some_and(|state| state.acl().trusts(datacenter))
     }
 
     /// A number that changes when the token does, or what its bearer may do in `datacenter`: what is kept of answers
     /// ends with that.
     pub(crate) fn standing(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
-        let secret = if is_local(&state, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
+        let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
         let caller = authorize_in(&state, &secret, (datacenter, DefaultPolicy::Deny));
         caller.map_or(1, |caller| caller.rights.digest())
     }
 }
 
-/// Whether the token exists in this datacenter only.
-fn is_local(state: &State, secret: &TokenSecret) -> bool {
-    let token = state.acl().token_by_secret(secret);
-    token.is_some_and(|token| {
-        token.is_local && token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires)
-    })
+/// Returns whether the token must not be sent to `datacenter`.
+fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret) -> bool {
+    let Some(token) = state.acl().token_by_secret(secret) else { return false };
+    let is_valid = || token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
+    (token.is_local || !state.acl().trusts(datacenter)) && is_valid()
 }
 
 /// Whether a caller may see a service in another datacenter, by the copies of tokens and policies that are here.
@@ -58,7 +62,8 @@ pub(crate) fn may_read_service_elsewhere(
         Authority::Unrestricted | Authority::Anonymous => true,
         Authority::Bearer(_) => false,
         Authority::Token(token) => {
-            let secret = if is_local(state, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
+            let secret =
+                if is_withheld(state, scope.0, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
             let there = authorize_in(state, secret, scope);
             there.is_some_and(|there| there.rights.allows(Resource::Service, service, Access::Read))
         }

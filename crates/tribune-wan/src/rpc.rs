@@ -2,6 +2,7 @@
 //! written, the tallies of services, what a token allows, and a ping. Bodies are msgpack.
 
 mod acl_copy;
+mod admission;
 mod call_kind;
 mod slice;
 
@@ -17,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tribune_api::error::NO_CLUSTER_LEADER;
-use tribune_core::acl::{Access, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use tribune_core::state::{InstanceCounts, SnapshotRecord};
 use tribune_core::{
@@ -36,6 +37,7 @@ use crate::response_fetcher::DatacenterTransport;
 use crate::target::{NodeCall, RequestTarget};
 
 pub use acl_copy::{AclCopyRequest, AclUpdate};
+pub use admission::AdmissionWriter;
 pub(crate) use call_kind::call_kind;
 
 /// Longest answer, in bytes; a slice beyond it is refused rather than cut.
@@ -269,6 +271,8 @@ pub struct RpcService {
     own: DatacenterName,
     /// The datacenter that access control is copied from; `None` in that datacenter itself.
     primary: Option<DatacenterName>,
+    /// Records the admission of datacenters that present a replication token.
+    admission_writer: Option<Arc<dyn AdmissionWriter>>,
     authorizer: Arc<dyn Authorizer>,
     catalog: Arc<dyn Catalog>,
     forwarder: Option<Forwarder>,
@@ -288,7 +292,16 @@ impl RpcService {
     ) -> Self {
         let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
         let (primary, shared_slices) = (None, Arc::default());
-        Self { own, primary, authorizer, catalog, forwarder, query_executor: executor, shared_slices }
+        Self {
+            own,
+            primary,
+            admission_writer: None,
+            authorizer,
+            catalog,
+            forwarder,
+            query_executor: executor,
+            shared_slices,
+        }
     }
 
     /// The same in a datacenter that copies access control from `primary`, unless that is its own name: it gives none of
@@ -353,15 +366,17 @@ impl RpcService {
         answered.unwrap_or_else(|failure| failure.to_peer())
     }
 
-    /// Answers a server of another datacenter from this one.
+    /// Answers a server of another datacenter from this one. `via` lists the datacenters that the call has passed; the
+    /// gateway has verified the last one against its certificate.
     pub(crate) async fn answer_datacenter(
         &self,
         call: NodeCall,
         forwarded: &ForwardedRequest,
+        via: &[String],
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
-            NodeCall::AclCopy => self.answer_acl_copy(forwarded).await,
-            NodeCall::Summary => self.answer_summary(forwarded).await,
+            NodeCall::AclCopy => self.answer_acl_copy(forwarded, via).await,
+            NodeCall::Summary => self.answer_summary(forwarded, via).await,
             call => self.answer_locally(call, forwarded).await,
         }
     }
@@ -410,21 +425,19 @@ impl RpcService {
         })
     }
 
-    /// To a datacenter that shows nobody more than they may see, everything is told; otherwise to those who may see it.
-    async fn answer_summary(&self, forwarded: &ForwardedRequest) -> Result<Response<RemoteBody>, ForwardError> {
+    async fn answer_summary(
+        &self,
+        forwarded: &ForwardedRequest,
+        via: &[String],
+    ) -> Result<Response<RemoteBody>, ForwardError> {
         let question: SummaryRequest = decode_message(&forwarded.body)?;
-        let caller = match question.is_guarded {
-            true => Authority::unrestricted(),
-            false => {
-                let authorized = self.authorizer.authorize(&forwarded.token()).await;
-                authorized.map_err(|error| ForwardError::refused(StatusCode::FORBIDDEN, error.to_string()))?
-            }
-        };
-        // Half a summary would say that there is nothing where there is something.
-        if !caller.allows(Resource::Service, "", Access::Read) {
-            return Err(ForwardError::refused(StatusCode::FORBIDDEN, "the caller may not see all services"));
+        let is_guarded = question.is_guarded;
+        let caller = self.authorize_summary(is_guarded, forwarded, via).await?;
+        let summary = self.read_summary(question, &caller).await;
+        if self.authorize_summary(is_guarded, forwarded, via).await? != caller {
+            return Err(ForwardError::refused(StatusCode::FORBIDDEN, "the caller's permissions have changed: retry"));
         }
-        match self.read_summary(question, &caller).await {
+        match summary {
             Ok(answer) => encoded_response(answer),
             Err(error) => {
                 let text = error.reason().to_owned();
@@ -440,7 +453,6 @@ impl RpcService {
         if index > Index(0) {
             state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
         }
-        let caller = &self.authorizer.renew(caller).await?;
         // A caller that knows more than this server has followed another one: it gets everything.
         let known = Some(index).filter(|index| *index <= state.index());
         let changes = known.and_then(|index| state.instance_counts_after(index, caller));

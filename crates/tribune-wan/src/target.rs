@@ -34,7 +34,7 @@ pub enum NodeCall {
     Propose,
     /// What the bearer of a token may do.
     Authorize,
-    /// What differs between the primary datacenter's objects of access control and a copy, secrets included. Only the
+    /// What differs between the primary datacenter's objects of access control and a copy, with hashed secrets. Only the
     /// gateway between datacenters answers it.
     AclCopy,
 }

@@ -31,7 +31,7 @@ use crate::config;
 use crate::coordinate_updater::CoordinateUpdater;
 use crate::data_dir::DataDir;
 use crate::joining::PoolJoiner;
-use crate::leader::{AclDuties, AclDutiesConfig};
+use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
@@ -300,7 +300,8 @@ impl Daemon {
             });
         }
         let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
-            .with_primary(settings.primary_datacenter.clone());
+            .with_primary(settings.primary_datacenter.clone())
+            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
         if let Some(federation) = &federation {
             federation.watch_links(server.replica.clone(), &mut self.tasks, self.stop_leading.clone());
             rpc_service = rpc_service.with_query_executor(federation.query_executor.clone());

@@ -33,7 +33,9 @@ use crate::membership;
 use crate::settings::Settings;
 
 pub(crate) use acl::{AclDuties, AclDutiesConfig, read_bootstrap_reset, remove_bootstrap_reset};
-pub(crate) use acl_replication::{AclReplicator, ReplicationToken, SharedReplicationStatus, record_replication_gauges};
+pub(crate) use acl_replication::{
+    AclReplicator, ReplicaAdmissionWriter, ReplicationToken, SharedReplicationStatus, record_replication_gauges,
+};
 pub(crate) use announcements::announce_leaders;
 pub(crate) use autopilot::{SharedHealthReport, current_timestamp};
 pub(crate) use datacenter_links::watch_datacenter_links;

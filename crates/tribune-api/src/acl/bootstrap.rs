@@ -55,7 +55,7 @@ pub fn bootstrap_token(
 pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> AclToken {
     AclToken {
         accessor: ids.accessor,
-        secret: ids.secret,
+        secret: ids.secret.into(),
         description: description.to_owned(),
         roles: Vec::new(),
         grants: Grants { policies: vec![GLOBAL_MANAGEMENT], ..Grants::default() },
@@ -68,7 +68,7 @@ pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> 
 
 impl<'a> BootstrapJson<'a> {
     /// The token as its maker sees it.
-    pub fn new(secret: &'a TokenSecret, token: TokenJson<'a>) -> Self {
-        Self { id: secret.expose_secret(), token }
+    pub fn new(token: TokenJson<'a>) -> Self {
+        Self { id: token.secret, token }
     }
 }

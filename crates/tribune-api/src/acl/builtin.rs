@@ -35,7 +35,7 @@ pub fn builtin_policies() -> [AclPolicy; 2] {
 pub fn anonymous_token(now: Timestamp) -> AclToken {
     AclToken {
         accessor: ANONYMOUS_TOKEN,
-        secret: TokenSecret::ANONYMOUS,
+        secret: TokenSecret::ANONYMOUS.into(),
         description: "Anonymous Token".to_owned(),
         roles: Vec::new(),
         grants: Grants::default(),

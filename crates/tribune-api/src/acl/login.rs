@@ -50,7 +50,7 @@ impl LoginBody {
         }
         Ok(AclToken {
             accessor,
-            secret,
+            secret: secret.into(),
             description,
             roles: granted.roles,
             grants: granted.grants,

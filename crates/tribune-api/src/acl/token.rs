@@ -64,7 +64,7 @@ pub struct TokenJson<'a> {
     #[serde(rename = "AccessorID")]
     accessor: &'a str,
     #[serde(rename = "SecretID")]
-    secret: &'a str,
+    pub(super) secret: &'a str,
     description: &'a str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     policies: Vec<AclLinkJson<'a>>,
@@ -142,7 +142,7 @@ impl TokenBody {
         let owner = GrantOwner::Token { is_local: self.is_local };
         Ok(AclToken {
             accessor,
-            secret,
+            secret: secret.into(),
             roles: self.resolve_roles(acl)?,
             grants: self.grants.resolve(acl, owner)?,
             description: self.description,
@@ -156,7 +156,11 @@ impl TokenBody {
     /// What a token becomes. Its ids, where it is known and when it expires stay as they are.
     pub fn into_changed(self, old: &AclToken, acl: &AclTable) -> Result<AclToken, ApiError> {
         let accessor = &old.accessor;
-        let refusal = if self.secret.as_ref().is_some_and(|secret| *secret != old.secret) {
+        // Clients send back what they read, and a secret that is stored as a hash reads as hidden.
+        let is_hashed = old.secret.plaintext().is_none();
+        let is_kept =
+            |secret: &TokenSecret| old.secret.matches(secret) || is_hashed && secret.expose_secret() == HIDDEN;
+        let refusal = if !self.secret.as_ref().is_none_or(is_kept) {
             "Changing a tokens SecretID is not permitted".to_owned()
         } else if self.is_local != old.is_local {
             format!("cannot toggle local mode of {accessor}")
@@ -182,7 +186,7 @@ impl TokenBody {
         }
         let NewTokenIds { accessor, secret } = ids;
         let description = if self.description.is_empty() { of.description.clone() } else { self.description };
-        Ok(AclToken { accessor, secret, description, created: now, ..of.clone() })
+        Ok(AclToken { accessor, secret: secret.into(), description, created: now, ..of.clone() })
     }
 
     fn resolve_roles(&self, acl: &AclTable) -> Result<Vec<AclId>, ApiError> {
@@ -288,11 +292,12 @@ impl TokenFilter {
 
 impl<'a> TokenJson<'a> {
     /// A token, unless the object is something else. Its secret is for those who may write tokens, and for its bearer.
+    /// A secret that is stored as a hash is always hidden.
     pub fn from_stored(stored: &'a Versioned<AclObject>, acl: &'a AclTable, shows_secret: bool) -> Option<Self> {
         let AclObject::Token(token) = &stored.value else { return None };
         Some(Self {
             accessor: token.accessor.as_str(),
-            secret: if shows_secret { token.secret.expose_secret() } else { HIDDEN },
+            secret: token.secret.plaintext().filter(|_| shows_secret).map_or(HIDDEN, TokenSecret::expose_secret),
             description: &token.description,
             policies: AclLinkJson::to_policies(&token.grants.policies, acl),
             roles: AclLinkJson::to_roles(&token.roles, acl),
@@ -305,6 +310,12 @@ impl<'a> TokenJson<'a> {
             create_index: stored.created.0,
             modify_index: stored.modified.0,
         })
+    }
+
+    /// Shows the secret that the token's bearer has presented.
+    #[must_use]
+    pub fn with_secret(self, secret: &'a TokenSecret) -> Self {
+        Self { secret: secret.expose_secret(), ..self }
     }
 }
 

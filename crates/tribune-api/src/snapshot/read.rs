@@ -74,6 +74,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::LockDelay(..) => "LockDelay",
         SnapshotRecord::Acl(_) => "Acl",
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
+        SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::CutLink(_) => "CutLink",
     }
 }

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::object::{AclKey, AclObject, AclToken};
-use crate::ids::Index;
+use super::object::{AclKey, AclObject, AclToken, DatacenterAdmission};
+use crate::feature_level::FeatureLevel;
+use crate::ids::{DatacenterName, Index};
 
 /// A change of the objects of access control.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,34 @@ pub enum AclChange {
         /// What is gone.
         removed: Vec<AclKey>,
     },
+    /// Admits a secondary datacenter, and with it the primary, which the secondaries have to trust too. An admission by
+    /// token does not replace one by name.
+    Admit {
+        /// The primary datacenter.
+        primary: DatacenterName,
+        /// The admission of the secondary.
+        admission: DatacenterAdmission,
+    },
+    /// Replaces the secrets of all global tokens by their hashes. Each server then erases the log entries and snapshots that
+    /// precede this change.
+    HashGlobalSecrets,
+}
+
+impl AclChange {
+    /// Returns the feature level that a server needs to apply it.
+    pub fn feature_level(&self) -> FeatureLevel {
+        let base = FeatureLevel::ACCESS_CONTROL;
+        let is_admission = |key: &AclKey| matches!(key, AclKey::Admission(_));
+        match self {
+            Self::Admit { .. } | Self::HashGlobalSecrets => FeatureLevel::HASHED_SECRETS,
+            Self::Remove(removed) | Self::Copy { removed, .. } if removed.iter().any(is_admission) => {
+                FeatureLevel::HASHED_SECRETS
+            }
+            Self::Put { object, .. } => object.feature_level(),
+            Self::Copy { put, .. } => put.iter().map(AclObject::feature_level).fold(base, Ord::max),
+            Self::Remove(_) | Self::Bootstrap { .. } => base,
+        }
+    }
 }
 
 /// Why a change of access control is refused.

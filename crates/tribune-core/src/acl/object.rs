@@ -1,5 +1,6 @@
 //! The objects of access control, and how they are named.
 
+use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,9 @@ use smol_str::SmolStr;
 use super::auth_method::{AuthMethod, BindingRule};
 use super::grants::{Grants, counts_in};
 use super::rule::Rule;
-use crate::ids::FoldedName;
+use super::stored_secret::StoredSecret;
+use crate::feature_level::FeatureLevel;
+use crate::ids::{DatacenterName, FoldedName};
 use crate::secret::MASK;
 use crate::time::Timestamp;
 
@@ -167,8 +170,8 @@ pub struct AclRole {
 pub struct AclToken {
     /// Its public name.
     pub accessor: AclId,
-    /// What its bearer shows.
-    pub secret: TokenSecret,
+    /// What its bearer shows, or the hash of that.
+    pub secret: StoredSecret,
     /// For people.
     pub description: String,
     /// Roles by id. One that no longer exists grants nothing.
@@ -185,6 +188,16 @@ pub struct AclToken {
     pub expires: Option<Timestamp>,
 }
 
+/// Permits a datacenter to replicate ACLs, and makes it a trusted member of the federation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatacenterAdmission {
+    /// The name in the certificates of its servers.
+    pub datacenter: DatacenterName,
+    /// The accessor of the replication token that it presented; the admission is removed with that token. `None` if the
+    /// datacenter was admitted by name and needs no token.
+    pub token: Option<AclId>,
+}
+
 /// Any object of access control.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclObject {
@@ -198,6 +211,8 @@ pub enum AclObject {
     AuthMethod(AuthMethod),
     /// A binding rule.
     BindingRule(BindingRule),
+    /// The admission of a datacenter.
+    Admission(DatacenterAdmission),
 }
 
 /// Names one object of access control.
@@ -213,6 +228,8 @@ pub enum AclKey {
     AuthMethod(FoldedName),
     /// A binding rule by its id.
     BindingRule(AclId),
+    /// An admission by the name of its datacenter. Stays last, so that admissions are found at the end of the table.
+    Admission(DatacenterName),
 }
 
 impl AclObject {
@@ -224,15 +241,43 @@ impl AclObject {
             Self::Token(token) => AclKey::Token(token.accessor.clone()),
             Self::AuthMethod(method) => AclKey::AuthMethod(FoldedName::new(&method.name)),
             Self::BindingRule(rule) => AclKey::BindingRule(rule.id.clone()),
+            Self::Admission(admission) => AclKey::Admission(admission.datacenter.clone()),
         }
     }
 
     /// Whether it is one that all datacenters have. The others stay in the datacenter that made them.
     pub fn is_global(&self) -> bool {
         match self {
-            Self::Policy(_) | Self::Role(_) => true,
+            Self::Policy(_) | Self::Role(_) | Self::Admission(_) => true,
             Self::Token(token) => !token.is_local,
             Self::AuthMethod(_) | Self::BindingRule(_) => false,
+        }
+    }
+
+    /// Returns the object as secondary datacenters store it: a global token has only the hash of its secret.
+    pub fn with_hashed_secret(&self) -> Cow<'_, Self> {
+        match self {
+            Self::Token(token) if self.has_global_secret() => {
+                let secret = StoredSecret::Hashed(token.secret.hash());
+                Cow::Owned(Self::Token(AclToken { secret, ..token.clone() }))
+            }
+            _ => Cow::Borrowed(self),
+        }
+    }
+
+    /// Returns whether it holds the plaintext secret of a global token. The anonymous token has no secret to protect.
+    pub fn has_global_secret(&self) -> bool {
+        let Self::Token(token) = self else { return false };
+        !token.is_local && token.secret.plaintext().is_some_and(|secret| *secret != TokenSecret::ANONYMOUS)
+    }
+
+    /// Returns the feature level that a server needs to decode it.
+    pub fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Token(AclToken { secret: StoredSecret::Hashed(_), .. }) | Self::Admission(_) => {
+                FeatureLevel::HASHED_SECRETS
+            }
+            _ => FeatureLevel::ACCESS_CONTROL,
         }
     }
 }

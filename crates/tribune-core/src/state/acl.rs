@@ -1,13 +1,13 @@
 //! The objects of access control as part of the state, and what a token is granted by them.
 
 mod explanation;
+mod federation;
 mod resolution;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use smol_str::SmolStr;
 
 use super::State;
@@ -16,7 +16,7 @@ use super::tables::{PersistentMap, PersistentSet};
 use super::topic::Topic;
 use crate::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, AclRefusal, AclRole, AclToken, AuthMethod,
-    BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, TokenSecret,
+    BindingRule, DefaultPolicy, Grants, PolicyTemplate, Rule, SecretHash, TokenSecret,
 };
 use crate::authority::TokenAuthority;
 use crate::ids::{DatacenterName, FoldedName, Index};
@@ -33,11 +33,13 @@ pub struct AclTable {
     /// Policies and roles by kind and name.
     names: PersistentMap<(NamedKind, FoldedName), AclId>,
     /// Tokens by the hash of their secret: how long a look-up takes says nothing about the secrets there are.
-    secrets: PersistentMap<[u8; 32], AclId>,
+    secrets: PersistentMap<SecretHash, AclId>,
     /// Tokens by the time at which they expire.
     expiring: PersistentSet<(Timestamp, AclId)>,
     /// When the first token was made; 0 when none was.
     pub(super) bootstrapped: Index,
+    /// When the secrets of global tokens were replaced by hashes; 0 if a plaintext one may have been stored since.
+    pub(super) secrets_hashed: Index,
     /// When anything last changed.
     pub(super) index: Index,
 }
@@ -125,7 +127,7 @@ impl AclTable {
 
     /// A token by its secret, expired or not.
     pub fn token_by_secret(&self, secret: &TokenSecret) -> Option<&AclToken> {
-        self.token(self.secrets.get(&hash_secret(secret))?)
+        self.token(self.secrets.get(&SecretHash::of(secret))?)
     }
 
     /// An auth method by its name, in any letter case.
@@ -209,12 +211,12 @@ impl AclTable {
                 self.names.insert((NamedKind::Role, FoldedName::new(name)), id.clone());
             }
             AclObject::Token(token) => {
-                self.secrets.insert(hash_secret(&token.secret), token.accessor.clone());
+                self.secrets.insert(token.secret.hash(), token.accessor.clone());
                 if let Some(expires) = token.expires {
                     self.expiring.insert((expires, token.accessor.clone()));
                 }
             }
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) => {}
+            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => {}
         }
         self.objects.insert(key, Arc::new(object));
     }
@@ -225,12 +227,12 @@ impl AclTable {
             AclObject::Policy(policy) => drop(self.names.remove(&(NamedKind::Policy, FoldedName::new(&policy.name)))),
             AclObject::Role(role) => drop(self.names.remove(&(NamedKind::Role, FoldedName::new(&role.name)))),
             AclObject::Token(token) => {
-                self.secrets.remove(&hash_secret(&token.secret));
+                self.secrets.remove(&token.secret.hash());
                 if let Some(expires) = token.expires {
                     self.expiring.remove(&(expires, token.accessor.clone()));
                 }
             }
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) => {}
+            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => {}
         }
         true
     }
@@ -241,7 +243,7 @@ impl AclTable {
         let depends = |object: &&Versioned<AclObject>| match &object.value {
             AclObject::BindingRule(rule) => is_method(&rule.auth_method),
             AclObject::Token(token) => token.auth_method.as_ref().is_some_and(is_method),
-            AclObject::Policy(_) | AclObject::Role(_) | AclObject::AuthMethod(_) => false,
+            AclObject::Policy(_) | AclObject::Role(_) | AclObject::AuthMethod(_) | AclObject::Admission(_) => false,
         };
         self.objects().filter(depends).map(|object| object.value.key()).collect()
     }
@@ -259,12 +261,12 @@ impl AclTable {
                 holder.filter(|id| **id != role.id).map(|_| AclRefusal::RoleNameTaken(role.name.clone()))
             }
             AclObject::Token(token) => {
-                let holder = self.secrets.get(&hash_secret(&token.secret));
+                let holder = self.secrets.get(&token.secret.hash());
                 let is_taken = holder.is_some_and(|accessor| *accessor != token.accessor);
                 is_taken.then_some(AclRefusal::SecretTaken).or_else(|| self.lacks_method(token.auth_method.as_ref()?))
             }
             AclObject::BindingRule(rule) => self.lacks_method(&rule.auth_method),
-            AclObject::AuthMethod(_) => None,
+            AclObject::AuthMethod(_) | AclObject::Admission(_) => None,
         }
     }
 
@@ -315,6 +317,8 @@ impl StateChange<'_> {
                 // What is in the way of a copy was made here while nobody knew of the other: the primary's stays.
                 put.iter().for_each(|object| self.put_acl_copy(object));
             }
+            AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
+            AclChange::HashGlobalSecrets => self.hash_global_secrets(),
         }
         Ok(())
     }
@@ -326,6 +330,9 @@ impl StateChange<'_> {
         }
         let created = old.map_or(self.index, |old| old.created);
         self.state.acl.insert_object(Versioned { value: object.clone(), created, modified: self.index });
+        if object.has_global_secret() {
+            self.state.acl.secrets_hashed = Index(0);
+        }
         self.touched.insert(Topic::Acl);
     }
 
@@ -335,10 +342,8 @@ impl StateChange<'_> {
                 self.state.acl.policy_named(&policy.name).map(|held| AclKey::Policy(held.id.clone()))
             }
             AclObject::Role(role) => self.state.acl.role_named(&role.name).map(|held| AclKey::Role(held.id.clone())),
-            AclObject::Token(token) => {
-                self.state.acl.token_by_secret(&token.secret).map(|held| AclKey::Token(held.accessor.clone()))
-            }
-            AclObject::AuthMethod(_) | AclObject::BindingRule(_) => None,
+            AclObject::Token(token) => self.state.acl.secrets.get(&token.secret.hash()).cloned().map(AclKey::Token),
+            AclObject::AuthMethod(_) | AclObject::BindingRule(_) | AclObject::Admission(_) => None,
         };
         if let Some(key) = in_the_way.filter(|key| *key != object.key()) {
             self.remove_acl_object(&key);
@@ -349,8 +354,11 @@ impl StateChange<'_> {
     fn remove_acl_object(&mut self, key: &AclKey) {
         if let AclKey::AuthMethod(name) = key {
             for dependent in self.state.acl.dependents_of(name.as_str()) {
-                self.state.acl.remove_object(&dependent);
+                self.remove_acl_object(&dependent);
             }
+        }
+        if let AclKey::Token(accessor) = key {
+            self.remove_admissions_by(accessor);
         }
         if self.state.acl.remove_object(key) {
             self.touched.insert(Topic::Acl);
@@ -374,10 +382,6 @@ impl State {
         }
         Some(self.acl.resolve(token, secret.clone(), scope))
     }
-}
-
-fn hash_secret(secret: &TokenSecret) -> [u8; 32] {
-    Sha256::digest(secret.expose_secret()).into()
 }
 
 mod login;

@@ -74,6 +74,8 @@ pub enum SnapshotRecord {
     AclBootstrapped(Index),
     /// Another datacenter that is cut off.
     CutLink(DatacenterName),
+    /// When the secrets of global tokens were replaced by hashes.
+    AclSecretsHashed(Index),
 }
 
 /// What a restore leaves behind in the state, so that clients and agents of the restored datacenter find their way.
@@ -118,6 +120,8 @@ impl SnapshotRecord {
             Self::Query(query) => Self::Query(Box::new(clamp_indexes(*query, index))),
             Self::Acl(object) => Self::Acl(Box::new(clamp_indexes(*object, index))),
             Self::AclBootstrapped(done) => Self::AclBootstrapped(done.min(index)),
+            // It describes the log that the state was saved from.
+            Self::AclSecretsHashed(_) => Self::AclSecretsHashed(Index(0)),
             Self::Topic(topic, _) => Self::Topic(topic, index),
             Self::Kv(entry) => Self::Kv(mark_modified(entry, index)),
             Self::Session(session) => Self::Session(mark_modified(*session, index).into()),
@@ -234,7 +238,8 @@ impl State {
     fn acl_records(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let done = self.acl.bootstrapped;
         let objects = self.acl.objects().map(|object| SnapshotRecord::Acl(Box::new(object.clone())));
-        objects.chain((done > Index(0)).then_some(SnapshotRecord::AclBootstrapped(done)))
+        let hashed = self.acl.secrets_hashed().map(SnapshotRecord::AclSecretsHashed);
+        objects.chain((done > Index(0)).then_some(SnapshotRecord::AclBootstrapped(done))).chain(hashed)
     }
 
     fn leasing_topics(&self) -> impl Iterator<Item = (Topic, Index)> + '_ {
@@ -332,6 +337,7 @@ impl State {
                 SnapshotRecord::Session(session) => state.sessions.insert_session(*session),
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),
                 SnapshotRecord::AclBootstrapped(index) => state.acl.bootstrapped = index,
+                SnapshotRecord::AclSecretsHashed(index) => state.acl.secrets_hashed = index,
                 SnapshotRecord::CutLink(datacenter) => drop(state.cut_links.insert(datacenter)),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);

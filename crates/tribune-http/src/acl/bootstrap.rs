@@ -46,7 +46,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         context.dc.replica.propose(&Authority::Unrestricted, change).await?;
     }
     let token = bootstrap_token(request, new_token_ids(), state.acl(), now())?;
-    let (key, secret) = (AclKey::Token(token.accessor.clone()), token.secret.clone());
+    let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Bootstrap { token, reset }));
     // Of several who ask at once, the log knows which was first.
     if let CommandOutcome::Refused(refusal) = context.dc.replica.propose(&Authority::Unrestricted, command).await? {
@@ -59,7 +59,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     let acl = state.acl();
     let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
     let stored = stored.ok_or_else(super::written_but_unreadable)?;
-    Ok(json::to_vec(&BootstrapJson::new(&secret, stored), query.layout)?.into())
+    Ok(json::to_vec(&BootstrapJson::new(stored), query.layout)?.into())
 }
 
 /// The leader copies, so it knows.

@@ -12,7 +12,8 @@ use tribune_core::state::{AclTable, View};
 use tribune_core::{Authority, Timestamp, Topic};
 use uuid::Uuid;
 
-use super::{access_scope, acl_query, new_acl_id, now, respond_if_found};
+use super::primary_secrets::{needs_primary_secrets, respond_with_primary_secrets};
+use super::{access_scope, acl_query, new_acl_id, now, refuse_if_empty, respond_if_found};
 use crate::cacheable_query::CacheableQuery;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
@@ -75,7 +76,7 @@ impl ShownSecrets {
     }
 }
 
-async fn list_tokens(read: DatacenterRead) -> Result<Response, Error> {
+async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Response, Error> {
     let parameter = |name: &str| read.query.get_non_empty(name).map(str::to_owned);
     let filter = TokenFilter {
         policy: parameter("policy"),
@@ -108,17 +109,20 @@ async fn list_tokens(read: DatacenterRead) -> Result<Response, Error> {
         });
         json::list_to_vec(tokens, layout)
     };
+    if secrets.of_shared_tokens && needs_primary_secrets(&read) {
+        return respond_with_primary_secrets(&read, query, list, call).await;
+    }
     let mut response = read.respond_from(state, query, list).await?;
     response.headers_mut().remove(crate::datacenter::EFFECTIVE_CONSISTENCY);
     Ok(response)
 }
 
-async fn get_token(PathTail(id): PathTail, read: DatacenterRead) -> Result<Response, Error> {
+async fn get_token(PathTail(id): PathTail, read: DatacenterRead, call: ForwardedCall) -> Result<Response, Error> {
     if id.is_empty() {
         return Err(ApiError::bad_request(MISSING_ID).into());
     }
     let accessor = parse_acl_id(&id)?;
-    respond_with_token(&read, acl_query("/v1/acl/token/", accessor.as_str()), accessor, false).await
+    respond_with_token(&read, acl_query("/v1/acl/token/", accessor.as_str()), accessor, Some(call)).await
 }
 
 /// Whoever knows the secret may see what it is for.
@@ -126,14 +130,15 @@ async fn get_own_token(read: DatacenterRead) -> Result<Response, Error> {
     let accessor = own_accessor(&read.context.authority).ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
     // Callers with the same rights share answers, but not this one.
     let query = CacheableQuery::new("/v1/acl/token/self", accessor.as_str(), Topic::Acl);
-    respond_with_token(&read, query, accessor, true).await
+    respond_with_token(&read, query, accessor, None).await
 }
 
+/// `call` is the request for the primary datacenter. A read of the caller's own token has none: it shows the presented secret.
 async fn respond_with_token(
     read: &DatacenterRead,
     mut query: CacheableQuery,
     accessor: AclId,
-    is_own: bool,
+    call: Option<ForwardedCall>,
 ) -> Result<Response, Error> {
     let is_expanded = read.query.has_flag("expanded");
     if is_expanded {
@@ -146,20 +151,27 @@ async fn respond_with_token(
     let (scope, down_policy) = (access_scope(&read.context), read.dc.config.acl_down_policy.clone());
     let node = read.dc.config.acl_resolved_by.clone();
     let secrets = ShownSecrets::for_caller(read, &mut query);
+    let presented = read.context.authority.secret().filter(|_| call.is_none()).cloned();
     let render = move |view: View<'_>, layout| {
         let acl = view.state().acl();
         let Some(token) = find_token(acl, &accessor, now) else { return Ok(Vec::new()) };
-        let shows_secret = is_own || secrets.include(token, view.authority());
+        let shows_secret = secrets.include(token, view.authority());
         let stored = acl.object(&AclKey::Token(accessor.clone()));
         let shown = stored.and_then(|stored| TokenJson::from_stored(stored, acl, shows_secret));
-        let Some(shown) = shown else { return Ok(Vec::new()) };
+        let Some(mut shown) = shown else { return Ok(Vec::new()) };
+        if let Some(presented) = presented.as_ref().filter(|presented| token.secret.matches(presented)) {
+            shown = shown.with_secret(presented);
+        }
         if !is_expanded {
             return json::to_vec(&shown, layout);
         }
         json::to_vec(&ExpandedTokenJson::new(shown, (token, acl), &scope, &down_policy, &node), layout)
     };
     let missing = ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}"));
-    respond_if_found(read, query, render, missing).await
+    match call.filter(|_| secrets.of_shared_tokens && needs_primary_secrets(read)) {
+        Some(call) => Ok(refuse_if_empty(respond_with_primary_secrets(read, query, render, call).await?, missing)),
+        None => respond_if_found(read, query, render, missing).await,
+    }
 }
 
 async fn create_token(

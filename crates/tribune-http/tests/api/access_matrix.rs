@@ -205,6 +205,9 @@ const ACCESS: &[Row] = &[
     ("GET /v1/acl/replication", "", "", Open),
     ("POST /v1/internal/acl/authorize", "[]", "", Same),
     ("GET /v1/tribune/acl/refusals", "", "acl: r", Refused),
+    ("GET /v1/tribune/acl/datacenters", "", "acl: r", Refused),
+    ("PUT /v1/tribune/acl/datacenters/dc2", "", "acl: w", Refused),
+    ("DELETE /v1/tribune/acl/datacenters/dc2", "", "acl: w", Refused),
     ("POST /v1/tribune/acl/explain", r#"{"Resource":"key","Segment":"a","Access":"read"}"#, "", Same),
     ("GET /v1/acl/tokens", "", "acl: r", Refused),
     ("PUT /v1/acl/token", "{}", "acl: w", Refused),
@@ -283,7 +286,7 @@ impl Matrix {
         };
         let token = AclToken {
             accessor: id.clone(),
-            secret: TokenSecret::new(secret),
+            secret: TokenSecret::new(secret).into(),
             description: String::new(),
             roles: Vec::new(),
             grants: Grants { policies: vec![id.clone()], ..Grants::default() },

@@ -42,7 +42,7 @@ pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
     let secret = id("b").as_str().to_owned();
     let token = AclToken {
         accessor: id("c"),
-        secret: TokenSecret::new(secret.as_str()),
+        secret: TokenSecret::new(secret.as_str()).into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants { policies: vec![policy.id.clone()], ..Grants::default() },

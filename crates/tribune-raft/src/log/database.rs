@@ -5,11 +5,13 @@
 //! The newest entries and the newest vote may be only in the [`super::journal`].
 
 mod open;
+mod rewrite;
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -126,7 +128,10 @@ pub(crate) struct LogDatabase {
     database: RwLock<Database>,
     /// None where a sync costs nothing, or where the disk has no room for it.
     journal: Mutex<Option<Journal>>,
-    files: Vec<GuardedFile>,
+    /// The file of the tables, then that of the journal.
+    files: Mutex<Vec<GuardedFile>>,
+    /// Where the tables are, if they are on a disk.
+    path: Option<PathBuf>,
 }
 
 /// A commit of the tables that is filled while the journal is, so that writers wait only for its end. A crash loses nothing
@@ -156,7 +161,7 @@ impl fmt::Debug for StagedCommit {
 impl LogDatabase {
     /// Sets whether a write to a full disk waits for space or fails.
     pub(super) fn wait_for_space(&self, waits: bool) {
-        self.files.iter().for_each(|file| file.wait_for_space(waits));
+        self.files.lock().iter().for_each(|file| file.wait_for_space(waits));
     }
 
     /// Reads and verifies the whole log; keeps the last entry, and up to `keep` as far as memory has room for them.
@@ -322,6 +327,7 @@ fn store_jobs(
             | LogWriteJob::Purge(..)
             | LogWriteJob::Committed(_)
             | LogWriteJob::Compact
+            | LogWriteJob::Rewrite(..)
             | LogWriteJob::Close => {}
         }
     }

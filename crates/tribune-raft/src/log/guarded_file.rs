@@ -66,6 +66,11 @@ impl GuardedFile {
         self.0.waits_for_space.store(waits, Ordering::Relaxed);
     }
 
+    /// Returns whether a write to a full disk waits for space.
+    pub(super) fn waits_for_space(&self) -> bool {
+        self.0.waits_for_space.load(Ordering::Relaxed)
+    }
+
     /// Defers an operation if the file is being inspected, and returns whether it did.
     fn defer(&self, operation: impl FnOnce() -> DeferredOperation) -> bool {
         self.0.deferred.lock().as_mut().map(|deferred| deferred.push(operation())).is_some()
@@ -73,8 +78,7 @@ impl GuardedFile {
 
     fn retry_while_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let is_retried = |error: &io::Error| {
-            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-                && self.0.waits_for_space.load(Ordering::Relaxed)
+            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) && self.waits_for_space()
         };
         let mut outcome = write();
         let Some(error) = outcome.as_ref().err().filter(|error| is_retried(error)) else { return outcome };

@@ -97,18 +97,23 @@ pub(super) struct Journal {
 impl Journal {
     /// Formats the file, which must hold nothing that is still needed. It accepts no record before the next generation.
     pub(super) fn create(file: GuardedFile, length: usize, stamp: LogStamp) -> Result<Self, io::Error> {
-        let header = JournalHeader { stamp, length };
-        let mut content = encode_header(&header)?;
-        let end = length / SECTOR_BYTES;
-        (1..end)
-            .for_each(|position| Sector { record: RecordId::default(), payload: &[] }.encode(position, &mut content));
         file.set_len(length as u64)?;
+        let (header, end) = (JournalHeader { stamp, length }, length / SECTOR_BYTES);
+        let journal = Self { file, header, end, unstored: JournalRecord::default() };
+        journal.erase_records()?;
+        Ok(journal)
+    }
+
+    /// Overwrites the records of all generations. The current generation must have none.
+    pub(super) fn erase_records(&self) -> Result<(), io::Error> {
+        let mut content = encode_header(&self.header)?;
+        (1..self.header.length / SECTOR_BYTES)
+            .for_each(|position| Sector { record: RecordId::default(), payload: &[] }.encode(position, &mut content));
         // Page by page, because Linux caches one large write as one unit, and writes all of it back after each change.
         for (page, offset) in content.chunks(PAGE_BYTES).zip((0..).step_by(PAGE_BYTES)) {
-            file.write(offset, page)?;
+            self.file.write(offset, page)?;
         }
-        file.sync_data()?;
-        Ok(Self { file, header, end, unstored: JournalRecord::default() })
+        self.file.sync_data()
     }
 
     /// Writes a record durably. Returns `false` if it does not fit.

@@ -41,6 +41,8 @@ pub(super) enum LogWriteJob {
     Committed(LogId),
     /// Compact the database file.
     Compact,
+    /// Rewrite the files, which are purged up to this index, so that nothing remains of removed entries.
+    Rewrite(u64, JobOutcomeSender),
     /// Write the last hint and end.
     Close,
 }
@@ -146,10 +148,11 @@ impl LogWriterLoop {
     fn write_jobs(&mut self, jobs: Vec<LogWriteJob>) {
         let begun = Instant::now();
         let compacts = jobs.iter().any(|job| matches!(job, LogWriteJob::Compact));
+        let rewrites = jobs.iter().any(|job| matches!(job, LogWriteJob::Rewrite(..)));
         let (committed, purging) = (self.committed.take(), self.purging.take());
         if self.failure.reason().is_none() {
             // A file is compacted when space is short: then everything goes that can.
-            let purged_max = if compacts { u64::MAX } else { PURGED_ENTRIES_MAX };
+            let purged_max = if compacts || rewrites { u64::MAX } else { PURGED_ENTRIES_MAX };
             match self.disk.commit_jobs(&jobs, committed, purging, purged_max) {
                 Ok(done) => {
                     self.purging = done.purging;
@@ -160,7 +163,13 @@ impl LogWriterLoop {
             self.metrics.record_commit(jobs.iter().map(LogWriteJob::entry_count).sum(), begun.elapsed());
         }
         for job in jobs {
-            job.report_outcome(&self.failure);
+            match job {
+                LogWriteJob::Rewrite(purged, done) if self.failure.reason().is_none() => {
+                    // The caller may have gone.
+                    let _ = done.send(self.rewrite_files(purged).map_err(io::Error::other));
+                }
+                job => job.report_outcome(&self.failure),
+            }
         }
         if compacts && self.failure.reason().is_none() {
             match self.disk.compact() {
@@ -173,6 +182,12 @@ impl LogWriterLoop {
         {
             self.fail(&error);
         }
+    }
+
+    /// Must directly follow a commit of the tables, which leaves the journal empty.
+    fn rewrite_files(&self, purged: u64) -> Result<(), LogDatabaseError> {
+        let Some(copy) = self.disk.copy_tables(purged)? else { return Ok(()) };
+        self.disk.replace_tables(copy).inspect_err(|error| self.fail(error))
     }
 
     fn fail(&self, error: &LogDatabaseError) {
@@ -197,6 +212,7 @@ impl LogWriterLoop {
                 | LogWriteJob::Status(..)
                 | LogWriteJob::Committed(_)
                 | LogWriteJob::Compact
+                | LogWriteJob::Rewrite(..)
                 | LogWriteJob::Close => {}
             }
         }
@@ -228,7 +244,11 @@ impl LogWriteJob {
         };
         match self {
             Self::Append(_, callback) => callback.io_completed(outcome),
-            Self::Vote(_, done) | Self::Status(_, done) | Self::Truncate(_, done) | Self::Purge(_, done) => {
+            Self::Vote(_, done)
+            | Self::Status(_, done)
+            | Self::Truncate(_, done)
+            | Self::Purge(_, done)
+            | Self::Rewrite(_, done) => {
                 // Whoever asked may have gone.
                 let _ = done.send(outcome);
             }

@@ -16,6 +16,7 @@ use tribune_core::ReadConsistency;
 
 use super::log_recovery::run_log_recovery;
 use super::refill::serve_refill_requests;
+use super::secret_erasure::run_secret_erasure;
 use super::wait::fail_waits_without_leader;
 use super::{Replica, ReplicaInner};
 use crate::cluster::ClusterServer;
@@ -58,8 +59,8 @@ impl RaftBackgroundTasks {
         let refills = serve_refill_requests(inner.clone(), replica.0.network.lost_logs.clone());
         *self.0.lock() = Some(tokio::spawn(async move {
             let (readable, waits) = (wait_until_readable(inner.clone()), fail_waits_without_leader(inner.clone()));
-            let maintenance = run_maintenance(inner.clone());
-            let rounds = async { tokio::join!(readable, maintenance, elections, waits, recovery, refills) };
+            let (maintenance, erasure) = (run_maintenance(inner.clone()), run_secret_erasure(inner.clone()));
+            let rounds = async { tokio::join!(readable, maintenance, elections, waits, recovery, refills, erasure) };
             tokio::select! {
                 biased;
                 _ = rounds => {}

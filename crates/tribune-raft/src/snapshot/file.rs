@@ -35,6 +35,8 @@ const FORM: u8 = 1;
 /// Snapshots that are kept: the newest, and one more in case that one turns out to be damaged.
 const SNAPSHOTS_KEPT: usize = 2;
 const EXTENSION: &str = "snapshot";
+/// The extension of a damaged snapshot that was set aside.
+pub(crate) const DAMAGED_EXTENSION: &str = "damaged";
 /// The one that is being written; always the same name, so that an interrupted one is overwritten.
 const UNFINISHED: &str = "unfinished";
 /// The one that a leader sends, until it is installed.
@@ -132,6 +134,24 @@ fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta) -> Result<(), 
     std::fs::rename(directory.join(name), snapshot_path(directory, meta))?;
     File::open(directory)?.sync_all()?;
     list_snapshots(directory)?.iter().skip(SNAPSHOTS_KEPT).try_for_each(|path| remove_snapshot(path))
+}
+
+/// Removes all snapshots that end before the log position `index`, and those that are damaged or unfinished. Blocks.
+pub(crate) fn remove_snapshots_before(directory: &Path, index: u64) -> Result<(), io::Error> {
+    // Names start with the position, padded to a fixed width.
+    let first_kept = directory.join(format!("{index:020}"));
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        let is_removed = match path.extension() {
+            Some(extension) if extension == EXTENSION => path < first_kept,
+            Some(extension) => extension == DAMAGED_EXTENSION,
+            None => path.ends_with(UNFINISHED),
+        };
+        if is_removed {
+            remove_snapshot(&path)?;
+        }
+    }
+    File::open(directory)?.sync_all()
 }
 
 /// Removes a snapshot, and frees its space in steps where that is possible. Blocks.

@@ -29,7 +29,7 @@ fn policy_for(prefix: &str) -> AclObject {
 fn token() -> AclObject {
     AclObject::Token(AclToken {
         accessor: id(),
-        secret: TokenSecret::new("secret"),
+        secret: TokenSecret::new("secret").into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants { policies: vec![id()], ..Grants::default() },

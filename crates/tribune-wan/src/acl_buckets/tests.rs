@@ -25,7 +25,7 @@ fn policy(number: u32, text: &str) -> AclObject {
 fn token(number: u32, secret: &str) -> AclToken {
     AclToken {
         accessor: id(number),
-        secret: TokenSecret::new(secret),
+        secret: TokenSecret::new(secret).into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants::default(),
@@ -69,8 +69,17 @@ impl Datacenter {
     }
 
     fn objects(&self) -> Vec<AclObject> {
-        self.0.acl().objects().map(|object| object.value.clone()).collect()
+        self.0.acl().objects().map(|object| object.value.with_hashed_secret().into_owned()).collect()
     }
+}
+
+#[test]
+fn no_digest_makes_the_primary_send_a_secret() {
+    let primary = Datacenter::with([AclObject::Token(token(1, "s3cret"))]);
+    let acl = primary.0.acl();
+    let (buckets, _) = AclDigests::new(acl).differing_buckets((&AclDigests::default(), 0), acl, usize::MAX);
+    assert_eq!(buckets.iter().map(|bucket| bucket.objects.len()).sum::<usize>(), 1);
+    assert!(!encode(&buckets).windows(6).any(|window| window == b"s3cret"));
 }
 
 #[test]

@@ -1,17 +1,16 @@
-//! The primary datacenter gives the objects of access control to the others, secrets included. Only the gateway between
-//! datacenters answers this, to servers: see [`NodeCall::AclCopy`].
+//! The primary datacenter sends its ACL objects to the secondaries that it has admitted. Secrets are sent only as hashes,
+//! whatever the caller claims. Only the gateway between datacenters answers this call: see [`NodeCall::AclCopy`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
-use tribune_core::acl::{Access, AclChange, GLOBAL_MANAGEMENT, Resource, TokenSecret};
+use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
 use tribune_core::state::AclTable;
-use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic,
-};
+use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
 
+use super::admission::forbidden;
 use super::{CallErrorMessage, RpcService, WAIT_MAX, call_server, decode_message, result_response};
 use crate::acl_buckets::{self, AclBucket, AclDigests, RedactedTokens};
 use crate::forward_error::ForwardError;
@@ -35,6 +34,9 @@ pub struct AclCopyRequest {
     pub digests: AclDigests,
     /// How long to wait for something newer.
     pub wait_ms: u64,
+    /// Whether the caller can store hashed secrets. Older versions cannot and omit this field; they are refused.
+    #[serde(default)]
+    pub accepts_hashes: bool,
 }
 
 impl AclCopyRequest {
@@ -80,13 +82,12 @@ impl Forwarder {
 }
 
 impl RpcService {
-    /// Answers a server of another datacenter. Its certificate is enough; a token that it shows nevertheless must allow
-    /// to write access control, for whoever has these secrets can do anything.
+    /// Answers a server of another datacenter, if that datacenter is admitted or presents a replication token.
     pub(crate) async fn answer_acl_copy(
         &self,
         forwarded: &ForwardedRequest,
+        via: &[String],
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let forbidden = |text: String| ForwardError::refused(StatusCode::FORBIDDEN, text);
         let own = &self.own;
         if let Some(primary) = &self.primary {
             let text = format!("datacenter {own} copies access control from {primary}: set primary_datacenter to that");
@@ -95,23 +96,18 @@ impl RpcService {
         if !self.has_access_control() {
             return Err(forbidden(format!("datacenter {own} has no access control: set acl.enabled on its servers")));
         }
-        let token = forwarded.token();
-        if token != TokenSecret::ANONYMOUS {
-            match self.authorizer.authorize(&token).await {
-                Ok(caller) => {
-                    caller.require(Resource::Acl, "", Access::Write).map_err(|it| forbidden(it.to_string()))?
-                }
-                Err(AuthorizeError::Call(error)) => return result_response(Err::<(), _>(error)),
-                Err(error) => return Err(forbidden(format!("the replication token is unknown in {own}: {error}"))),
-            }
-        }
+        // Only the last hop is verified against a certificate.
+        let Some(from) = via.first().filter(|_| via.len() == 1).and_then(|name| DatacenterName::new(name).ok()) else {
+            return Err(forbidden(format!(
+                "ACLs are not replicated through a relay: restore the direct link to {own}"
+            )));
+        };
         let question: AclCopyRequest = decode_message(&forwarded.body)?;
-        match self.read_acl(&question).await {
-            Ok(state) if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() => {
-                // An empty copy would lock everybody out.
-                let text = format!("datacenter {own} is only setting up its access control");
-                Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text))
-            }
+        let read = self.read_acl(&from, forwarded, &question).await.inspect_err(|refusal| {
+            metrics::counter!("tribune.acl.replication_refused", "datacenter" => from.to_string()).increment(1);
+            tracing::debug!(datacenter = %from, %refusal, "refused ACL replication");
+        });
+        match read? {
             Ok(state) => {
                 let comparing = tokio::task::spawn_blocking(move || compare(&question, &state));
                 result_response(Ok(comparing.await.map_err(|_| ForwardError::Unreachable)?))
@@ -120,16 +116,42 @@ impl RpcService {
         }
     }
 
-    /// As new as the leader's state: a server that lags would bring back what was removed.
-    async fn read_acl(&self, question: &AclCopyRequest) -> Result<Arc<State>, CallError> {
+    /// Returns a state that is as new as the leader's, because a server that lags would bring back what was removed. The outer
+    /// error is a refusal, the inner one is temporary.
+    async fn read_acl(
+        &self,
+        from: &DatacenterName,
+        forwarded: &ForwardedRequest,
+        question: &AclCopyRequest,
+    ) -> Result<Result<Arc<State>, CallError>, ForwardError> {
         let (topic, everything) = (Topic::Acl, Authority::unrestricted());
-        let state = self.catalog.read(&topic, ReadConsistency::Default, &everything).await?;
-        if question.known == Index(0) || state.index_of(&topic) > question.known {
-            return Ok(state);
+        let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
+        let mut may_wait = question.known > Index(0);
+        // Runs twice if the call waits, so that the caller is authorized again afterwards.
+        loop {
+            let Ok(state) = read else { return Ok(read) };
+            if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
+                // An empty copy would lock everybody out.
+                let text = format!("datacenter {} is only setting up its access control", self.own);
+                return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
+            }
+            match self.authorize_replication(from, forwarded, state.acl()).await? {
+                Ok(admission) => self.record_admission(admission, state.acl()).await,
+                Err(error) => return Ok(Err(error)),
+            }
+            if !question.accepts_hashes {
+                return Err(forbidden(format!(
+                    "this version stores token secrets in plaintext and receives no more ACL changes, including \
+                     revocations: upgrade the servers of {from}"
+                )));
+            }
+            if !std::mem::take(&mut may_wait) || state.index_of(&topic) > question.known {
+                return Ok(Ok(state));
+            }
+            drop(state);
+            let wait = Duration::from_millis(question.wait_ms).min(WAIT_MAX);
+            read = self.catalog.wait_for_current(&topic, question.known, wait, &everything).await;
         }
-        drop(state);
-        let wait = Duration::from_millis(question.wait_ms).min(WAIT_MAX);
-        self.catalog.wait_for_current(&topic, question.known, wait, &everything).await
     }
 }
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use tribune_core::acl::{
-    AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, DefaultPolicy, Grants, Resource, Rule,
-    TokenSecret,
+    AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission, DefaultPolicy, Grants,
+    Resource, Rule, TokenSecret,
 };
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
@@ -22,7 +22,7 @@ use tribune_core::{
 };
 use tribune_wan::{DcLayer, Forwarder, PreparedQueryExecutor, RpcService, ServiceSummaries};
 
-use crate::world::{Shelf, World, answer, dc, get, read};
+use crate::world::{Link, Shelf, World, answer, dc, get, read};
 
 fn id(number: u32) -> AclId {
     AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
@@ -67,7 +67,7 @@ fn put_reader(shelf: &Shelf, number: u32, secret: &str, datacenters: &[&str], is
     };
     let token = AclToken {
         accessor: id(number),
-        secret: TokenSecret::new(secret),
+        secret: TokenSecret::new(secret).into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants { policies: vec![id(number)], ..Grants::default() },
@@ -81,6 +81,12 @@ fn put_reader(shelf: &Shelf, number: u32, secret: &str, datacenters: &[&str], is
 
 fn change(shelf: &Shelf, put: Vec<AclObject>, removed: Vec<AclKey>) {
     assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Copy { put, removed }))).is_change());
+}
+
+/// Admits a datacenter by name, with `dc1` as the primary.
+fn admit(shelf: &Shelf, name: &str) {
+    let admission = DatacenterAdmission { datacenter: dc(name), token: None };
+    assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
 }
 
 fn forwarder(world: &World, home: &Arc<Shelf>) -> Forwarder {
@@ -156,6 +162,7 @@ async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
     world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
     home.register("web", "h1");
     far.register("Web", "f1");
+    admit(&far, "dc2");
     put_reader(&home, 1, "everywhere", &[], false);
     put_reader(&home, 2, "here", &["dc1"], false);
     put_reader(&home, 3, "local", &[], true);
@@ -179,6 +186,43 @@ async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
         assert_eq!((got, told.collect::<Vec<_>>()), (status, datacenters), "{secret}: {body}");
     }
     following.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datacenter_that_is_not_admitted_gets_no_summary_by_claiming_to_enforce_acls() {
+    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    world.put_echo("dc1", "home", Duration::ZERO);
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    far.register("web", "f1");
+    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
+    let found = async || {
+        let _ = tokio::time::timeout(Duration::from_secs(3), summaries.follow(true)).await;
+        summaries.find_service("web", (&Authority::Unrestricted, DefaultPolicy::Deny)).unwrap().len()
+    };
+    assert_eq!(found().await, 0);
+    admit(&far, "dc2");
+    assert_eq!(found().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
+    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    world.put_echo("edge", "e", Duration::ZERO);
+    world.put_echo("dc2", "a", Duration::ZERO);
+    put_reader(&home, 1, "global", &[], false);
+    admit(&home, "dc2");
+    let forwarder = forwarder(&world, &home);
+    let shown_in = async |name| {
+        forwarder.answer(&dc(name), with_token("/v1/kv/a", "global")).await;
+        world.sent().pop().unwrap().headers.contains_key("x-consul-token")
+    };
+    assert_eq!((shown_in("dc2").await, shown_in("edge").await), (true, false));
+    world.link("a", Link::Closed);
+    let status = async || forwarder.answer(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
+    assert_eq!(status().await, 500);
+    admit(&home, "edge");
+    assert_eq!(status().await, 200);
 }
 
 fn query(name: &str, token: &str) -> Command {

@@ -4,6 +4,7 @@ mod agent_token;
 mod auth_method;
 mod binding_rule;
 mod bootstrap;
+mod datacenter;
 mod grants;
 mod import;
 mod lint;
@@ -28,6 +29,8 @@ pub(super) enum AclCommand {
     #[command(subcommand)]
     BindingRule(binding_rule::AclBindingRuleCommand),
     Bootstrap(bootstrap::AclBootstrapArguments),
+    #[command(subcommand)]
+    Datacenter(datacenter::AclDatacenterCommand),
     Import(import::AclImportArguments),
     Lint(lint::AclLintArguments),
     #[command(subcommand)]
@@ -49,6 +52,7 @@ pub(super) fn run(command: &AclCommand) -> CommandResult {
         AclCommand::AuthMethod(command) => auth_method::run(command),
         AclCommand::BindingRule(command) => binding_rule::run(command),
         AclCommand::Bootstrap(arguments) => bootstrap::run(arguments),
+        AclCommand::Datacenter(command) => datacenter::run(command),
         AclCommand::Import(arguments) => import::run(arguments),
         AclCommand::Lint(arguments) => lint::run(arguments),
         AclCommand::Policy(command) => policy::run(command),

@@ -1,5 +1,5 @@
 //! What a leader does for access control: it makes the objects that are there before anybody makes one, and removes
-//! tokens that have expired.
+//! tokens that have expired. In a secondary datacenter it replaces the secrets of global tokens by hashes.
 //!
 //! Also the file by which somebody who can write to the leader's disk may have a first token made once more.
 
@@ -59,7 +59,9 @@ impl AclDuties {
         while let Some(current) = role {
             let rounds = async {
                 match current {
-                    RaftRole::Leader { term } => self.run_rounds(term).await,
+                    RaftRole::Leader { term } => {
+                        tokio::join!(self.run_rounds(term), self.hash_global_secrets(term));
+                    }
                     RaftRole::Other => std::future::pending().await,
                 }
             };
@@ -97,6 +99,29 @@ impl AclDuties {
         }
     }
 
+    /// Removes the plaintext secrets that a secondary datacenter has from an older version, from a restore, or from its time as
+    /// the primary. This does not need the primary to be reachable.
+    async fn hash_global_secrets(&self, term: u64) {
+        if !self.config.copies_primary {
+            return;
+        }
+        let mut is_reported = false;
+        loop {
+            if self.replica.state().acl().secrets_hashed().is_none() {
+                let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
+                match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+                    Ok(_) => info!("replaced the secrets of global tokens by hashes"),
+                    Err(error @ Error::NotUnderstood { .. }) if !is_reported => {
+                        warn!(%error, "global token secrets stay in plaintext until all servers are upgraded");
+                        is_reported = true;
+                    }
+                    Err(error) => debug!(%error, "failed to hash the secrets of global tokens; retrying"),
+                }
+            }
+            tokio::time::sleep(ROUND_PAUSE).await;
+        }
+    }
+
     /// What is missing, and what has expired.
     fn due_changes(&self, acl: &AclTable, now: Timestamp) -> Vec<AclChange> {
         let mut changes = Vec::new();
@@ -131,7 +156,7 @@ impl AclDuties {
         let what = match &change {
             AclChange::Put { .. } => "a built-in object of access control was made",
             AclChange::Bootstrap { .. } => "the first token was made as configured",
-            AclChange::Remove(_) | AclChange::Copy { .. } => "expired tokens were removed",
+            _ => "expired tokens were removed",
         };
         match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
             Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "the state refuses what access control needs"),

@@ -1,5 +1,5 @@
 //! The copy of access control outside the primary datacenter: the leader of each other datacenter has policies, roles and
-//! global tokens written as they are there.
+//! global tokens written as they are there, except that secrets are stored as hashes.
 //!
 //! ```text
 //!  leads ─▶ ask for what differs ─▶ write it ─▶ ask for what changes ─▶ write it ─▶ …
@@ -14,13 +14,15 @@ use std::time::Duration;
 
 use anyhow::bail;
 use arc_swap::ArcSwap;
+use async_trait::async_trait;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_core::acl::{AclChange, AclReplicationStatus, TokenSecret};
-use tribune_core::{Authority, CallError, Command, CommandOutcome, DatacenterName, Index, Topic};
-use tribune_raft::{RaftRole, Replica};
-use tribune_wan::{AclCopyRequest, AclDigests, AclUpdate, Forwarder};
+use tribune_core::acl::{AclChange, AclKey, AclObject, AclReplicationStatus, AclToken, TokenSecret};
+use tribune_core::state::AclTable;
+use tribune_core::{Authority, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, Topic};
+use tribune_raft::{Error, RaftRole, Replica};
+use tribune_wan::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder};
 
 use super::current_timestamp;
 
@@ -82,6 +84,17 @@ pub(crate) struct AclReplicator {
     pub(crate) status: SharedReplicationStatus,
 }
 
+/// Writes admissions to the log of the primary datacenter.
+pub(crate) struct ReplicaAdmissionWriter(pub(crate) Replica);
+
+#[async_trait]
+impl AdmissionWriter for ReplicaAdmissionWriter {
+    async fn write_admission(&self, change: AclChange) -> Result<(), CallError> {
+        self.0.propose(&Authority::unrestricted(), Command::Acl(Box::new(change))).await?;
+        Ok(())
+    }
+}
+
 /// A moment at which the copy was the same as the original.
 struct SyncPoint {
     /// The index in the primary datacenter.
@@ -139,18 +152,22 @@ impl AclReplicator {
         // What was changed here in between is set right at once.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
         let wait_ms = u64::try_from(QUERY_WAIT.as_millis())?;
-        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms };
+        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms, accepts_hashes: true };
         let mut update = self.ask_primary(&question).await?;
         // Whatever changes while the rest is fetched is newer than this.
         let index = update.index;
+        let mut held_back = None;
         loop {
             let changes = update.changes(self.replica.state().acl(), current_timestamp())?;
             for change in changes {
-                self.write_change(term, change).await?;
+                held_back = self.write_change(term, change).await?.or(held_back);
             }
             let Some(next) = update.next else { break };
             (question.known, question.first) = (Index(0), next);
             update = self.ask_primary(&question).await?;
+        }
+        if let Some(servers) = held_back {
+            bail!("new tokens are not replicated until these servers are upgraded: {servers}");
         }
         let (own_index, digests) = self.own_digests(synced).await?;
         Ok(SyncPoint { index, own_index, digests })
@@ -171,15 +188,42 @@ impl AclReplicator {
         Ok((index, tokio::task::spawn_blocking(move || AclDigests::new(state.acl())).await?))
     }
 
-    async fn write_change(&self, term: u64, change: AclChange) -> anyhow::Result<()> {
-        if let AclChange::Copy { put, removed } = &change {
-            info!(from = %self.primary, changed = put.len(), removed = removed.len(), "access control is copied");
+    /// Writes a change with hashed secrets. While some servers cannot store those, it writes as much as they can, and returns
+    /// their names if something was left out.
+    async fn write_change(&self, term: u64, change: AclChange) -> anyhow::Result<Option<String>> {
+        let AclChange::Copy { put: received, mut removed } = change else { bail!("unexpected change: {change:?}") };
+        let put = received.iter().map(|object| object.with_hashed_secret().into_owned()).collect();
+        let held_back_by = match self.propose_copy(term, put, removed.clone()).await.map_err(anyhow::Error::downcast) {
+            Ok(()) => return Ok(None),
+            Err(Ok(Error::NotUnderstood { held_back_by, .. })) => held_back_by,
+            Err(Ok(error)) => return Err(error.into()),
+            Err(Err(error)) => return Err(error),
+        };
+        let (state, mut put, mut is_complete) = (self.replica.state(), Vec::new(), true);
+        for object in &received {
+            let storable = for_older_servers(object, state.acl());
+            is_complete &= storable.is_some();
+            // A token that was recreated with another secret must not stay valid with the previous one.
+            if storable.is_none() && state.acl().object(&object.key()).is_some() {
+                removed.push(object.key());
+            }
+            put.extend(storable);
         }
-        let command = Command::Acl(Box::new(change));
-        match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await? {
-            CommandOutcome::Refused(refusal) => bail!("the copy was refused here: {refusal:?}"),
-            _ => Ok(()),
+        if !put.is_empty() || !removed.is_empty() {
+            self.propose_copy(term, put, removed).await?;
         }
+        Ok((!is_complete).then_some(held_back_by))
+    }
+
+    async fn propose_copy(&self, term: u64, put: Vec<AclObject>, removed: Vec<AclKey>) -> anyhow::Result<()> {
+        let counts = (put.len(), removed.len());
+        let command = Command::Acl(Box::new(AclChange::Copy { put, removed }));
+        let outcome = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await?;
+        if let CommandOutcome::Refused(refusal) = outcome {
+            bail!("the copy was refused here: {refusal:?}");
+        }
+        info!(from = %self.primary, changed = counts.0, removed = counts.1, "access control is copied");
+        Ok(())
     }
 
     fn note_success(&self, index: Index) {
@@ -195,6 +239,17 @@ impl AclReplicator {
         }
         self.status.update(|status| status.last_error = Some((current_timestamp(), error.to_owned())));
     }
+}
+
+/// Returns a received object in a form that servers of older versions can store, if there is one. A token that is already
+/// stored in plaintext keeps that secret, so that changes of its permissions still apply.
+fn for_older_servers(object: &AclObject, here: &AclTable) -> Option<AclObject> {
+    if object.feature_level() < FeatureLevel::HASHED_SECRETS {
+        return Some(object.clone());
+    }
+    let AclObject::Token(token) = object else { return None };
+    let held = here.token(&token.accessor).filter(|held| held.secret.hash() == token.secret.hash())?;
+    Some(AclObject::Token(AclToken { secret: held.secret.clone(), ..token.clone() }))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ const UNKNOWN: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1fff";
 const COPIED_WITHIN: Duration = Duration::from_secs(15);
 
 fn federation() -> Federation {
-    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "agent": MANAGEMENT});
+    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "agent": MANAGEMENT, "replication": MANAGEMENT});
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     let mut settings = FederationSettings::linked(vec![Member::new("dc1", 1, 0), Member::new("dc2", 1, 1)]);
     settings.configuration["primary_datacenter"] = json!("dc1");

@@ -175,7 +175,7 @@ mod tests {
     fn table(rules: Vec<Rule>) -> AclTable {
         let token = AclToken {
             accessor: id(2),
-            secret: TokenSecret::new("s"),
+            secret: TokenSecret::new("s").into(),
             description: String::new(),
             roles: vec![],
             grants: Grants { policies: vec![id(1)], ..Grants::default() },

@@ -25,7 +25,7 @@ fn policy(number: u32, name: &str, rules: Vec<Rule>) -> AclPolicy {
 fn token(number: u32, secret: &str, policies: &[u32]) -> AclToken {
     AclToken {
         accessor: id(number),
-        secret: TokenSecret::new(secret),
+        secret: TokenSecret::new(secret).into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants { policies: policies.iter().copied().map(id).collect(), ..Grants::default() },
@@ -209,4 +209,44 @@ fn a_copy_of_the_primary_replaces_what_is_in_its_way() {
     assert_eq!(log.change(copy.clone()), Ok(CommandOutcome::Applied));
     assert_eq!(log.0.acl().objects().map(|object| object.value.key()).collect::<Vec<_>>(), [AclKey::Policy(id(3))]);
     assert_eq!(log.change(copy), Ok(CommandOutcome::Unchanged));
+}
+
+#[test]
+fn hashed_secrets_verify_the_same_tokens() {
+    let mut log = Log::default();
+    log.put(AclObject::Policy(policy(1, "a", keys("", AccessLevel::Write)))).unwrap();
+    log.put(AclObject::Token(token(8, "global", &[1]))).unwrap();
+    log.put(AclObject::Token(AclToken { is_local: true, ..token(9, "local", &[1]) })).unwrap();
+    log.change(AclChange::HashGlobalSecrets).unwrap();
+    let is_plain = |number| log.0.acl().token(&id(number)).unwrap().secret.plaintext().is_some();
+    assert_eq!((is_plain(8), is_plain(9)), (false, true));
+    assert_eq!((log.may_write("global", "k"), log.may_write("local", "k")), (Some(true), Some(true)));
+    assert_eq!(log.put(AclObject::Token(token(7, "global", &[]))), Err(AclRefusal::SecretTaken));
+    assert_eq!(log.0.acl().secrets_hashed(), Some(Index(4)));
+    assert_eq!(State::from_records(log.0.records()).as_ref(), Ok(&log.0));
+
+    let restored = State::from_records(log.0.records().map(|record| record.rebased_to(Index(20)))).unwrap();
+    assert_eq!(restored.acl().secrets_hashed(), None);
+    log.put(AclObject::Token(token(7, "new", &[]))).unwrap();
+    assert_eq!(log.0.acl().secrets_hashed(), None);
+}
+
+#[test]
+fn an_admission_by_token_ends_with_the_token() {
+    let dc = |name| DatacenterName::new(name).unwrap();
+    let admit = |name, token| AclChange::Admit {
+        primary: dc("dc1"),
+        admission: crate::acl::DatacenterAdmission { datacenter: dc(name), token },
+    };
+    let mut log = Log::default();
+    let trusted = |log: &Log| ["dc1", "dc2", "dc3"].map(|name| log.0.acl().trusts(&dc(name)));
+    assert_eq!(trusted(&log), [true; 3], "a federation that predates admissions");
+    assert!(log.change(admit("dc2", Some(id(9)))).is_err());
+    log.put(AclObject::Token(token(9, "replication", &[]))).unwrap();
+    log.change(admit("dc2", Some(id(9)))).unwrap();
+    assert_eq!(trusted(&log), [true, true, false]);
+    log.change(admit("dc3", None)).unwrap();
+    assert_eq!(log.change(admit("dc3", Some(id(9)))), Ok(CommandOutcome::Unchanged));
+    log.change(AclChange::Remove(vec![AclKey::Token(id(9))])).unwrap();
+    assert_eq!(trusted(&log), [true, false, true]);
 }

@@ -61,7 +61,8 @@ impl LogDatabase {
         if let Some(directory) = path.parent() {
             File::open(directory)?.sync_all()?;
         }
-        Self::open_files(FileBackend::new(tables)?, FileBackend::new(journal)?, options)
+        let opened = Self::open_files(FileBackend::new(tables)?, FileBackend::new(journal)?, options)?;
+        Ok(Self { path: Some(path.to_owned()), ..opened })
     }
 
     /// Opens the log in two files, or creates one if `tables` is empty. Files that are rejected stay unmodified.
@@ -96,7 +97,8 @@ impl LogDatabase {
     }
 
     fn from_parts(database: Database, journal: Option<Journal>, files: Vec<GuardedFile>) -> Self {
-        Self { staged: Mutex::default(), database: RwLock::new(database), journal: Mutex::new(journal), files }
+        let (database, journal, files) = (RwLock::new(database), Mutex::new(journal), Mutex::new(files));
+        Self { staged: Mutex::default(), database, journal, files, path: None }
     }
 }
 
@@ -156,7 +158,7 @@ fn create_tables(database: &Database) -> Result<(), LogDatabaseError> {
 }
 
 /// The whole file is verified when it is opened. It is small, because the log is purged.
-fn database_builder() -> Builder {
+pub(super) fn database_builder() -> Builder {
     let mut builder = Builder::new();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder

@@ -1,5 +1,6 @@
 //! `tribune acl setup`: access control for a datacenter whose agents have no tokens yet, in one go.
 
+mod admission;
 mod agent_access;
 mod agent_tokens;
 mod missing_answers;
@@ -22,6 +23,8 @@ use agent_tokens::AgentTokens;
 /// Makes the first token (unless -token names one that may do everything), a policy for DNS, and for each agent a token
 /// for its own node only; has the agents use them; and looks whether the catalog and DNS have all answers. It can be run
 /// again, as for agents that have joined since: what is there already is used.
+///
+/// In a secondary datacenter, give it a management token of the primary: it first has the primary admit this datacenter.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclSetupArguments {
     /// HTTP address of a further agent, if it is not that of its node with the port of -http-addr. May be given several
@@ -39,6 +42,7 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
             config.token = Some(bootstrap(&config).await?);
         }
         let manager = Client::new(config.clone())?;
+        admission::admit_own_datacenter(&manager).await?;
         let agents = AgentAccess::find_all(&config, &arguments.agent).await?;
         let tokens = AgentTokens::prepare(&manager).await?;
         let mut exit_code = ExitCode::SUCCESS;
@@ -52,6 +56,7 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
             print(tokens.instructions_for(node, &agents.datacenter, reason).await?)?;
         }
         print(tokenless_registrations::describe(&manager, &agents).await)?;
+        print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
         let missing = missing_answers::wait_until_complete(&manager, &agents).await?;
         if missing.is_empty() {
             print("The catalog and DNS have all answers.\n")?;

@@ -120,8 +120,10 @@ pub(super) struct CriticalCheck {
 impl ClusterStatus {
     /// Asks the agent. Only one that does not answer at all is an error: whatever else is missing is part of the status.
     pub(super) async fn query(client: &Client) -> anyhow::Result<Self> {
-        let answer = client.query(&agent::info()).await;
-        let mut own = answer.map_err(|error| request_failed("Error querying agent", &error))?.value;
+        let mut own = match client.query(&agent::info()).await {
+            Ok(own) => own.value,
+            Err(error) => return Err(explain_failure(client, &error).await),
+        };
         let blocked_by_acls = own.stats.remove("blocked_by_acls").unwrap_or_default();
         let left_out = own.stats.remove("left_out").unwrap_or_default();
         let own = own.config;
@@ -164,6 +166,18 @@ impl ClusterStatus {
             unanswered,
         })
     }
+}
+
+/// Adds the replication error to a refusal: a secondary that has never replicated rejects every token.
+async fn explain_failure(client: &Client, error: &tribune_client::Error) -> anyhow::Error {
+    let failure = request_failed("Error querying agent", error);
+    if matches!(error, tribune_client::Error::Refused { status: 403, .. })
+        && let Ok(replication) = ask(client, operator::acl_replication()).await
+        && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
+    {
+        return anyhow::anyhow!("{failure:#}\nAccess control is not copied from {source}: {why}");
+    }
+    failure
 }
 
 fn read_acl_copy(answer: AclReplicationBody) -> Option<AclCopy> {

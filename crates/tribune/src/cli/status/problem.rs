@@ -127,7 +127,9 @@ fn cut_off(datacenter: &DatacenterStatus) -> Option<Problem> {
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
     let (source, why) = (&copy.source, copy.error.as_ref()?);
-    let next = format!("What was copied before goes on counting. Look at {source} too: tribune status -http-addr");
+    let next = format!(
+        "Tokens that were deleted in {source} meanwhile still work here. Look at {source} too: tribune status -http-addr"
+    );
     Some(problem(format!("Access control is not copied from {source}: {why}."), next))
 }
 

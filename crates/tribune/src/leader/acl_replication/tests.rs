@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 use tribune_core::acl::{
-    Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DefaultPolicy, GLOBAL_MANAGEMENT, Grants,
-    Resource, Rule,
+    ANONYMOUS_TOKEN, Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission,
+    DefaultPolicy, GLOBAL_MANAGEMENT, Grants, Resource, Rule,
 };
 use tribune_core::state::AccessScope;
 use tribune_core::{AuthorizeError, Authorizer as _, CommonFeatureLevel, FeatureLevel, NodeName, Timestamp};
@@ -46,7 +46,7 @@ fn policy(id: AclId, name: &str, rules: Vec<Rule>) -> AclObject {
 fn token(number: u32, secret: &str, policy: &AclId) -> AclToken {
     AclToken {
         accessor: id(number),
-        secret: TokenSecret::new(secret),
+        secret: TokenSecret::new(secret).into(),
         description: String::new(),
         roles: Vec::new(),
         grants: Grants { policies: vec![policy.clone()], ..Grants::default() },
@@ -102,7 +102,7 @@ struct Datacenter {
 }
 
 impl Datacenter {
-    async fn start(name: &str) -> Self {
+    async fn start(name: &str, level: FeatureLevel) -> Self {
         let info = ServerInfo {
             id: name.to_owned(),
             name: NodeName::new("server").unwrap(),
@@ -113,7 +113,7 @@ impl Datacenter {
         let mut leadership = replica.watch_leadership();
         loop {
             if let RaftRole::Leader { term } = leadership.next_role().await.unwrap() {
-                let features = CommonFeatureLevel { level: FeatureLevel::ACCESS_CONTROL, held_back_by: Vec::new() };
+                let features = CommonFeatureLevel { level, held_back_by: vec!["old".into()] };
                 replica.set_common_features(term, features);
                 break;
             }
@@ -157,15 +157,28 @@ struct Federation {
 }
 
 impl Federation {
-    async fn start() -> Self {
-        let (primary, copy) = (Datacenter::start("dc1").await, Datacenter::start("dc2").await);
+    /// `level` is what all servers of the secondary understand.
+    async fn start(level: FeatureLevel) -> Self {
+        let primary = Datacenter::start("dc1", FeatureLevel::CURRENT).await;
+        let copy = Datacenter::start("dc2", level).await;
         primary.change(vec![policy(GLOBAL_MANAGEMENT, "global-management", Vec::new())], Vec::new()).await;
         let catalog = Arc::new(primary.replica.clone());
-        let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None);
+        let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None)
+            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())));
         let gateway = Gateway::router(dc("dc1"), Router::new(), rpc, primary.forwarder.clone());
         *copy.link.gateway.lock() = Some(gateway);
         let (token, stop) = (Arc::<Mutex<Option<TokenSecret>>>::default(), CancellationToken::new());
         Self { primary, copy, status: SharedReplicationStatus::new(dc("dc1")), token, stop }
+    }
+
+    async fn admit_by_name(&self) {
+        let admission = DatacenterAdmission { datacenter: dc("dc2"), token: None };
+        let writer = ReplicaAdmissionWriter(self.primary.replica.clone());
+        writer.write_admission(AclChange::Admit { primary: dc("dc1"), admission }).await.unwrap();
+    }
+
+    async fn wait_for_error(&self, text: &str) {
+        eventually(text, async || self.status.load().current_error().is_some_and(|error| error.contains(text))).await;
     }
 
     fn replicate(&self) -> tokio::task::JoinHandle<()> {
@@ -202,7 +215,8 @@ fn reads_keys() -> Vec<Rule> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_changes_in_the_primary_datacenter_counts_in_the_others_also_while_the_link_is_cut() {
-    let federation = Federation::start().await;
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
     let Federation { primary, copy, status, .. } = &federation;
     let own = AclToken { is_local: true, ..token(8, "own", &id(1)) };
     copy.change(vec![AclObject::Token(own), AclObject::Token(token(9, "stale", &id(1)))], Vec::new()).await;
@@ -234,20 +248,56 @@ async fn what_changes_in_the_primary_datacenter_counts_in_the_others_also_while_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replication_token_that_may_only_read_copies_nothing_and_says_what_it_lacks() {
-    let federation = Federation::start().await;
-    let Federation { primary, copy, status, token: shown, .. } = &federation;
+async fn replication_needs_a_token_that_may_read_acls_and_ends_with_it() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let Federation { primary, copy, token: shown, .. } = &federation;
     let may_read = policy(id(1), "acl-reader", vec![Rule::exact(Resource::Acl, "", AccessLevel::Read)]);
-    let may_write = policy(id(2), "acl-writer", vec![Rule::exact(Resource::Acl, "", AccessLevel::Write)]);
-    let tokens = [token(3, "reader", &id(1)), token(4, "writer", &id(2))].map(AclObject::Token);
-    primary.change([may_read, may_write].into_iter().chain(tokens).collect(), Vec::new()).await;
-    *shown.lock() = Some(TokenSecret::new("reader"));
+    let anonymous = AclToken { accessor: ANONYMOUS_TOKEN, ..token(0, "anonymous", &id(1)) };
+    let tokens = [anonymous, token(3, "reader", &id(1)), token(4, "weak", &id(2))].map(AclObject::Token);
+    primary.change([may_read].into_iter().chain(tokens).collect(), Vec::new()).await;
     let replicating = federation.replicate();
-    eventually("it is refused", async || status.load().current_error().is_some()).await;
-    let error = status.load().current_error().unwrap().to_owned();
-    assert!(error.contains("lacks permission 'acl:write'") && !error.contains("reader"), "{error}");
-    assert!(copy.accessors().is_empty());
-    *shown.lock() = Some(TokenSecret::new("writer"));
-    eventually("everything is copied", async || copy.accessors().len() == 2).await;
+    federation.wait_for_error("has no replication token").await;
+    *shown.lock() = Some(TokenSecret::new("weak"));
+    federation.wait_for_error("lacks permission 'acl:read'").await;
+    assert_eq!(copy.replica.state().acl().objects().count(), 0);
+
+    *shown.lock() = Some(TokenSecret::new("reader"));
+    eventually("the admission is replicated", async || copy.replica.state().acl().admission(&dc("dc2")).is_some())
+        .await;
+    assert_eq!(copy.accessors().len(), 3);
+    assert!(!copy.replica.state().acl().objects().any(|object| object.value.has_global_secret()));
+
+    primary.change(vec![AclObject::Token(token(5, "late", &id(1)))], vec![AclKey::Token(id(3))]).await;
+    federation.wait_for_error("its replication token is unknown").await;
+    assert!(!copy.accessors().contains(&id(5)), "a call that waits is authorized again");
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_admitted_caller_that_claims_an_older_version_gets_nothing() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    let digests = AclDigests::default();
+    let question = AclCopyRequest { known: Index(0), first: 0, digests, wait_ms: 0, accepts_hashes: false };
+    let refused = federation.copy.forwarder.fetch_acl_update(&dc("dc1"), &question, &Authority::Unrestricted).await;
+    assert!(refused.unwrap_err().reason().contains("upgrade the servers of dc2"));
+    let replicating = federation.replicate();
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partly_upgraded_secondary_follows_revocations() {
+    let federation = Federation::start(FeatureLevel::DATACENTER_LINKS).await;
+    federation.admit_by_name().await;
+    let Federation { primary, copy, .. } = &federation;
+    let reader = || policy(id(1), "reader", reads_keys());
+    let held = [token(2, "narrowed", &id(1)), token(3, "deleted", &id(1)), token(4, "replaced", &id(1))];
+    copy.change([reader()].into_iter().chain(held.map(AclObject::Token)).collect(), Vec::new()).await;
+    let current = [token(2, "narrowed", &id(9)), token(4, "new", &id(1))];
+    primary.change([reader()].into_iter().chain(current.map(AclObject::Token)).collect(), Vec::new()).await;
+    let replicating = federation.replicate();
+    federation.wait_for_error("until these servers are upgraded: old").await;
+    assert_eq!(copy.accessors(), BTreeSet::from([id(2)]));
+    assert_eq!(copy.may_read_keys("narrowed").await, Ok(false));
     federation.stop(replicating).await;
 }

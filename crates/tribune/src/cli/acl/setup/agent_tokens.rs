@@ -1,11 +1,13 @@
 //! The tokens that agents need: one for each node, and one for DNS that all share.
 
 use anyhow::bail;
+use tribune_api::acl::HIDDEN;
 use tribune_client::acl::{self, AclLink, GrantsEntry, NodeIdentityBody, PolicyEntry, TokenEntry};
 use tribune_client::agent::AgentTokenKind;
 use tribune_client::{Client, Error};
 
 use super::AgentAccess;
+use super::admission::wait_for_token;
 use crate::cli::acl::object::ANONYMOUS_ID;
 use crate::cli::output::{print, request_failed};
 
@@ -103,7 +105,9 @@ impl<'a> AgentTokens<'a> {
 
     /// The secret of the token with this description, which is made if it is not there.
     async fn find_or_make(&self, description: String, grants: GrantsEntry) -> anyhow::Result<String> {
-        let known = self.known.iter().find(|token| token.description == description);
+        // A promoted datacenter has only the hashes of the tokens that were created before its promotion.
+        let is_readable = |token: &TokenEntry| token.secret_id.as_deref() != Some(HIDDEN);
+        let known = self.known.iter().find(|token| token.description == description && is_readable(token));
         let token = match known {
             // Older servers leave secrets out of the list.
             Some(token) => {
@@ -115,6 +119,12 @@ impl<'a> AgentTokens<'a> {
             }
         };
         let token = token.map_err(|error| request_failed("Failed to create new token", &error))?;
+        if !is_readable(&token) {
+            bail!("the primary datacenter did not return the secret of token {}: run this again", token.accessor_id);
+        }
+        if known.is_none() {
+            wait_for_token(self.manager, &token.accessor_id).await?;
+        }
         Ok(token.secret_id.unwrap_or_default())
     }
 }

@@ -1,0 +1,77 @@
+//! The part of the ACL state that concerns other datacenters: which ones are admitted, and whether the secrets of global
+//! tokens are stored as hashes.
+
+use super::AclTable;
+use crate::acl::{AclId, AclKey, AclObject, AclRefusal, DatacenterAdmission};
+use crate::ids::{DatacenterName, Index};
+use crate::model::Versioned;
+use crate::state::catalog::StateChange;
+use crate::state::topic::Topic;
+
+impl AclTable {
+    /// Returns the admission of a datacenter.
+    pub fn admission(&self, datacenter: &DatacenterName) -> Option<&DatacenterAdmission> {
+        as_admission(self.object(&AclKey::Admission(datacenter.clone()))?)
+    }
+
+    /// Returns all admissions, in reverse order of their names.
+    pub fn admissions(&self) -> impl Iterator<Item = &DatacenterAdmission> {
+        self.objects.values().rev().map_while(|object| as_admission(object))
+    }
+
+    /// Returns whether global tokens may be sent to a datacenter or through it. Until the first admission this holds for all
+    /// datacenters, so that a federation that predates admissions keeps working during its upgrade.
+    pub fn trusts(&self, datacenter: &DatacenterName) -> bool {
+        self.admissions().next().is_none() || self.admission(datacenter).is_some()
+    }
+
+    /// Returns the index at which the secrets of global tokens were replaced by hashes, unless a plaintext one may have been
+    /// stored since.
+    pub fn secrets_hashed(&self) -> Option<Index> {
+        Some(self.secrets_hashed).filter(|index| *index > Index(0))
+    }
+}
+
+impl StateChange<'_> {
+    pub(super) fn admit_datacenter(
+        &mut self,
+        primary: &DatacenterName,
+        admission: &DatacenterAdmission,
+    ) -> Result<(), AclRefusal> {
+        let acl = &self.state.acl;
+        if let Some(accessor) = admission.token.as_ref().filter(|accessor| acl.token(accessor).is_none()) {
+            return Err(AclRefusal::Missing(AclKey::Token(accessor.clone())));
+        }
+        if acl.admission(&admission.datacenter).is_none_or(|held| held.token.is_some()) {
+            self.put_acl_object(&AclObject::Admission(admission.clone()));
+        }
+        self.put_acl_object(&AclObject::Admission(DatacenterAdmission { datacenter: primary.clone(), token: None }));
+        Ok(())
+    }
+
+    /// Removes the admissions that rest on a token.
+    pub(super) fn remove_admissions_by(&mut self, accessor: &AclId) {
+        let by_token = self.state.acl.admissions().filter(|admission| admission.token.as_ref() == Some(accessor));
+        let keys: Vec<_> = by_token.map(|admission| AclKey::Admission(admission.datacenter.clone())).collect();
+        keys.iter().for_each(|key| self.remove_acl_object(key));
+    }
+
+    pub(super) fn hash_global_secrets(&mut self) {
+        let acl = &mut self.state.acl;
+        let plain = acl.objects().filter(|object| object.value.has_global_secret());
+        let hash = |object: &Versioned<AclObject>| Versioned {
+            value: object.value.with_hashed_secret().into_owned(),
+            created: object.created,
+            modified: object.modified,
+        };
+        for object in plain.map(hash).collect::<Vec<_>>() {
+            acl.insert_object(object);
+        }
+        acl.secrets_hashed = self.index;
+        self.touched.insert(Topic::Acl);
+    }
+}
+
+fn as_admission(object: &Versioned<AclObject>) -> Option<&DatacenterAdmission> {
+    if let AclObject::Admission(admission) = &object.value { Some(admission) } else { None }
+}
