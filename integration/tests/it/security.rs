@@ -1,5 +1,6 @@
 //! Attacks on the whole program: each was possible once, and its test fails without what was done about it.
 
+mod acl_replication;
 mod client_cache;
 mod connections;
 mod cross_site;

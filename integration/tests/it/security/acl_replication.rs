@@ -1,0 +1,251 @@
+//! ACL replication: a certificate alone gets nothing, and a secondary datacenter never stores a global secret.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tribune_integration::{
+    Federation, FederationSettings, LinkCondition, Member, Program, Request, Response, TestCluster, eventually, skip,
+};
+
+use crate::LIMIT;
+
+/// The management token. It is also the default token of every agent, because the harness sends none.
+const MANAGEMENT: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1f00";
+/// A global token that may read keys, its accessor, and the SHA-256 hash of its secret.
+const READER: &str = "7e57ab1e-0000-4000-8000-5ec2e7000001";
+const READER_PATH: &str = "/v1/acl/token/acce5500-0000-4000-8000-000000000001";
+const READER_HASH: &str = "bae8f9eb132b5034182d117a0864192ff85e96fdd8602c7d4cb85e8901eb39eb";
+const READER_POLICY: &str = "reads-all-keys";
+const HIDDEN: &str = "<hidden>";
+
+fn settings(secondary: Member) -> FederationSettings {
+    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT});
+    let mut settings = FederationSettings::linked(vec![Member::new("dc1", 1, 0), secondary]);
+    settings.configuration["primary_datacenter"] = json!("dc1");
+    settings.configuration["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
+    settings.configuration["performance"]["raft_multiplier"] = json!(5);
+    settings
+}
+
+fn create_reader(primary: &TestCluster) {
+    let policy = json!({"Name": READER_POLICY, "Rules": r#"key_prefix "" { policy = "read" }"#});
+    primary.node(0).put("/v1/acl/policy", &policy).unwrap();
+    let accessor = READER_PATH.rsplit('/').next().unwrap();
+    let token = json!({"AccessorID": accessor, "SecretID": READER, "Policies": [{"Name": READER_POLICY}]});
+    primary.node(0).put("/v1/acl/token", &token).unwrap();
+}
+
+fn read(cluster: &TestCluster, agent: usize, target: &str, token: &str) -> Response {
+    Request::new("GET", target).header("X-Consul-Token", token).send_within(cluster.http(agent), LIMIT).unwrap()
+}
+
+/// Waits until a datacenter accepts or rejects a token.
+fn wait_for_token(cluster: &TestCluster, token: &str, is_valid: bool) {
+    let status = if is_valid { 200 } else { 403 };
+    let has_status = || Ok(read(cluster, 0, "/v1/acl/token/self", token).status == status);
+    eventually(&format!("the token gets status {status}"), LIMIT, has_status).unwrap();
+}
+
+fn wait_for_replication_error(secondary: &TestCluster, text: &str) {
+    eventually(&format!("replication fails with {text:?}"), LIMIT, || {
+        Ok(secondary.get(0, "/v1/acl/replication")?.text().contains(text))
+    })
+    .unwrap();
+}
+
+/// Returns the files below `path` that contain one of the texts.
+fn files_with(path: &Path, texts: &[&str]) -> Vec<PathBuf> {
+    if let Ok(entries) = std::fs::read_dir(path) {
+        return entries.flatten().flat_map(|entry| files_with(&entry.path(), texts)).collect();
+    }
+    let content = std::fs::read(path).unwrap_or_default();
+    let content = String::from_utf8_lossy(&content);
+    texts.iter().any(|text| content.contains(text)).then(|| path.to_owned()).into_iter().collect()
+}
+
+/// The same in the data directories of all running agents.
+fn stored_in(cluster: &TestCluster, texts: &[&str]) -> Vec<PathBuf> {
+    let nodes = cluster.servers().chain(cluster.clients()).map(|number| cluster.node(number));
+    nodes.filter(|node| node.running()).flat_map(|node| files_with(&node.data_dir(), texts)).collect()
+}
+
+fn wait_until_erased(cluster: &TestCluster, secrets: &[&str]) {
+    let erased = eventually("no file holds a secret", LIMIT, || Ok(stored_in(cluster, secrets).is_empty()));
+    assert!(erased.is_ok(), "{:?}\n{}", stored_in(cluster, secrets), cluster.log_tails());
+}
+
+fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
+    let mut command = Command::new(Program::Tribune.path().unwrap());
+    command.args(words).env("CONSUL_HTTP_ADDR", cluster.http(agent).to_string()).env("CONSUL_HTTP_TOKEN", MANAGEMENT);
+    let Output { stdout, stderr, .. } = command.output().unwrap();
+    // Long lines are wrapped.
+    String::from_utf8_lossy(&[stdout, stderr].concat()).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Restarts a server with the program under test and these changes to its configuration.
+fn restart(cluster: &mut TestCluster, server: usize, configuration: &Value) {
+    let node = cluster.node_mut(server);
+    node.signal(Signal::SIGTERM).unwrap();
+    node.wait_end().unwrap();
+    node.change_program(Program::Tribune);
+    node.configure(configuration).unwrap();
+    cluster.restart(server).unwrap();
+    cluster.wait_formed().unwrap();
+}
+
+#[test]
+fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
+    if Program::under_test().is_consul() {
+        return skip("Consul has no admission by name");
+    }
+    let mut federation = Federation::launch(settings(Member::new("edge", 1, 1))).unwrap();
+    federation.dc_mut(0).wait_formed().unwrap();
+    (0..2).for_each(|agent| federation.dc_mut(1).node_mut(agent).wait_ready().unwrap());
+    let (primary, edge) = (federation.dc(0), federation.dc(1));
+    create_reader(primary);
+    eventually("the primary has responded", LIMIT, || {
+        let status = edge.get(1, "/v1/acl/replication")?;
+        Ok(status.status == 200 && (status.text().contains("not admitted") || status.json()?["ReplicatedIndex"] != 0))
+    })
+    .unwrap();
+    assert_eq!(stored_in(edge, &[MANAGEMENT, READER_POLICY, "global-management"]), [] as [PathBuf; 0]);
+    let advice = "tribune acl datacenter admit edge";
+    let status = tribune(edge, 1, &["status"]);
+    assert!(status.contains(advice), "{status}");
+    eventually("the refusal is logged", LIMIT, || Ok(edge.node(0).log().contains(advice))).unwrap();
+
+    let setup = tribune(edge, 1, &["acl", "setup", &format!("-agent={}", edge.http(0))]);
+    assert!(setup.contains("The catalog and DNS have all answers."), "{setup}");
+    wait_for_token(edge, READER, true);
+    assert_eq!(stored_in(edge, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
+    assert_eq!(tribune(edge, 1, &["acl", "datacenter", "list"]), "dc1: by name edge: by name");
+
+    tribune(primary, 0, &["acl", "datacenter", "withdraw", "edge"]);
+    wait_for_replication_error(edge, "not admitted");
+    wait_for_token(edge, READER, true);
+}
+
+#[test]
+fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotion() {
+    if Program::under_test().is_consul() {
+        return skip("Consul replicates secrets");
+    }
+    let mut settings = settings(Member::new("dc2", 1, 1));
+    settings.configuration["acl"]["tokens"]["replication"] = json!(MANAGEMENT);
+    let mut federation = Federation::start_with(settings).unwrap();
+    let (primary, secondary) = (federation.dc(0), federation.dc(1));
+    create_reader(primary);
+    wait_for_token(secondary, READER, true);
+    assert_eq!(stored_in(secondary, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
+
+    let local = json!({"Local": true, "Policies": [{"Name": "global-management"}]});
+    let local = secondary.node(1).put("/v1/acl/token", &local).unwrap().json().unwrap();
+    let local = local["SecretID"].as_str().unwrap();
+    let secret_at = |cluster, target, token| read(cluster, 1, target, token).json().unwrap()["SecretID"].clone();
+    assert_eq!(secret_at(secondary, READER_PATH, MANAGEMENT), READER);
+    assert_eq!(secret_at(secondary, READER_PATH, local), HIDDEN);
+    let listed = read(secondary, 1, "/v1/acl/tokens", MANAGEMENT).text();
+    assert!(listed.contains(READER) && listed.contains(local), "{listed}");
+    assert!(!read(secondary, 1, "/v1/acl/tokens", local).text().contains(READER));
+    for cluster in [primary, secondary] {
+        assert_eq!(read(cluster, 0, "/v1/acl/token/self", READER_HASH).status, 403);
+    }
+
+    federation.set_all(LinkCondition::Silent).unwrap();
+    assert_eq!(secret_at(secondary, "/v1/acl/token/self", READER), READER);
+    assert_eq!(secret_at(secondary, READER_PATH, MANAGEMENT), HIDDEN);
+    federation.set_all(LinkCondition::Open).unwrap();
+
+    let promotion = json!({"primary_datacenter": "dc2"});
+    restart(federation.dc_mut(1), 0, &promotion);
+    let promoted = federation.dc(1);
+    wait_for_token(promoted, READER, true);
+    let mut token = read(promoted, 0, READER_PATH, MANAGEMENT).json().unwrap();
+    assert_eq!(token["SecretID"], HIDDEN);
+    token["Description"] = json!("updated after the promotion");
+    promoted.node(0).put(READER_PATH, &token).unwrap();
+
+    assert!(!stored_in(federation.dc(0), &[READER]).is_empty());
+    restart(federation.dc_mut(0), 0, &promotion);
+    let demoted = federation.dc(0);
+    wait_until_erased(demoted, &[MANAGEMENT, READER]);
+    eventually("the former primary replicates", LIMIT, || {
+        Ok(read(demoted, 0, "/v1/acl/token/self", READER).text().contains("updated after the promotion"))
+    })
+    .unwrap();
+}
+
+#[test]
+fn an_upgrade_erases_the_secrets_that_a_secondary_has_replicated() {
+    let Some(older) = Program::older() else {
+        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
+    };
+    let mut settings = FederationSettings { program: older, ..settings(Member::new("dc2", 3, 0)) };
+    settings.configuration["raft_snapshot_threshold"] = json!(8);
+    let mut federation = Federation::launch(settings).unwrap();
+    federation.dc_mut(0).wait_formed().unwrap();
+    // A build that has admissions needs one.
+    tribune(federation.dc(0), 0, &["acl", "datacenter", "admit", "dc2"]);
+    federation.dc_mut(1).wait_formed().unwrap();
+    create_reader(federation.dc(0));
+    wait_for_token(federation.dc(1), READER, true);
+    let archive = federation.dc(1).send_until_ok(0, &Request::new("GET", "/v1/snapshot")).unwrap().body;
+    let secrets = [MANAGEMENT, READER];
+
+    // The secondary is upgraded first, while it cannot reach the primary.
+    federation.set_all(LinkCondition::Silent).unwrap();
+    (0..3).for_each(|server| restart(federation.dc_mut(1), server, &json!({})));
+    wait_until_erased(federation.dc(1), &secrets);
+    wait_for_token(federation.dc(1), READER, true);
+
+    // A follower that is down does not delay the others, and catches up from a snapshot.
+    let secondary = federation.dc_mut(1);
+    let (leader, followers) = secondary.roles().unwrap();
+    secondary.kill(followers[0]).unwrap();
+    let erasures = |cluster: &TestCluster| cluster.node(leader).log().matches("erased global token secrets").count();
+    eventually("the first erasure is logged", LIMIT, || Ok(erasures(secondary) == 1)).unwrap();
+    secondary.send_until_ok(leader, &Request::new("PUT", "/v1/snapshot").body(archive)).unwrap();
+    assert_eq!(stored_in(secondary, &secrets), [] as [PathBuf; 0]);
+    eventually("the log is rewritten after the restore", LIMIT, || Ok(erasures(secondary) >= 2)).unwrap();
+    secondary.restart(followers[0]).unwrap();
+    secondary.wait_formed().unwrap();
+
+    // What the older primary still sends in plaintext is hashed before it is written.
+    federation.set_all(LinkCondition::Open).unwrap();
+    let late = federation.dc(0).node(0).token("late", "").unwrap();
+    wait_for_token(federation.dc(1), &late, true);
+    assert_eq!(stored_in(federation.dc(1), &[MANAGEMENT, READER, &late]), [] as [PathBuf; 0]);
+
+    restart(federation.dc_mut(0), 0, &json!({}));
+    let (primary, secondary) = (federation.dc(0), federation.dc(1));
+    tribune(primary, 0, &["acl", "datacenter", "withdraw", "dc2"]);
+    wait_for_replication_error(secondary, "tribune acl datacenter admit dc2");
+    wait_for_token(secondary, READER, true);
+    primary.send_until_ok(0, &Request::new("DELETE", READER_PATH)).unwrap();
+    tribune(primary, 0, &["acl", "datacenter", "admit", "dc2"]);
+    wait_for_token(secondary, READER, false);
+}
+
+#[test]
+fn an_upgraded_primary_sends_no_secret_to_an_older_secondary() {
+    let Some(older) = Program::older() else {
+        return skip("TRIBUNE_TEST_OLDER names no older build to upgrade from");
+    };
+    let mut settings = FederationSettings { program: older, ..settings(Member::new("dc2", 1, 0)) };
+    settings.configuration["acl"]["tokens"]["replication"] = json!(MANAGEMENT);
+    let mut federation = Federation::start_with(settings).unwrap();
+    if stored_in(federation.dc(1), &[MANAGEMENT]).is_empty() {
+        return skip("the older build already stores hashes");
+    }
+    restart(federation.dc_mut(0), 0, &json!({}));
+    create_reader(federation.dc(0));
+    wait_for_replication_error(federation.dc(1), "upgrade the servers of dc2");
+    wait_for_token(federation.dc(1), MANAGEMENT, true);
+    assert_eq!(stored_in(federation.dc(1), &[READER]), [] as [PathBuf; 0]);
+
+    restart(federation.dc_mut(1), 0, &json!({}));
+    wait_for_token(federation.dc(1), READER, true);
+    wait_until_erased(federation.dc(1), &[MANAGEMENT, READER]);
+}
