@@ -1,6 +1,8 @@
 //! Tests of attacks by somebody who is in the pool, or reaches one that is not encrypted. Each of these once did
 //! lasting harm.
 
+mod impostors;
+
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -33,8 +35,12 @@ struct AttackedNode {
 
 /// A pool whose members exchange their state only when they have a reason.
 async fn start(name: &str, change: impl FnOnce(&mut Config)) -> AttackedNode {
+    start_at("127.0.0.1:0", name, change).await
+}
+
+async fn start_at(bind: &str, name: &str, change: impl FnOnce(&mut Config)) -> AttackedNode {
     let free = || {
-        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let tcp = TcpListener::bind(bind).unwrap();
         let address = tcp.local_addr().unwrap();
         UdpSocket::bind(address).ok().map(|udp| (udp, tcp, address))
     };
@@ -48,9 +54,13 @@ async fn start(name: &str, change: impl FnOnce(&mut Config)) -> AttackedNode {
 }
 
 async fn cluster<const N: usize>(names: [&str; N]) -> [AttackedNode; N] {
+    cluster_with(names, |_| {}).await
+}
+
+async fn cluster_with<const N: usize>(names: [&str; N], change: fn(&mut Config)) -> [AttackedNode; N] {
     let mut nodes = Vec::new();
     for name in names {
-        let node = start(name, |_| {}).await;
+        let node = start(name, change).await;
         if let Some(AttackedNode { address, .. }) = nodes.first() {
             assert_eq!(node.pool.join(&[*address]).await.joined, 1);
         }

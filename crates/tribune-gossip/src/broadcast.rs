@@ -26,10 +26,27 @@ pub(crate) enum BroadcastEffect {
     FetchFacts { key: MemberKey, from: MemberKey },
     /// Another member has facts about this node that claim to be as new as or newer than its own.
     RefuteFacts { version: GossipVersion },
+    /// Facts would change the role of a member, which has to confirm them.
+    DisputeFacts(Box<MemberFacts>),
     /// There is a new event.
     EventAdded,
     /// A failed member was forced to leave.
     ForceLeave { peer: GossipPeer, prune: bool },
+}
+
+/// Which changes of its facts a member has to confirm.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct GuardedFacts {
+    pub(crate) role_tags: &'static [&'static str],
+    pub(crate) departures: bool,
+}
+
+impl GuardedFacts {
+    fn are_changed(self, known: &MemberFacts, claimed: &MemberFacts) -> bool {
+        (&known.name, &known.datacenter) != (&claimed.name, &claimed.datacenter)
+            || self.role_tags.iter().any(|tag| known.tags.get(*tag) != claimed.tags.get(*tag))
+            || (self.departures && claimed.leaving && !known.leaving)
+    }
 }
 
 /// Everything broadcast that is known here.
@@ -37,6 +54,7 @@ pub(crate) enum BroadcastEffect {
 pub(crate) struct BroadcastStore {
     own_facts: Arc<MemberFacts>,
     own_key: MemberKey,
+    pub(crate) guarded: GuardedFacts,
     facts: BTreeMap<MemberKey, Arc<MemberFacts>>,
     /// Versions that were announced and not fetched yet.
     announced_versions: BTreeMap<MemberKey, GossipVersion>,
@@ -55,6 +73,7 @@ impl BroadcastStore {
         Self {
             own_key: own.key(),
             own_facts: Arc::new(own),
+            guarded: GuardedFacts::default(),
             facts: BTreeMap::new(),
             announced_versions: BTreeMap::new(),
             force_left: BTreeMap::new(),
@@ -113,8 +132,20 @@ impl BroadcastStore {
         self.force_left.retain(|key, _| known(*key));
     }
 
-    /// Takes facts, wherever they come from. Returns whether they are new.
+    /// Takes facts, wherever they come from, unless their member has to confirm them. Returns whether they are new.
     pub(crate) fn take_facts(&mut self, facts: MemberFacts) -> bool {
+        let older = self.facts.get(&facts.key()).filter(|known| known.version < facts.version);
+        if !older.is_some_and(|known| self.guarded.are_changed(known, &facts)) {
+            return self.take_confirmed_facts(facts);
+        }
+        if facts.version <= self.horizon && facts.check_size().is_ok() {
+            self.effects.push(BroadcastEffect::DisputeFacts(Box::new(facts)));
+        }
+        false
+    }
+
+    /// Takes facts that need no confirmation. Returns whether they are new.
+    pub(crate) fn take_confirmed_facts(&mut self, facts: MemberFacts) -> bool {
         let key = facts.key();
         if facts.version > self.horizon {
             return false;

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tribune_core::DatacenterName;
 
 use crate::keyring::Keyring;
 use crate::pool::GossipPool;
+use crate::rotation::KeyringServers;
 
 /// See [`Config::reconnect_timeout`].
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
@@ -36,6 +38,8 @@ pub struct Config {
     pub keyring: Option<Keyring>,
     /// Where the keys are kept when they change; nowhere by default (`disable_keyring_file`).
     pub keyring_file: Option<PathBuf>,
+    /// The servers that must confirm each operation on the keyring. Without them, the default, every member may change it.
+    pub keyring_servers: Option<Arc<dyn KeyringServers>>,
     /// Where addresses of members and the clock of user events are kept; nowhere by default.
     pub state_file: Option<PathBuf>,
     /// Whether the members in the state file are joined at the start although this node had left
@@ -48,6 +52,12 @@ pub struct Config {
     /// Whether this node probes all members when several fail together. For the few nodes that act on failures.
     /// Default: false.
     pub sweeps: bool,
+    /// Whether this node probes a member before it believes that the member has failed or is leaving. For the few nodes
+    /// that act on departures. Default: false.
+    pub confirms_departures: bool,
+    /// The tags that make up the role of a member. While a member answers, they change only when it says so itself.
+    /// Default: none.
+    pub role_tags: &'static [&'static str],
     /// The generation of this node; it must be higher than before the last restart. Default: milliseconds since 1970.
     pub generation: u64,
     /// The seed of the random numbers. Random by default; a simulation sets it.
@@ -73,11 +83,14 @@ impl Config {
             timing: GossipTiming::lan(),
             keyring: None,
             keyring_file: None,
+            keyring_servers: None,
             state_file: None,
             rejoin_after_leave: false,
             reconnect_timeout: RECONNECT_TIMEOUT,
             left_timeout: Duration::from_secs(24 * 3600),
             sweeps: false,
+            confirms_departures: false,
+            role_tags: &[],
             generation: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX / 2),
             seed: rand::random(),
         }

@@ -13,6 +13,7 @@
 
 mod admission;
 mod commands;
+mod disputes;
 mod exchanges;
 mod maintenance;
 mod packets;
@@ -39,7 +40,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 use tribune_core::LogThrottle;
 
-use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, FACTS_BYTES_IN_PACKET};
+use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, FACTS_BYTES_IN_PACKET, GuardedFacts};
 use crate::config::{Config, GossipTiming};
 use crate::lifeguard::{Awareness, IsolationDetector};
 use crate::member::{GossipPeer, MemberFacts, MemberKey};
@@ -50,6 +51,7 @@ use crate::timer_queue::{TimedTask, TimerQueue};
 use crate::transport::MemberAddress;
 use crate::version::{GossipVersion, VersionHorizon};
 use crate::wire::{GossipBroadcast, encode_message};
+use disputes::DisputeQueue;
 use exchanges::CompletedExchange;
 use packets::decode_header;
 pub(crate) use push_pull::CHANGES_PER_REQUEST_MAX;
@@ -127,6 +129,7 @@ pub(crate) struct GossipEngine {
     lifeguard: LifeguardState,
     sweep: FailureSweep,
     refutation: Refutation,
+    disputes: DisputeQueue,
     /// Versions beyond it are not accepted.
     horizon: VersionHorizon,
     /// Members of which only the identity is known: those of the last count, and those added by packets since.
@@ -169,7 +172,9 @@ impl GossipEngine {
         let own = GossipPeer { key: facts.key(), address: config.address, generation: facts.version };
         let horizon = VersionHorizon::new(config.generation, now);
         let clock = state_file.as_ref().map_or(0, StateFile::event_clock);
-        let broadcasts = Arc::new(Mutex::new(BroadcastStore::new(facts, clock, horizon.at(now))));
+        let mut broadcasts = BroadcastStore::new(facts, clock, horizon.at(now));
+        broadcasts.guarded = GuardedFacts { role_tags: config.role_tags, departures: config.confirms_departures };
+        let broadcasts = Arc::new(Mutex::new(broadcasts));
         let mut rng = StdRng::seed_from_u64(config.seed);
         let protocol_rng = StdRng::from_rng(&mut rng);
         let timing = config.timing.clone();
@@ -191,6 +196,7 @@ impl GossipEngine {
             lifeguard: LifeguardState::new(now),
             sweep: FailureSweep::new(config.sweeps),
             refutation: Refutation::default(),
+            disputes: DisputeQueue::default(),
             horizon,
             without_facts: 0,
             leaving: LeaveProgress { waiting: Vec::new(), begun: false, done: false },
@@ -401,6 +407,7 @@ impl GossipEngine {
         for effect in effects {
             self.apply_broadcast_effect(effect, now);
         }
+        self.start_disputes(now);
         self.drain_protocol(now);
         if self.dirty && now >= self.published + PUBLISH_PAUSE {
             self.publish_members(now);
@@ -412,6 +419,7 @@ impl GossipEngine {
             BroadcastEffect::FactsChanged(_) => self.dirty = true,
             BroadcastEffect::FetchFacts { key, from } => self.fetch_facts_from(from, vec![key]),
             BroadcastEffect::RefuteFacts { version } => self.refute_facts(version),
+            BroadcastEffect::DisputeFacts(facts) => self.dispute_facts(*facts),
             BroadcastEffect::EventAdded => {
                 let list = self.broadcasts.lock().event_log().shown_events();
                 self.shared.events.store(Arc::new(list));

@@ -42,5 +42,5 @@ pub use event::{UserEvent, UserEventError};
 pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};
 pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_wan_pool};
-pub use rotation::{KeyringError, KeyringReport};
+pub use rotation::{KeyringError, KeyringReport, KeyringServers};
 pub use transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress, PACKET_BYTES_MAX};

@@ -119,7 +119,8 @@ impl std::fmt::Debug for MemberKey {
     }
 }
 
-/// The identity of a member in the protocol. A later generation of the same key replaces an earlier one.
+/// The identity of a member in the protocol. A later generation of the same key replaces an earlier one; at another
+/// address only once the earlier one does not answer (see `engine/disputes.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GossipPeer {
     pub(crate) key: MemberKey,
@@ -127,6 +128,13 @@ pub(crate) struct GossipPeer {
     /// Milliseconds since 1970 at which the process started, and one more for each time that it had to rejoin because
     /// others had declared it failed.
     pub(crate) generation: GossipVersion,
+}
+
+impl GossipPeer {
+    /// Whether both are the same member at the same address, in whichever generation.
+    pub(crate) fn is_same_agent(self, other: Self) -> bool {
+        (self.key, self.address) == (other.key, other.address)
+    }
 }
 
 impl foca::Identity for GossipPeer {

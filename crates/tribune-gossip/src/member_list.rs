@@ -1,6 +1,7 @@
 //! The member list: the state of each member, since when it has it, and the part that is published. Pure.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -21,10 +22,18 @@ pub(crate) struct MemberEntry {
     /// It left, or was forced to leave.
     pub(crate) left: bool,
     pub(crate) since: Instant,
+    /// When this node first heard of it.
+    known_since: Instant,
     pub(crate) round_trip: Option<Duration>,
 }
 
 impl MemberEntry {
+    /// Orders members that claim one name; the least keeps it. A member chooses its generation itself, so that only
+    /// decides between members that became known together.
+    pub(crate) fn seniority(&self) -> (Instant, GossipVersion) {
+        (self.known_since, self.peer.generation)
+    }
+
     /// The status of the member; `leaving` is what its own facts say.
     pub(crate) fn status(&self, leaving: bool) -> MemberStatus {
         match (self.active, self.left || leaving) {
@@ -58,9 +67,20 @@ pub(crate) struct VisibleMembers {
 pub(crate) struct MemberList {
     entries: BTreeMap<MemberKey, MemberEntry>,
     active: usize,
+    /// See [`GossipPool::set_registered_addresses`](crate::GossipPool::set_registered_addresses).
+    registered_addresses: BTreeMap<FoldedName, IpAddr>,
 }
 
 impl MemberList {
+    /// Returns whether that changed something.
+    pub(crate) fn set_registered_addresses(&mut self, addresses: BTreeMap<FoldedName, IpAddr>) -> bool {
+        std::mem::replace(&mut self.registered_addresses, addresses) != self.registered_addresses
+    }
+
+    pub(crate) fn is_registered_at(&self, name: &str, address: SocketAddr) -> bool {
+        self.registered_addresses.get(&FoldedName::new(name)) == Some(&address.ip())
+    }
+
     pub(crate) fn get(&self, key: MemberKey) -> Option<&MemberEntry> {
         self.entries.get(&key)
     }
@@ -83,7 +103,8 @@ impl MemberList {
         let before = self.entries.get(&peer.key).cloned();
         let since = before.as_ref().filter(|it| it.active).map_or(now, |it| it.since);
         let round_trip = before.as_ref().and_then(|it| it.round_trip);
-        self.insert_entry(MemberEntry { peer, active: true, left: false, since, round_trip });
+        let known_since = before.as_ref().map_or(now, |it| it.known_since);
+        self.insert_entry(MemberEntry { peer, active: true, left: false, since, known_since, round_trip });
         before
     }
 
@@ -95,8 +116,8 @@ impl MemberList {
     }
 
     /// Adds a member that was already gone when this node first heard of it.
-    pub(crate) fn add_departed(&mut self, peer: GossipPeer, left: bool, since: Instant) {
-        self.insert_entry(MemberEntry { peer, active: false, left, since, round_trip: None });
+    pub(crate) fn add_departed(&mut self, peer: GossipPeer, left: bool, since: Instant, now: Instant) {
+        self.insert_entry(MemberEntry { peer, active: false, left, since, known_since: now, round_trip: None });
     }
 
     /// A member has a new generation or address.
@@ -161,10 +182,10 @@ impl MemberList {
     }
 
     /// The list that is published. Members without known facts are not in it; of several with one name only the living
-    /// one, or the oldest of those, is. Servers of another cluster, brought here by an agent that joined both, are left
+    /// one, or the senior of those, is. Servers of another cluster, brought here by an agent that joined both, are left
     /// out: they must not be taken for ours.
     pub(crate) fn visible_members(&self, broadcasts: &BroadcastStore) -> VisibleMembers {
-        let mut by_name: BTreeMap<FoldedName, (GossipVersion, GossipMember)> = BTreeMap::new();
+        let mut by_name: BTreeMap<FoldedName, (&MemberEntry, GossipMember)> = BTreeMap::new();
         let mut shown = VisibleMembers::default();
         for entry in self.iter() {
             let Some(facts) = broadcasts.facts(entry.peer.key) else { continue };
@@ -172,13 +193,14 @@ impl MemberList {
                 shown.other_clusters.extend(entry.active.then(|| build_member(entry, facts)));
                 continue;
             }
-            let candidate = (entry.peer.generation, build_member(entry, facts));
+            let candidate = (entry, build_member(entry, facts));
             let name = FoldedName::new(&facts.name);
             let Some(holder) = by_name.remove(&name) else {
                 by_name.insert(name, candidate);
                 continue;
             };
-            let (first, hidden) = if precedes(&candidate, &holder) { (candidate, holder) } else { (holder, candidate) };
+            let (first, hidden) =
+                if self.precedes(&candidate, &holder) { (candidate, holder) } else { (holder, candidate) };
             if is_present(&hidden.1) && hidden.1.address != first.1.address {
                 shown.conflicts.push(NameConflict { shown: first.1.clone(), hidden: hidden.1 });
             }
@@ -186,6 +208,19 @@ impl MemberList {
         }
         shown.members = by_name.into_values().map(|(_, member)| member).collect();
         shown
+    }
+
+    /// Which of two members of one name is published: the living one; of two living the one at the registered address,
+    /// else the senior; of two gone the younger.
+    fn precedes(&self, one: &(&MemberEntry, GossipMember), two: &(&MemberEntry, GossipMember)) -> bool {
+        let rank = |(entry, member): &(&MemberEntry, GossipMember)| {
+            (!self.is_registered_at(&member.name, member.address), entry.seniority())
+        };
+        match (is_present(&one.1), is_present(&two.1)) {
+            (true, true) => rank(one) < rank(two),
+            (false, false) => one.0.peer.generation > two.0.peer.generation,
+            (one, _) => one,
+        }
     }
 
     fn insert_entry(&mut self, entry: MemberEntry) {
@@ -198,17 +233,6 @@ impl MemberList {
 
 fn is_present(member: &GossipMember) -> bool {
     matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
-}
-
-/// Which of two members of one name is published: the living one, of two living the older, of two gone the younger. At
-/// one address only one can live, the younger: an agent came back with a new id, and the old one has not been missed yet.
-fn precedes(one: &(GossipVersion, GossipMember), two: &(GossipVersion, GossipMember)) -> bool {
-    match (is_present(&one.1), is_present(&two.1)) {
-        (true, true) if one.1.address == two.1.address => one.0 > two.0,
-        (true, true) => one.0 < two.0,
-        (false, false) => one.0 > two.0,
-        (one, _) => one,
-    }
 }
 
 fn build_member(entry: &MemberEntry, facts: &MemberFacts) -> GossipMember {
@@ -226,8 +250,6 @@ fn build_member(entry: &MemberEntry, facts: &MemberFacts) -> GossipMember {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
     use tribune_core::DatacenterName;
 
     use super::*;
@@ -311,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_came_back_with_a_new_id_does_not_conflict_with_itself() {
+    fn a_namesake_at_the_same_address_is_no_conflict_and_waits_for_the_failure() {
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (id, generation) in [("9", 1), ("2", 2)] {
@@ -320,7 +342,21 @@ mod tests {
             member_list.mark_up(GossipPeer { address, ..peer("web", id, generation) }, Instant::now());
         }
         let shown = member_list.visible_members(&broadcasts);
-        assert_eq!((shown.members[0].id.as_str(), shown.conflicts), ("2", vec![]));
+        assert_eq!((shown.members[0].id.as_str(), shown.conflicts), ("9", vec![]));
+    }
+
+    #[test]
+    fn a_namesake_wins_by_the_registered_address_and_not_by_its_generation() {
+        let (mut broadcasts, now) = (BroadcastStore::new(facts("me", "0"), 0, HORIZON), Instant::now());
+        let mut member_list = MemberList::default();
+        let later = GossipPeer { address: SocketAddr::from(([10, 0, 0, 2], 1)), ..peer("web", "2", 1) };
+        member_list.mark_up(peer("web", "1", 9), now);
+        member_list.mark_up(later, now + Duration::from_secs(1));
+        broadcasts.take_facts(facts("web", "1"));
+        broadcasts.take_facts(facts("web", "2"));
+        assert_eq!(statuses(&member_list, &broadcasts), ["web 1 alive"]);
+        member_list.set_registered_addresses([(FoldedName::new("web"), later.address.ip())].into());
+        assert_eq!(statuses(&member_list, &broadcasts), ["web 2 alive"]);
     }
 
     #[test]

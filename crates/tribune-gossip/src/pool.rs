@@ -1,7 +1,7 @@
 //! The handle to a pool, how one is started, and who owns what runs.
 
-use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use tribune_core::{DatacenterName, LogThrottle};
+use tribune_core::{DatacenterName, FoldedName, LogThrottle};
 
 use crate::blocking::run_off_runtime;
 use crate::config::Config;
@@ -26,7 +26,7 @@ use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
 use crate::member::{GossipMember, MemberFacts, MemberStatus, Suspicions, check_name_and_id, check_tags};
 use crate::packet_sender::send_packets;
-use crate::rotation::KeyringChallenges;
+use crate::rotation::{KeyringChallenges, KeyringServers, SentKeyringOperation};
 use crate::state_file::StateFile;
 use crate::stream_client::StreamClient;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
@@ -90,6 +90,7 @@ pub(crate) enum EngineCommand {
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
     SetTag { name: String, value: Option<String>, reply: oneshot::Sender<Result<(), String>> },
+    SetRegisteredAddresses(BTreeMap<FoldedName, IpAddr>),
     FireEvent { event: UserEvent, reply: oneshot::Sender<Result<UserEvent, UserEventError>> },
 }
 
@@ -112,6 +113,12 @@ pub(crate) struct PoolShared {
     pub(crate) keyring_file: Option<PathBuf>,
     /// Held while the keyring is changed.
     pub(crate) keyring_change: tokio::sync::Mutex<()>,
+    pub(crate) keyring_servers: Option<Arc<dyn KeyringServers>>,
+    /// The operations whose outcome this node waits for.
+    pub(crate) sent_keyring_operations: Mutex<Vec<SentKeyringOperation>>,
+    /// Held while servers are asked for newer keys.
+    pub(crate) keyring_catch_up: tokio::sync::Mutex<()>,
+    pub(crate) keyring_throttle: Mutex<LogThrottle<Instant>>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
@@ -203,6 +210,10 @@ async fn start_pool(
         challenges: Mutex::default(),
         keyring_file: config.keyring_file.clone(),
         keyring_change: tokio::sync::Mutex::new(()),
+        keyring_servers: config.keyring_servers.clone(),
+        sent_keyring_operations: Mutex::default(),
+        keyring_catch_up: tokio::sync::Mutex::new(()),
+        keyring_throttle: Mutex::new(LogThrottle::per_minute(1)),
         refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
     });
     let state = open_state_file(&config).await;
@@ -301,6 +312,12 @@ impl GossipPool {
         let (reply, answer) = oneshot::channel();
         let _ = self.shared.commands.send(EngineCommand::SetTag { name: name.to_owned(), value, reply }).await;
         answer.await.unwrap_or(Ok(())).map_err(Error::Config)
+    }
+
+    /// Sets the addresses that names are known to have from a better source than gossip. An agent at such an address
+    /// gets its name back from one that took it meanwhile.
+    pub async fn set_registered_addresses(&self, addresses: BTreeMap<FoldedName, IpAddr>) {
+        let _ = self.shared.commands.send(EngineCommand::SetRegisteredAddresses(addresses)).await;
     }
 
     /// Fires an event to all members. Returns it as it was fired, with its Lamport time.

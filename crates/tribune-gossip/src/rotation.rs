@@ -3,7 +3,10 @@
 //!
 //! A member that is away during a rotation gets the new keys when it comes back, as long as its old key is still in the
 //! keyrings. An operation needs a challenge from the member that carries it out, which is valid once and for a short
-//! time: a replayed request changes no keyring.
+//! time: a replayed request changes no keyring. With TLS it also needs the confirmation of a server (see
+//! `rotation/confirmation.rs`).
+
+mod confirmation;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +21,9 @@ use crate::member::{GossipMember, MemberStatus};
 use crate::pool::{GossipPool, PoolShared};
 use crate::transport::MemberAddress;
 use crate::wire::{GossipAnswer, GossipKeyringOperation, GossipRequest, KeyringState};
+use confirmation::ConfirmableOperation;
+pub use confirmation::KeyringServers;
+pub(crate) use confirmation::SentKeyringOperation;
 
 /// Most unused challenges.
 const CHALLENGES_MAX: usize = 64;
@@ -211,6 +217,8 @@ impl GossipPool {
         else {
             return Err("no challenge was given".into());
         };
+        let sent = SentKeyringOperation { member: member.name.clone(), challenge, operation: operation.clone() };
+        let _confirmable = ConfirmableOperation::new(&self.shared, sent);
         match client.send_request(&to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
             GossipAnswer::Keyring(state) => state,
             _ => Err("the answer is to another question".into()),
@@ -239,6 +247,9 @@ impl GossipPool {
         }
         if !self.shared.challenges.lock().redeem(challenge, Instant::now()) {
             return GossipAnswer::Refused("the challenge was used or is too old".into());
+        }
+        if let Err(reason) = self.shared.confirm_keyring_operation(challenge, &operation).await {
+            return GossipAnswer::Refused(reason);
         }
         GossipAnswer::Keyring(self.shared.change_keyring(operation).await)
     }
@@ -271,7 +282,7 @@ impl PoolShared {
     }
 
     /// The others have rotated their keys while this node was away: it takes the new ones, with the same primary key.
-    pub(crate) async fn adopt_keyring(&self, keys: &[String]) {
+    async fn adopt_keyring(&self, keys: &[String]) {
         let _turn = self.keyring_change.lock().await;
         let (Some(keyring), Some(primary)) = (self.stream_client.crypto.keyring(), keys.first()) else {
             return;

@@ -111,7 +111,8 @@ pub(crate) struct PushPullAnswer {
     /// Keys of events that only the request had.
     #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
     pub(crate) events_wanted: Vec<u64>,
-    /// The keyring, when the request was encrypted with a key that is no longer the primary one.
+    /// The keyring, when the request was encrypted with a key that is no longer the primary one; empty where it
+    /// has to be fetched from a server.
     pub(crate) keyring: Option<Vec<String>>,
 }
 

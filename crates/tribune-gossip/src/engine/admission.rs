@@ -2,15 +2,21 @@
 //!
 //! All members named in packets and exchanges pass here. A generation that no honest node can have reached is refused,
 //! and so are new members when the pool is full. Naming members in packets costs the sender nothing, so only few are
-//! admitted in this way until more than their address is known.
+//! admitted in this way until more than their address is known. What contradicts a known member is held back until
+//! that member has been probed (see `disputes.rs`).
 
-use foca::Member;
+use std::collections::BTreeMap;
+
+use foca::{Member, State};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use super::{GossipEngine, SwimProtocol};
+use super::GossipEngine;
+use super::suspicion::Suspicion;
+use crate::broadcast::BroadcastStore;
 use crate::member::{GossipPeer, MemberKey};
-use crate::member_list::MemberList;
+use crate::member_list::{MemberEntry, MemberList};
 use crate::version::GossipVersion;
 use crate::wire::MEMBERS_MAX;
 
@@ -22,57 +28,103 @@ const WITHOUT_FACTS_MAX: usize = 1024;
 pub(super) struct MemberFilter<'a> {
     own: MemberKey,
     member_list: &'a MemberList,
+    broadcasts: &'a Mutex<BroadcastStore>,
+    suspects: &'a BTreeMap<MemberKey, Suspicion>,
     horizon: GossipVersion,
     /// How many new members are still admitted.
     room_left: usize,
     pub(super) admitted: usize,
     pub(super) refused: usize,
+    /// Changes that were held back.
+    pub(super) disputed: Vec<Member<GossipPeer>>,
 }
 
-impl<'a> MemberFilter<'a> {
-    fn new(protocol: &SwimProtocol, member_list: &'a MemberList, horizon: GossipVersion) -> Self {
-        // The protocol also remembers members that the member list has removed.
-        let known = protocol.iter_membership_state().len().max(member_list.len());
-        let room = MEMBERS_MAX.saturating_sub(known);
-        Self { own: protocol.identity().key, member_list, horizon, room_left: room, admitted: 0, refused: 0 }
-    }
-
-    pub(super) fn admits_peer(&mut self, peer: GossipPeer) -> bool {
+impl MemberFilter<'_> {
+    pub(super) fn admits(&mut self, change: &Member<GossipPeer>) -> bool {
+        let peer = change.id();
         if peer.generation > self.horizon {
             self.refused += 1;
             return false;
         }
-        if peer.key == self.own || self.member_list.get(peer.key).is_some() {
+        if peer.key == self.own {
             return true;
+        }
+        if let Some(known) = self.member_list.get(peer.key) {
+            let is_disputed = self.contradicts(known, change);
+            self.disputed.extend(is_disputed.then(|| change.clone()));
+            return !is_disputed;
         }
         let admitted = self.admitted < self.room_left;
         self.admitted += usize::from(admitted);
         self.refused += usize::from(!admitted);
         admitted
     }
+
+    /// Whether a change gives a member another address, or declares it gone although nothing here suggests that. A member
+    /// that is listed as failed keeps its address too, because its failure may have been forged.
+    fn contradicts(&self, known: &MemberEntry, change: &Member<GossipPeer>) -> bool {
+        let peer = *change.id();
+        let is_unexpected_departure = || {
+            let broadcasts = self.broadcasts.lock();
+            let stays = broadcasts.facts(peer.key).is_some_and(|facts| !facts.leaving);
+            broadcasts.guarded.departures && stays && !self.suspects.contains_key(&peer.key)
+        };
+        // The protocol ignores earlier generations.
+        peer.generation >= known.peer.generation
+            && (peer.address != known.peer.address
+                || (known.active && change.state() == State::Down && is_unexpected_departure()))
+    }
 }
 
 impl GossipEngine {
+    fn member_filter(&self, now: Instant) -> MemberFilter<'_> {
+        // The protocol also remembers members that the member list has removed.
+        let known = self.foca.iter_membership_state().len().max(self.member_list.len());
+        MemberFilter {
+            own: self.own_peer().key,
+            member_list: &self.member_list,
+            broadcasts: &self.broadcasts,
+            suspects: &self.lifeguard.suspects,
+            horizon: self.horizon.at(now),
+            room_left: MEMBERS_MAX.saturating_sub(known),
+            admitted: 0,
+            refused: 0,
+            disputed: Vec::new(),
+        }
+    }
+
     /// The filter for the members named in a packet.
     pub(super) fn packet_filter(&self, now: Instant) -> MemberFilter<'_> {
-        let filter = MemberFilter::new(&self.foca, &self.member_list, self.horizon.at(now));
+        let filter = self.member_filter(now);
         MemberFilter { room_left: filter.room_left.min(WITHOUT_FACTS_MAX.saturating_sub(self.without_facts)), ..filter }
     }
 
-    /// Passes changes to the protocol.
+    /// Passes the changes that the filter admits to the protocol.
     pub(super) fn apply_changes(
         &mut self,
         members: impl IntoIterator<Item = Member<GossipPeer>>,
         spread: bool,
         now: Instant,
     ) {
-        let mut filter = MemberFilter::new(&self.foca, &self.member_list, self.horizon.at(now));
-        let admitted = members.into_iter().filter(|member| filter.admits_peer(*member.id()));
-        if let Err(error) = self.foca.apply_many(admitted, spread, &mut self.runtime) {
+        let mut filter = self.member_filter(now);
+        let admitted = members.into_iter().filter(|member| filter.admits(member)).collect();
+        let MemberFilter { refused, disputed, .. } = filter;
+        self.pass_to_protocol(admitted, spread, now);
+        self.report_refused_members(refused, now);
+        self.dispute_states(disputed, now);
+    }
+
+    /// Passes a change of a known member to the protocol after this node has checked it.
+    pub(super) fn apply_confirmed_change(&mut self, change: Member<GossipPeer>, now: Instant) {
+        if change.id().generation <= self.horizon.at(now) {
+            self.pass_to_protocol(vec![change], true, now);
+        }
+    }
+
+    fn pass_to_protocol(&mut self, changes: Vec<Member<GossipPeer>>, spread: bool, now: Instant) {
+        if let Err(error) = self.foca.apply_many(changes.into_iter(), spread, &mut self.runtime) {
             debug!(%error, "changes not applied");
         }
-        let refused = filter.refused;
-        self.report_refused_members(refused, now);
         self.drain_protocol(now);
     }
 

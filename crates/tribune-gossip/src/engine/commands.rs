@@ -43,6 +43,9 @@ impl GossipEngine {
             EngineCommand::SetTag { name, value, reply } => {
                 let _ = reply.send(self.set_tag(name, value));
             }
+            EngineCommand::SetRegisteredAddresses(addresses) => {
+                self.dirty |= self.member_list.set_registered_addresses(addresses);
+            }
             EngineCommand::FireEvent { event, reply } => {
                 let _ = reply.send(self.fire_event(event));
             }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::GossipEngine;
+use super::disputes::OpenDispute;
 use super::requests::PendingPushPull;
 use crate::member::{GossipPeer, MemberKey};
 use crate::pool::PushPullOutcome;
@@ -45,6 +46,8 @@ pub(super) enum PendingExchange {
     Sweep { peer: GossipPeer },
     /// Probe of the member that holds the name or id with which another agent wants to join.
     ProbeHolder { holder: GossipPeer, held: Box<PendingPushPull>, last: bool },
+    /// Request to a member whose address, role or life is disputed.
+    Dispute(Box<OpenDispute>),
     /// Request for missing facts.
     FetchFacts,
     /// Facts and events that the other side lacks.
@@ -98,9 +101,10 @@ impl GossipEngine {
             }
             PendingExchange::Sweep { peer } => self.finish_sweep_probe(peer, expect_pong(answer).is_ok(), now),
             PendingExchange::ProbeHolder { holder, held, last } => {
-                let lives = expect_pong(answer).is_ok_and(|peer| peer == holder);
+                let lives = expect_pong(answer).is_ok_and(|peer| peer.is_same_agent(holder));
                 self.finish_holder_probe((holder, last), lives, *held, now);
             }
+            PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, answer.ok(), now),
             PendingExchange::FetchFacts => {
                 self.fetching = false;
                 if let Ok(GossipAnswer::Facts { facts }) = answer {

@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 
 use bytes::Buf;
-use foca::{Codec, Header, Message, PostcardCodec};
+use foca::{Codec, Header, Member, Message, PostcardCodec, State};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::GossipEngine;
+use super::admission::MemberFilter;
 use crate::member::GossipPeer;
 use crate::version::GossipVersion;
 
@@ -80,20 +81,21 @@ impl GossipEngine {
         let own = self.own_peer();
         let start = packet.len() - rest.len();
         let mut filter = self.packet_filter(now);
-        let sender_admitted = filter.admits_peer(header.src);
+        let sender_admitted = filter.admits(&Member::new(header.src, header.src_incarnation, State::Alive));
         let speaks_of_others = sender_admitted && rest.len() >= 2 && header.message != Message::Broadcast;
         let count = if speaks_of_others { rest.get_u16() } else { 0 };
         let mut kept: Vec<&[u8]> = Vec::new();
         let mut own_generation = None;
         for _ in 0..count {
             let before = rest;
-            let Some(peer) = next_member(&mut rest) else {
+            let Some(member) = next_member(&mut rest) else {
                 self.count_unreadable();
                 return None;
             };
-            if !filter.admits_peer(peer) {
+            if !filter.admits(&member) {
                 continue;
             }
+            let peer = member.id();
             if peer.key == own.key && peer.generation > own.generation {
                 // The protocol would only deny it; a refutation needs a generation above the one that is named.
                 own_generation = own_generation.max(Some(peer.generation));
@@ -101,7 +103,8 @@ impl GossipEngine {
             }
             kept.push(&before[..before.len() - rest.len()]);
         }
-        let (admitted, refused) = (filter.admitted, filter.refused);
+        let MemberFilter { admitted, refused, disputed, .. } = filter;
+        self.dispute_states(disputed, now);
         self.count_newcomers(admitted, refused, now);
         let packet = if kept.len() == usize::from(count) {
             Cow::Borrowed(packet)
@@ -120,9 +123,8 @@ struct FilteredPacket<'a> {
     own_generation: Option<GossipVersion>,
 }
 
-fn next_member(rest: &mut &[u8]) -> Option<GossipPeer> {
-    let member: foca::Member<GossipPeer> = PostcardCodec.decode_member(rest).ok()?;
-    Some(*member.id())
+fn next_member(rest: &mut &[u8]) -> Option<Member<GossipPeer>> {
+    PostcardCodec.decode_member(rest).ok()
 }
 
 /// The header of a packet (sender, receiver, kind of message) and the bytes behind it.

@@ -84,7 +84,7 @@ impl GossipEngine {
         self.lifeguard.isolation.record_contact(now);
         if let Some(keys) = keyring {
             let shared = self.shared.clone();
-            self.file_writes.spawn(async move { shared.adopt_keyring(&keys).await });
+            self.file_writes.spawn(async move { shared.catch_up_keyring(&keys).await });
         }
         self.mark_alive(from, facts, now);
         self.merge_facts(newer_facts);
@@ -232,7 +232,7 @@ impl GossipEngine {
         if away >= bound || pruned || self.member_list.len() >= MEMBERS_MAX {
             return None;
         }
-        self.member_list.add_departed(record.peer, left, now.checked_sub(away).unwrap_or(now));
+        self.member_list.add_departed(record.peer, left, now.checked_sub(away).unwrap_or(now), now);
         self.dirty = true;
         Some(Member::new(record.peer, record.incarnation, State::Down))
     }

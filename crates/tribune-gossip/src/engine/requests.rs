@@ -1,7 +1,7 @@
 //! The answers to requests of other members, and who may join.
 //!
 //! An agent that joins with the name or the id of a member is refused if that member is still alive: the member is
-//! probed, and when it does not answer, once more. One that is gone, or whose address the new agent has, is replaced.
+//! probed, and when it does not answer, once more. One that is gone is replaced.
 
 use foca::{Member, State};
 use tokio::sync::oneshot;
@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use tribune_core::FoldedName;
 
+use super::disputes::FINAL_PROBE_TIMEOUT_FACTOR;
 use super::exchanges::PendingExchange;
 use super::{CHANGES_PER_REQUEST_MAX, GossipEngine};
 use crate::member::{GossipPeer, MemberFacts, MemberKey};
@@ -18,10 +19,6 @@ use crate::wire::{FACTS_AT_ONCE, GossipAnswer, GossipRequest, PushPullAnswer, Pu
 /// Most bytes of facts in the answer to a full exchange, which must stay below
 /// [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) or nobody could join; the other side asks for the rest.
 const NEWER_FACTS_BYTES_MAX: usize = 6 << 20;
-
-/// The final probe of the member that holds a name or id may take this many times as long as the first. The new agent
-/// still gets its answer in time.
-const FINAL_PROBE_TIMEOUT_FACTOR: u32 = 3;
 
 /// A push-pull request that waits for its answer.
 pub(super) struct PendingPushPull {
@@ -123,7 +120,7 @@ impl GossipEngine {
             let reason = self.conflict_reason(holder, &held.request);
             self.refuse_join(held, reason, now);
         } else if last {
-            self.accept_push_pull(held, now);
+            self.replace_holder(holder, held, now);
         } else {
             self.probe_holder(holder, held, true, now);
         }
@@ -155,11 +152,15 @@ impl GossipEngine {
         if wants(broadcasts.own_facts()) {
             return JoinDecision::Refuse(conflict_text(broadcasts.own_facts(), own, request));
         }
-        let holders = self.member_list.iter().filter(|entry| entry.active);
-        let mut holders = holders.filter(|entry| broadcasts.facts(entry.peer.key).is_some_and(|it| wants(it)));
-        // No other agent can listen at the address of the new one.
-        match holders.find(|entry| entry.peer.address != from.address && entry.peer != *from) {
-            Some(holder) => JoinDecision::ProbeHolder(holder.peer),
+        let holders = self.member_list.iter().filter(|entry| entry.active && !entry.peer.is_same_agent(*from));
+        let holders = holders.filter(|entry| broadcasts.facts(entry.peer.key).is_some_and(|it| wants(it)));
+        // A member that was here first is not locked out by a namesake that somebody else has brought in.
+        let known = self.member_list.get(from.key).filter(|entry| entry.peer.address == from.address);
+        let holders = holders.filter(|entry| known.is_none_or(|known| entry.seniority() <= known.seniority()));
+        let holders: Vec<GossipPeer> = holders.map(|entry| entry.peer).collect();
+        drop(broadcasts);
+        match holders.into_iter().find(|holder| !self.has_better_address(*from, holder.key)) {
+            Some(holder) => JoinDecision::ProbeHolder(holder),
             None => JoinDecision::Accept,
         }
     }
@@ -181,7 +182,6 @@ impl GossipEngine {
             return;
         }
         let joins = request.purpose == PushPullPurpose::Join;
-        self.remove_replaced_members(&request.facts, request.from, now);
         self.mark_alive(request.from, request.facts.clone(), now);
         self.merge_records(&request.records, CHANGES_PER_REQUEST_MAX, true, now);
         let mut broadcasts = self.broadcasts.lock();
@@ -198,24 +198,23 @@ impl GossipEngine {
         let _ = reply.send(GossipAnswer::Sync(Box::new(answer)));
     }
 
-    /// Removes the members whose name or id a new agent has taken over.
-    fn remove_replaced_members(&mut self, facts: &MemberFacts, newcomer: GossipPeer, now: Instant) {
-        let broadcasts = self.broadcasts.lock();
-        let gone = self.member_list.iter().filter(|entry| {
-            entry.active
-                && entry.peer.key != newcomer.key
-                && entry.peer.key != self.own_peer().key
-                && broadcasts.facts(entry.peer.key).is_some_and(|holder| is_same_name_or_id(holder, facts))
-        });
-        let gone: Vec<GossipPeer> = gone.map(|entry| entry.peer).collect();
-        drop(broadcasts);
-        for peer in gone {
+    /// Replaces the member that did not answer, and only that one: another member may hold the new agent's name or id too.
+    fn replace_holder(&mut self, holder: GossipPeer, held: PendingPushPull, now: Instant) {
+        let newcomer = held.request.from;
+        let current = self.member_list.get(holder.key).map(|entry| entry.peer);
+        if let Some(gone) = current.filter(|current| current.is_same_agent(holder)) {
             if let Some(more) = self.throttles.lost.admit((), now) {
-                info!(member = %self.member_name(peer.key), old = %peer.address, new = %newcomer.address, more, "another agent takes the place of one that is gone");
+                info!(member = %self.member_name(gone.key), old = %gone.address, new = %newcomer.address, more, "another agent takes the place of one that is gone");
             }
-            self.apply_changes([Member::new(peer, 0, State::Down)], true, now);
-            self.remove_member(peer);
+            if gone.key == newcomer.key {
+                self.take_confirmed_facts(held.request.facts.clone());
+                self.apply_confirmed_change(Member::alive(newcomer), now);
+                return self.accept_push_pull(held, now);
+            }
+            self.apply_confirmed_change(Member::new(gone, 0, State::Down), now);
+            self.remove_member(gone);
         }
+        self.handle_push_pull(held, now);
     }
 
     /// The answer to a push-pull, after its state was merged.
@@ -263,13 +262,8 @@ impl GossipEngine {
             lamport: broadcasts.event_log().lamport_clock(),
             events: broadcasts.event_log().missing_events(&request.events),
             events_wanted: events_wanted.take(crate::event::EVENTS_MAX).collect(),
-            keyring: self.keyring_for(old_key),
+            keyring: self.shared.keys_for_outdated_member().filter(|_| old_key),
         }
-    }
-
-    fn keyring_for(&self, old_key: bool) -> Option<Vec<String>> {
-        let keyring = self.shared.stream_client.crypto.keyring().filter(|_| old_key)?;
-        Some(keyring.keys().map(str::to_owned).collect())
     }
 }
 

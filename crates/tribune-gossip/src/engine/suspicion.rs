@@ -115,7 +115,7 @@ impl GossipEngine {
             }
             Ok(_) | Err(_) if last && self.is_suspect(peer, incarnation) => {
                 debug!(address = %peer.address, "no answer over a stream either");
-                self.apply_changes([Member::new(peer, incarnation, State::Down)], true, now);
+                self.apply_confirmed_change(Member::new(peer, incarnation, State::Down), now);
                 // Should it still receive this, it learns of it and rejoins with a new generation.
                 let _ = self.foca.announce(peer, &mut self.runtime);
                 self.drain_protocol(now);

@@ -1,0 +1,218 @@
+//! Disputes: claims that contradict what is known of a member, which count only after the member has been probed.
+//!
+//! ```text
+//!  another address ─┐                               ┌─ no answer ─▶ the claim is applied
+//!  another role ────┼─▶ probe at the known address ─┤
+//!  it is gone ──────┘                               └─ answer ────▶ the claim is dropped, its own facts are taken
+//! ```
+//!
+//! Anybody with the gossip key can name any member with a higher generation or version. So these numbers only order
+//! what the member itself may have said. The filter in `admission.rs` and `BroadcastStore::take_facts` send everything
+//! else here, whichever message it arrived in.
+
+use std::collections::BTreeMap;
+
+use foca::{Member, State};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::GossipEngine;
+use super::exchanges::PendingExchange;
+use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::wire::{GossipAnswer, GossipRequest, MEMBERS_MAX};
+
+/// Most disputes that are settled at a time, which leaves exchanges for sweeps and the probes of suspects.
+const DISPUTE_PROBES_MAX: usize = 48;
+
+/// Probe intervals until a member that disproved a claim is probed for the next one, so that repeating a claim does not
+/// flood the member with probes.
+const DISPUTE_PAUSE_INTERVALS: u32 = 3;
+
+/// The final probe of a member that holds a name, id or address may take this many times as long as the first: the
+/// member may have been busy, and so may this node.
+pub(super) const FINAL_PROBE_TIMEOUT_FACTOR: u32 = 3;
+
+/// What others say about one member.
+#[derive(Debug, Default)]
+pub(super) struct MemberClaim {
+    state: Option<Member<GossipPeer>>,
+    facts: Option<MemberFacts>,
+}
+
+/// A claim whose member is being asked.
+pub(super) struct OpenDispute {
+    holder: GossipPeer,
+    claim: MemberClaim,
+    step: DisputeStep,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DisputeStep {
+    FirstProbe,
+    FinalProbe,
+    FetchFacts,
+}
+
+/// The claims that wait, one for each member.
+#[derive(Debug, Default)]
+pub(super) struct DisputeQueue {
+    waiting: BTreeMap<MemberKey, MemberClaim>,
+    /// Members that are being asked (`None`), or are not asked again before this time.
+    busy: BTreeMap<MemberKey, Option<Instant>>,
+    in_flight: usize,
+}
+
+impl DisputeQueue {
+    fn claim_mut(&mut self, key: MemberKey) -> Option<&mut MemberClaim> {
+        (self.waiting.len() < MEMBERS_MAX).then(|| self.waiting.entry(key).or_default())
+    }
+}
+
+impl GossipEngine {
+    /// Queues claims about the address or the departure of known members.
+    pub(super) fn dispute_states(&mut self, claims: Vec<Member<GossipPeer>>, now: Instant) {
+        for state in claims {
+            let peer = *state.id();
+            if self.has_better_address(peer, peer.key) {
+                self.apply_confirmed_change(state, now);
+            } else if let Some(claim) = self.disputes.claim_mut(peer.key)
+                && claim.state.as_ref().is_none_or(|older| older.id().generation <= peer.generation)
+            {
+                claim.state = Some(state);
+            }
+        }
+    }
+
+    /// Queues facts that change the role of a member.
+    pub(super) fn dispute_facts(&mut self, facts: MemberFacts) {
+        if self.member_list.get(facts.key()).is_none() {
+            return self.take_confirmed_facts(facts);
+        }
+        if let Some(claim) = self.disputes.claim_mut(facts.key())
+            && claim.facts.as_ref().is_none_or(|older| older.version <= facts.version)
+        {
+            claim.facts = Some(facts);
+        }
+    }
+
+    /// Whether `claimant` is at the address that is registered for the name of `holder`, and `holder` is not.
+    pub(super) fn has_better_address(&self, claimant: GossipPeer, holder: MemberKey) -> bool {
+        let broadcasts = self.broadcasts.lock();
+        let (Some(entry), Some(facts)) = (self.member_list.get(holder), broadcasts.facts(holder)) else { return false };
+        let is_registered = |peer: GossipPeer| self.member_list.is_registered_at(&facts.name, peer.address);
+        is_registered(claimant) && !is_registered(entry.peer)
+    }
+
+    /// Starts probes for the claims that wait.
+    pub(super) fn start_disputes(&mut self, now: Instant) {
+        let DisputeQueue { waiting, busy, in_flight } = &mut self.disputes;
+        if waiting.is_empty() && busy.is_empty() {
+            return;
+        }
+        busy.retain(|_, until| until.is_none_or(|until| until > now));
+        let due = waiting.keys().filter(|key| !busy.contains_key(key));
+        let due: Vec<MemberKey> = due.take(DISPUTE_PROBES_MAX.saturating_sub(*in_flight)).copied().collect();
+        for key in due {
+            if let (Some(claim), Some(entry)) = (self.disputes.waiting.remove(&key), self.member_list.get(key)) {
+                self.ask_holder(OpenDispute { holder: entry.peer, claim, step: DisputeStep::FirstProbe });
+            }
+        }
+    }
+
+    fn ask_holder(&mut self, dispute: OpenDispute) {
+        let (key, timeout) = (dispute.holder.key, self.timing.stream_timeout);
+        let probe = GossipRequest::Ping { target: key, suspected: None };
+        let (request, wait) = match dispute.step {
+            DisputeStep::FirstProbe => (probe, timeout),
+            DisputeStep::FinalProbe => (probe, timeout * FINAL_PROBE_TIMEOUT_FACTOR),
+            DisputeStep::FetchFacts => (GossipRequest::Fetch { keys: vec![key] }, timeout),
+        };
+        let to = self.member_address(dispute.holder);
+        match self.start_exchange(PendingExchange::Dispute(Box::new(dispute)), to, request, wait) {
+            Some(PendingExchange::Dispute(dispute)) => drop(self.disputes.waiting.entry(key).or_insert(dispute.claim)),
+            _ => {
+                self.disputes.busy.insert(key, None);
+                self.disputes.in_flight += 1;
+            }
+        }
+    }
+
+    /// Handles the answer of a member that a claim is about.
+    pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipAnswer>, now: Instant) {
+        let (holder, step) = (dispute.holder, dispute.step);
+        self.disputes.in_flight -= 1;
+        self.disputes.busy.remove(&holder.key);
+        let entry = self.member_list.get(holder.key).filter(|entry| entry.peer.address == holder.address);
+        let Some(is_active) = entry.map(|entry| entry.active) else { return self.resubmit_claim(dispute.claim, now) };
+        match answer {
+            Some(GossipAnswer::Pong { peer }) if peer.is_same_agent(holder) => match dispute.claim.facts {
+                Some(_) => self.ask_holder(OpenDispute { step: DisputeStep::FetchFacts, ..dispute }),
+                None => self.reject_claim(&dispute, now),
+            },
+            Some(GossipAnswer::Facts { facts }) if step == DisputeStep::FetchFacts => {
+                let own = facts.into_iter().find(|facts| facts.key() == holder.key);
+                let claimed = dispute.claim.facts.as_ref().map(|facts| facts.version);
+                if dispute.claim.state.is_some() || own.as_ref().map(|facts| facts.version) < claimed {
+                    self.reject_claim(&dispute, now);
+                }
+                own.into_iter().for_each(|facts| self.take_confirmed_facts(facts));
+            }
+            _ if step == DisputeStep::FetchFacts => self.resubmit_claim(dispute.claim, now),
+            _ if step == DisputeStep::FirstProbe && is_active && !dispute.is_about_failure() => {
+                self.ask_holder(OpenDispute { step: DisputeStep::FinalProbe, ..dispute });
+            }
+            _ => self.accept_claim(dispute, now),
+        }
+    }
+
+    fn accept_claim(&mut self, dispute: OpenDispute, now: Instant) {
+        let MemberClaim { state, facts } = dispute.claim;
+        facts.into_iter().for_each(|facts| self.take_confirmed_facts(facts));
+        state.into_iter().for_each(|state| self.apply_confirmed_change(state, now));
+        // Most claims that arrived meanwhile are copies of this one.
+        if let Some(later) = self.disputes.waiting.remove(&dispute.holder.key) {
+            self.resubmit_claim(later, now);
+        }
+    }
+
+    /// Judges a claim again, by what is known now.
+    fn resubmit_claim(&mut self, claim: MemberClaim, now: Instant) {
+        self.merge_facts(claim.facts.into_iter().collect());
+        self.apply_changes(claim.state, true, now);
+    }
+
+    fn reject_claim(&mut self, dispute: &OpenDispute, now: Instant) {
+        let holder = dispute.holder;
+        self.disputes.busy.insert(holder.key, Some(now + self.timing.probe_interval * DISPUTE_PAUSE_INTERVALS));
+        // Honest members report failures that are none, too.
+        if dispute.is_about_failure() {
+            return;
+        }
+        metrics::counter!("serf.member.claims_rejected", "network" => self.shared.network).increment(1);
+        if let Some(more) = self.duplicate_throttle.admit((), now) {
+            let claimed = dispute.claim.state.as_ref().map_or(holder.address, |state| state.id().address);
+            warn!(
+                member = %self.member_name(holder.key), address = %holder.address, %claimed, more,
+                "ignored a claim to the address or role of a living member; stop the agent that uses its name and id, \
+                 and rotate the gossip key if that agent is not yours"
+            );
+        }
+    }
+
+    /// Takes facts that need no further confirmation, and broadcasts them if they are new.
+    pub(super) fn take_confirmed_facts(&mut self, facts: MemberFacts) {
+        if self.broadcasts.lock().take_confirmed_facts(facts.clone()) {
+            self.dirty = true;
+            self.broadcast_facts(&facts);
+        }
+    }
+}
+
+impl OpenDispute {
+    /// Whether the claim only says that the member has failed, which another member has probed for already.
+    fn is_about_failure(&self) -> bool {
+        let has_failed =
+            |state: &Member<GossipPeer>| state.state() == State::Down && state.id().is_same_agent(self.holder);
+        self.claim.facts.is_none() && self.claim.state.as_ref().is_some_and(has_failed)
+    }
+}

@@ -1,0 +1,144 @@
+//! Confirmation of keyring operations by a server whose certificate the member has verified.
+//!
+//! ```text
+//!  server ── operation, over gossip ──────────────────────▶ member
+//!  server ◀─ "did you send me this?", over TLS ──────────── member    carries it out only after a yes
+//! ```
+//!
+//! Every host has the gossip key, so a gossip message never changes or reveals a keyring by itself. A member that was
+//! away during a rotation gets the new keys from a server in the same way.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use crate::member::GossipMember;
+use crate::pool::{GossipPool, PoolShared};
+use crate::wire::{GossipKeyringOperation, decode_message, encode_message};
+
+/// How often a member asks for newer keys after one hint. One that has just started knows no server yet.
+const CATCH_UP_ATTEMPTS: usize = 5;
+
+/// Pause before each of these attempts.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(500);
+
+/// The servers of a datacenter, reached over connections on which they show their certificate.
+#[async_trait]
+pub trait KeyringServers: Debug + Send + Sync + 'static {
+    /// Sends a request to the servers among `members`, which pass it to [`GossipPool::answer_keyring_request`]. Returns
+    /// the first successful response, or the reason for a failure, within a few seconds.
+    async fn request(&self, members: &[GossipMember], request: Bytes) -> Result<Bytes, String>;
+}
+
+/// An operation that a server has sent to one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SentKeyringOperation {
+    pub(crate) member: String,
+    pub(crate) challenge: u128,
+    pub(crate) operation: GossipKeyringOperation,
+}
+
+/// A request of a member to the servers. It is encrypted like gossip, which shows that the member has a valid key.
+#[derive(Serialize, Deserialize)]
+enum KeyringServerRequest {
+    /// Succeeds on the server that has sent this operation and still waits for its outcome.
+    Confirm(SentKeyringOperation),
+    /// Returns the keyring if its primary key is none of these. A server that a rotation has not reached yet therefore
+    /// never takes a member back to an older key.
+    NewerKeys { known: Vec<String> },
+}
+
+/// Keeps an operation confirmable until it is dropped.
+pub(super) struct ConfirmableOperation<'a> {
+    shared: &'a PoolShared,
+    sent: SentKeyringOperation,
+}
+
+impl<'a> ConfirmableOperation<'a> {
+    pub(super) fn new(shared: &'a PoolShared, sent: SentKeyringOperation) -> Self {
+        shared.sent_keyring_operations.lock().push(sent.clone());
+        Self { shared, sent }
+    }
+}
+
+impl Drop for ConfirmableOperation<'_> {
+    fn drop(&mut self) {
+        self.shared.sent_keyring_operations.lock().retain(|other| *other != self.sent);
+    }
+}
+
+impl GossipPool {
+    /// Answers, on a server, what a member has sent through [`KeyringServers::request`]. The response may contain keys:
+    /// send it only over TLS.
+    pub fn answer_keyring_request(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
+        let keyring = self.shared.stream_client.crypto.keyring().ok_or("gossip is not encrypted on this server")?;
+        match decode_message(&self.open_proof(sealed)?).ok_or("the request cannot be read")? {
+            KeyringServerRequest::Confirm(sent) => {
+                let is_sent = self.shared.sent_keyring_operations.lock().contains(&sent);
+                if is_sent { Ok(Vec::new()) } else { Err("this server did not send the operation".to_owned()) }
+            }
+            KeyringServerRequest::NewerKeys { known } => match known.iter().any(|key| key == keyring.primary()) {
+                true => Err("this server has no newer primary key".to_owned()),
+                false => Ok(encode_message(&keyring.keys().collect::<Vec<_>>())),
+            },
+        }
+    }
+}
+
+impl PoolShared {
+    /// Fails unless a server confirms that it has sent this operation. Without TLS there is nothing to verify.
+    pub(super) async fn confirm_keyring_operation(
+        &self,
+        challenge: u128,
+        operation: &GossipKeyringOperation,
+    ) -> Result<(), String> {
+        let Some(servers) = &self.keyring_servers else { return Ok(()) };
+        let sent = SentKeyringOperation { member: self.name.clone(), challenge, operation: operation.clone() };
+        let Err(reason) = self.ask_servers(&**servers, &KeyringServerRequest::Confirm(sent)).await else {
+            return Ok(());
+        };
+        metrics::counter!("serf.keyring.refused", "network" => self.network).increment(1);
+        let admitted = self.keyring_throttle.lock().admit((), Instant::now());
+        if let Some(more) = admitted {
+            warn!(%reason, more, "refused a keyring operation that no server with a valid certificate confirmed");
+        }
+        Err(format!(
+            "no server with a valid certificate confirmed the operation; upgrade all servers, and check that this agent \
+             reaches their server port: {reason}"
+        ))
+    }
+
+    /// The keys for a member whose push-pull was encrypted with an old key. Where servers are verified the list is
+    /// empty: a hint to ask them.
+    pub(crate) fn keys_for_outdated_member(&self) -> Option<Vec<String>> {
+        let keyring = self.stream_client.crypto.keyring()?;
+        Some(keyring.keys().filter(|_| self.keyring_servers.is_none()).map(str::to_owned).collect())
+    }
+
+    /// Another member says that the keys were rotated. Its own keys count only where servers cannot be verified.
+    pub(crate) async fn catch_up_keyring(&self, offered: &[String]) {
+        let Some(servers) = &self.keyring_servers else { return self.adopt_keyring(offered).await };
+        let Ok(_only_one) = self.keyring_catch_up.try_lock() else { return };
+        for _ in 0..CATCH_UP_ATTEMPTS {
+            sleep(CATCH_UP_PAUSE).await;
+            let Some(keyring) = self.stream_client.crypto.keyring() else { return };
+            let request = KeyringServerRequest::NewerKeys { known: keyring.keys().map(str::to_owned).collect() };
+            match self.ask_servers(&**servers, &request).await {
+                Ok(keys) => return self.adopt_keyring(&decode_message::<Vec<String>>(&keys).unwrap_or_default()).await,
+                Err(reason) => debug!(%reason, "no server returned newer gossip keys"),
+            }
+        }
+    }
+
+    async fn ask_servers(&self, servers: &dyn KeyringServers, request: &KeyringServerRequest) -> Result<Bytes, String> {
+        let sealed = self.stream_client.crypto.seal_proof(&encode_message(request));
+        let members = self.members.load_full();
+        let answer = self.stop.run_until_cancelled(servers.request(&members, sealed)).await;
+        answer.unwrap_or_else(|| Err("this agent is stopping".to_owned()))
+    }
+}
