@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use smol_str::SmolStr;
-use tribune_core::check::truncate_output;
+use tribune_core::check::{ReservedCheck, truncate_output};
 use tribune_core::duration::GoDuration;
 use tribune_core::{
     Check, CheckDefinition as Probe, CheckId, CheckKind, CheckSpec, Command, Deregistration, DeregistrationTarget,
@@ -141,6 +141,7 @@ fn service_checks(
 
 fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId>) -> Result<CheckSpec, ApiError> {
     let id = CheckId::new(&id).map_err(|why| invalid_name("check ID", &id, why))?;
+    validate_check_owner(id.as_str(), service.as_ref())?;
     let spec = CheckSpec {
         notes: shared_text(&body.notes),
         service_id: service,
@@ -156,6 +157,15 @@ fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId
     };
     spec.kind().map_err(|why| ApiError::bad_request(format!("Invalid check: {why}")))?;
     Ok(spec)
+}
+
+/// Rejects a check of a service whose id is reserved for a check of the node.
+fn validate_check_owner(id: &str, service: Option<&InstanceId>) -> Result<(), ApiError> {
+    if service.is_some() && ReservedCheck::of(id) == Some(ReservedCheck::Node) {
+        let text = format!("Invalid check: the ID {id:?} is reserved for a check of the node; choose another ID");
+        return Err(ApiError::bad_request(text));
+    }
+    Ok(())
 }
 
 impl TryFrom<catalog::RegistrationBody> for Command {
@@ -249,6 +259,7 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
         "" => None,
         id => Some(InstanceId::new(id).map_err(|why| invalid_name("service ID", id, why))?),
     };
+    validate_check_owner(id, service_id.as_ref())?;
     let status = match body.status.as_str() {
         "" => HealthStatus::Critical,
         text => parse_check_status(text)?,

@@ -11,6 +11,7 @@
 
 mod machine;
 mod output;
+mod reserved;
 mod spec;
 
 /// Marks requests that health checks make. Whoever may register a check chooses where it goes and what it says, so no
@@ -19,6 +20,7 @@ pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
 pub use machine::{CheckChange, CheckEvent, CheckMachine, ProbeObservation};
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};
+pub use reserved::ReservedCheck;
 pub use spec::{
     CheckKind, CheckSpec, HostCheck, HostResource, INTERVAL_MIN, InvalidCheck, NODE_MAINTENANCE,
     SERVICE_MAINTENANCE_PREFIX,

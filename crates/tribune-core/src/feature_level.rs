@@ -41,6 +41,12 @@ impl FeatureLevel {
     /// Adds hashed token secrets and the admission of datacenters.
     pub const HASHED_SECRETS: Self = Self(6);
 
+    /// Remembers the addresses of agents whose nodes are removed.
+    pub const DEPARTED_NODES: Self = Self(6);
+
+    /// Adds [`Command::Degrade`].
+    pub const DEGRADATIONS: Self = Self(6);
+
     /// What this build understands. Level 2 adds [`Command::RaiseFeatureLevel`], the others what is named above.
     pub const CURRENT: Self = Self(6);
 

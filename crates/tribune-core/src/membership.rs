@@ -2,10 +2,11 @@
 //! date.
 //!
 //! Gossip knows which nodes exist and are alive. A node with a [`LIVENESS_CHECK`] was registered by a leader and is
-//! removed with its member; nodes without that check were registered by somebody else and are left alone. Once the
-//! commands of [`reconcile_members`] are applied, it returns none.
+//! removed with its member; nodes without that check were registered by somebody else and are left alone (see
+//! `membership/ownership.rs`). Once the commands of [`reconcile_members`] are applied, it returns none.
 
 mod mass_failure;
+mod ownership;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,11 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, SmallMap};
 use crate::reconcile::SERVER_INSTANCE;
 use crate::state::{LIVENESS_CHECK, NodeView, View};
 
+pub(crate) use mass_failure::UNREACHABLE_PREFIX;
 pub use mass_failure::{KEPT_OUTPUT, MassFailure};
+pub use ownership::AGENT_META_KEY;
+pub(crate) use ownership::is_agent_record;
+use ownership::{has_liveness_check, is_node_of_agent};
 
 /// The name of the liveness check, for people.
 pub const LIVENESS_NAME: &str = "Serf Health Status";
@@ -84,11 +89,17 @@ pub fn reconcile_members(
     });
     for member in members {
         let known = view.node(member.node.name.as_str());
+        if known.is_some_and(|known| !is_node_of_agent(&known, member)) {
+            continue;
+        }
         match member.liveness {
-            // Registering an id under another name removes the node that has it, with its services: not while it lives.
+            // Registering an id under another name removes the node that has it, with its services: not while it lives,
+            // and never an external one.
             Liveness::Alive
-                if other_holder(member, view)
-                    .is_some_and(|name| living.get(&name).is_some_and(|it| it.node.id == member.node.id)) => {}
+                if other_holder(member, view).is_some_and(|holder| {
+                    let lives = living.get(&holder.name().folded()).is_some_and(|it| it.node.id == member.node.id);
+                    lives || !has_liveness_check(&holder)
+                }) => {}
             Liveness::Alive => {
                 commands.extend(release_name(member, known, members, strangers)?);
                 // The mass-failure guard adds checks only to nodes that are not simply alive.
@@ -104,9 +115,7 @@ pub fn reconcile_members(
                 commands.extend(release_name(member, known, members, strangers)?);
             }
             Liveness::Left => {
-                let is_it = |known: &NodeView<'_>| {
-                    known.check(LIVENESS_CHECK).is_some() && known.node().value.id == member.node.id
-                };
+                let is_it = |known: &NodeView<'_>| has_liveness_check(known) && known.node().value.id == member.node.id;
                 commands.extend(known.filter(is_it).map(|_| deregister_node(&member.node.name)));
                 commands.extend(release_name(member, known, members, strangers)?);
             }
@@ -118,17 +127,16 @@ pub fn reconcile_members(
     }
     let present: BTreeSet<FoldedName> = members.iter().map(|member| member.node.name.folded()).collect();
     for node in view.nodes().filter(|node| !present.contains(&node.name().folded())) {
-        if node.check(LIVENESS_CHECK).is_some() {
+        if has_liveness_check(&node) {
             commands.push(deregister_node(node.name()));
         }
     }
     Ok(commands)
 }
 
-/// The other name under which the catalog knows a member's id.
-fn other_holder(member: &Member, view: View<'_>) -> Option<FoldedName> {
-    let holder = view.node_by_id(&member.node.id)?.name().folded();
-    (holder != member.node.name.folded()).then_some(holder)
+/// The node with another name that has a member's id.
+fn other_holder<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a>> {
+    view.node_by_id(&member.node.id).filter(|holder| holder.name().folded() != member.node.name.folded())
 }
 
 /// A node that lost its data comes back with another id, often before its failure was detected, and the catalog
@@ -148,7 +156,7 @@ fn release_name(
     // While not all members may be known yet, only the same address proves that the old holder is gone.
     let is_certain = strangers != UnknownNodes::Keep || holder.address == member.node.address;
     // Searching all members comes last: it is hardly ever needed, and this function runs for each of them.
-    if !is_other || !is_certain || known.check(LIVENESS_CHECK).is_none() || lives() {
+    if !is_other || !is_certain || !has_liveness_check(&known) || lives() {
         return Ok(None);
     }
     mark_failed(&Member { node: holder.clone(), ..member.clone() }, Some(known))
@@ -169,8 +177,9 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
     }
     Ok(Some(Command::from(Registration {
         node: member.node.clone(),
-        // Metadata and tagged addresses are written by the node itself; once it is registered they are left alone.
-        skip_node_update: same_node,
+        // Metadata and tagged addresses are written by the node itself; once it is registered they are left alone,
+        // also if that happens before this command is applied.
+        skip_node_update: same_node || known.is_none(),
         service: service.filter(|_| !same_service),
         checks: if same_check { Vec::new() } else { vec![check] },
     })))

@@ -13,6 +13,7 @@ mod command_permissions;
 mod comparison;
 mod coordinate;
 mod degradation;
+mod departed_nodes;
 mod instance_counts;
 mod kv;
 mod prepared_query;
@@ -40,6 +41,7 @@ pub use acl::{
     TokenReference, TokenRevoked,
 };
 pub use catalog::LIVENESS_CHECK;
+pub use departed_nodes::DepartedNode;
 pub use instance_counts::{InstanceCountChanges, InstanceCounts};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
@@ -61,6 +63,7 @@ pub struct State {
     restored: RestoreMark,
     nodes: PersistentMap<FoldedName, Arc<NodeRow>>,
     node_ids: PersistentMap<FoldedName, FoldedName>,
+    departed_nodes: PersistentMap<FoldedName, DepartedNode>,
     addresses: AddressIndex,
     services: PersistentMap<FoldedName, Arc<ServiceRow>>,
     topics: TopicIndexes,

@@ -222,7 +222,12 @@ impl AgentState {
                 continue;
             }
             match self.propose(&command, &SyncToken::Agent).await {
-                Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "the catalog refused this node's own record"),
+                Ok(CommandOutcome::Refused(refusal)) => {
+                    warn!(?refusal, "the catalog refused this node's own record");
+                    // The leader frees the name once it knows that the former holder is gone.
+                    self.sync_failed.store(true, Ordering::Release);
+                    self.sync_wanted.notify_one();
+                }
                 Ok(_) => self.denied.note(&command, None),
                 Err(error) if error.is_denied() => {
                     self.denied.note(&command, Some(&error));
@@ -297,7 +302,9 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         match synced {
             Ok(false) => {}
             Ok(true) => {
-                retry = RETRY_MIN;
+                if !state.sync_failed.load(Ordering::Acquire) {
+                    retry = RETRY_MIN;
+                }
                 full_at = Instant::now() + add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
             }
             Err(error) => {

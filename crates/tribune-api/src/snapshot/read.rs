@@ -76,6 +76,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::CutLink(_) => "CutLink",
+        SnapshotRecord::DepartedNode(..) => "DepartedNode",
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::ownership::has_liveness_check;
 use super::{Liveness, Member, liveness_check};
 use crate::command::{Command, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{CheckId, FoldedName, InvalidName};
@@ -17,7 +18,7 @@ use crate::state::{InstanceView, LIVENESS_CHECK, NodeView, View};
 pub const KEPT_OUTPUT: &str = "Agent not live or unreachable, kept by the mass-failure guard";
 
 /// The prefix of the id of the critical check that takes one instance of a kept node out of service.
-const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
+pub(crate) const UNREACHABLE_PREFIX: &str = "tribune-unreachable:";
 
 /// The members that are part of a mass failure, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,6 +39,7 @@ impl MassFailure {
         let mut commands = Vec::new();
         for member in members.iter_mut().filter(|member| member.liveness == Liveness::Failed) {
             let node = view.node(member.node.name.as_str()).filter(|node| node.node().value.id == member.node.id);
+            let node = node.filter(has_liveness_check);
             let Some(node) = node.filter(|node| self.failed.contains(&node.name().folded())) else { continue };
             let (last, others): (Vec<_>, Vec<_>) = node.instances().partition(|it| survivors.depends_on(it));
             if !last.is_empty() {
@@ -112,7 +114,8 @@ mod tests {
     const NODES: [(&str, &[&str]); 4] = [("a", &["web"]), ("b", &["web", "db"]), ("c", &["db"]), ("d", &["web"])];
 
     fn node(name: &str) -> Node {
-        Node { id: format!("id-of-{name}").into(), ..Node::new(NodeName::new(name).unwrap(), "10.0.0.1") }
+        let meta = [(crate::membership::AGENT_META_KEY.into(), "".into())].into_iter().collect();
+        Node { id: format!("id-of-{name}").into(), meta, ..Node::new(NodeName::new(name).unwrap(), "10.0.0.1") }
     }
 
     fn apply(state: &mut State, command: &Command) {

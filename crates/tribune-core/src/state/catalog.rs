@@ -304,6 +304,7 @@ impl<'a> StateChange<'a> {
         self.state.node_ids.remove(&FoldedName::new(&node.node.value.id));
         self.state.addresses.remove_node(&node.node.value);
         self.forget_coordinate(node_key);
+        self.remember_departure(node_key, &node);
         if !node.checks.is_empty() {
             self.touched.insert(Topic::Checks);
         }

@@ -10,6 +10,7 @@ use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use crate::acl::{Access, PermissionDenied, Resource};
 use crate::authority::Authority;
+use crate::check::ReservedCheck;
 use crate::command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
 use crate::ids::{FoldedName, NodeName};
 use crate::kv::{KvChange, KvKey};
@@ -189,6 +190,7 @@ impl CommandJudge<'_> {
         new: Option<&ServiceInstance>,
         check: &Check,
     ) -> Judgement {
+        self.put_reserved_check(on, node, check)?;
         let owner = check.service_id.as_ref().map(|id| {
             let new = new.filter(|service| service.id.folded() == id.folded());
             new.or_else(|| Some(&on?.instances.get(&id.folded())?.service.value))
@@ -201,10 +203,24 @@ impl CommandJudge<'_> {
         self.replace_check(on, &check.id.folded())
     }
 
+    /// A reserved id needs `node:write`, except for the maintenance check of an instance on that instance. No token may
+    /// give a check of the node to a service.
+    fn put_reserved_check(&self, on: Option<&NodeRow>, node: &str, check: &Check) -> Judgement {
+        let node = on.map_or(node, |on| on.node.value.name.as_str());
+        match (ReservedCheck::of(check.id.as_str()), &check.service_id) {
+            (None, _) => Ok(()),
+            (Some(ReservedCheck::ServiceMaintenance(instance)), Some(owner)) if instance == owner.folded() => Ok(()),
+            (Some(ReservedCheck::Node), Some(_)) => Err(self.authority.denial(Resource::Node, node, Access::Write)),
+            (Some(_), _) => self.write(Resource::Node, node),
+        }
+    }
+
     fn replace_check(&self, on: Option<&NodeRow>, id: &FoldedName) -> Judgement {
         let Some((on, old)) = on.and_then(|on| Some((on, on.checks.get(id)?))) else { return Ok(()) };
         let owner = old.value.service_id.as_ref().and_then(|id| on.instances.get(&id.folded()));
-        match owner {
+        let is_of_node =
+            matches!(ReservedCheck::of(id.as_str()), Some(ReservedCheck::Node | ReservedCheck::Unreachable));
+        match owner.filter(|_| !is_of_node) {
             Some(owner) => self.write_on(Some(on), owner.service.value.name.as_str()),
             None => self.write(Resource::Node, on.node.value.name.as_str()),
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::departed_nodes::DepartedNode;
 use super::kv::KvTable;
 use super::session::SessionTable;
 use super::tables::{InstanceRow, NodeRow, ServiceRow};
@@ -76,6 +77,8 @@ pub enum SnapshotRecord {
     CutLink(DatacenterName),
     /// When the secrets of global tokens were replaced by hashes.
     AclSecretsHashed(Index),
+    /// The last address of an agent whose node was removed.
+    DepartedNode(FoldedName, DepartedNode),
 }
 
 /// What a restore leaves behind in the state, so that clients and agents of the restored datacenter find their way.
@@ -122,6 +125,9 @@ impl SnapshotRecord {
             Self::AclBootstrapped(done) => Self::AclBootstrapped(done.min(index)),
             // It describes the log that the state was saved from.
             Self::AclSecretsHashed(_) => Self::AclSecretsHashed(Index(0)),
+            Self::DepartedNode(name, node) => {
+                Self::DepartedNode(name, DepartedNode { removed: node.removed.min(index), ..node })
+            }
             Self::Topic(topic, _) => Self::Topic(topic, index),
             Self::Kv(entry) => Self::Kv(mark_modified(entry, index)),
             Self::Session(session) => Self::Session(mark_modified(*session, index).into()),
@@ -182,6 +188,9 @@ impl State {
             .chain(restored)
             .chain(nodes)
             .chain(self.settings_records())
+            .chain(
+                self.departed_nodes.iter().map(|(key, node)| SnapshotRecord::DepartedNode(key.clone(), node.clone())),
+            )
             .chain(self.leasing_records())
             .chain(self.acl_records())
             .chain(self.topic_records())
@@ -338,6 +347,7 @@ impl State {
                 SnapshotRecord::Acl(object) => state.acl.insert_object(*object),
                 SnapshotRecord::AclBootstrapped(index) => state.acl.bootstrapped = index,
                 SnapshotRecord::AclSecretsHashed(index) => state.acl.secrets_hashed = index,
+                SnapshotRecord::DepartedNode(name, node) => drop(state.departed_nodes.insert(name, node)),
                 SnapshotRecord::CutLink(datacenter) => drop(state.cut_links.insert(datacenter)),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tribune_core::acl::{Access, PermissionDenied, Resource};
-use tribune_core::check::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX};
+use tribune_core::check::ReservedCheck;
 use tribune_core::{Authority, CheckSpec, InstanceId, NodeName, ServiceInstance};
 use tribune_local::{AgentSnapshot, RegisteredCheck, RegisteredService};
 
@@ -76,13 +76,15 @@ impl RegistrationAccess {
     }
 
     /// Refuses to change or remove a check of this agent; one that is not there is nobody's. The ids of maintenance belong
-    /// to what they take out of service: in the place of that check, another one would keep it in.
+    /// to what they take out of service: in the place of that check, another one would keep it in. The ids that the
+    /// leader writes belong to the node.
     pub(super) fn change_check(&self, id: &str) -> Result<(), PermissionDenied> {
-        let folded = id.to_lowercase();
-        if folded == NODE_MAINTENANCE {
-            self.on_owner(None, Access::Write)?;
-        } else if let Some(service) = folded.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
-            self.on_owner(InstanceId::new(service).ok().as_ref(), Access::Write)?;
+        match ReservedCheck::of(id) {
+            Some(ReservedCheck::Node | ReservedCheck::Unreachable) => self.on_owner(None, Access::Write)?,
+            Some(ReservedCheck::ServiceMaintenance(service)) => {
+                self.on_owner(InstanceId::new(service.as_str()).ok().as_ref(), Access::Write)?;
+            }
+            None => {}
         }
         let owned = |check: &Arc<RegisteredCheck>| self.on_owner(check.spec.service_id.as_ref(), Access::Write);
         self.snapshot.check(id).map_or(Ok(()), owned)
@@ -168,6 +170,8 @@ mod tests {
             (check("disk", Some("w")), "'node:write' on \"n1\""),
             (check("alive", Some("w")), "'service:write' on \"x\""),
             (check("_service_maintenance:X", Some("w")), "'service:write' on \"x\""),
+            (check("SerfHealth", Some("w")), "'node:write' on \"n1\""),
+            (check("tribune-unreachable:w", Some("w")), "'node:write' on \"n1\""),
             (check("_Node_maintenance", Some("w")), "'node:write' on \"n1\""),
         ] {
             assert_eq!(access.put_check(&spec).unwrap_err().permission.to_string(), lacks);

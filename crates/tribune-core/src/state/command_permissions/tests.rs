@@ -94,6 +94,31 @@ fn a_check_belongs_to_its_service_before_and_after() {
 }
 
 #[test]
+fn reserved_check_ids_need_the_node() {
+    const DENIED: &str = "'node:write' on \"n\"";
+    let both = "service:db w, node:n w";
+    let writes = |id: &str, owner: Option<&str>| {
+        let operation = TxnOp::Check(NodeName::new("n").unwrap(), CatalogOp::Set(check(id, owner).into()));
+        [register("n", None, vec![check(id, owner)]), Command::Transaction(Box::new(Transaction(vec![operation])))]
+    };
+    for (rules, id, owner, expected) in [
+        ("service:db w", "serfHealth", Some("x"), DENIED),
+        ("service:db w", "SERFHEALTH", Some("x"), DENIED),
+        ("service:db w", "_Node_Maintenance", Some("x"), DENIED),
+        ("service:db w", "tribune-unreachable:x", Some("x"), DENIED),
+        ("service:db w", "_service_maintenance:other", Some("x"), DENIED),
+        ("service:db w", "_service_maintenance:X", Some("x"), "allowed"),
+        (both, "serfHealth", Some("x"), DENIED),
+        (both, "serfHealth", None, "allowed"),
+    ] {
+        writes(id, owner).iter().for_each(|command| check_command(rules, command, expected));
+    }
+    let (mut state, mark) = (datacenter(), check("tribune-unreachable:x", Some("x")));
+    state.apply(Index(2), &register("n", None, vec![mark.clone()]));
+    assert!(state.permit(&caller("service:db w"), &deregister("n", DeregistrationTarget::Check(mark.id))).is_err());
+}
+
+#[test]
 fn a_node_is_changed_by_who_may_write_it_and_repeated_by_everybody() {
     let moved: Command = Registration::new(Node { address: "10.0.0.2".into(), ..node("n") }).into();
     check_command(WEB, &moved, "'node:write' on \"n\"");

@@ -1,0 +1,51 @@
+//! The last addresses of agents that have left the catalog. Without them, anybody with the gossip key could have the
+//! leader register such a name at another address.
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use super::State;
+use super::catalog::StateChange;
+use super::tables::NodeRow;
+use crate::feature_level::FeatureLevel;
+use crate::ids::{FoldedName, Index};
+use crate::membership::is_agent_record;
+
+/// Most departed nodes that are remembered; the one that left first is forgotten. Only nodes that were registered with
+/// `node:write` count, so gossip alone cannot push others out.
+const DEPARTED_NODES_MAX: usize = 8192;
+
+/// The tombstone of an agent's node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DepartedNode {
+    /// The address that the agent had registered.
+    pub address: SmolStr,
+    /// When the node was removed.
+    pub removed: Index,
+}
+
+impl State {
+    /// The address of the node with this name, or the last one of its agent if the node has been removed.
+    pub fn registered_address(&self, name: &FoldedName) -> Option<&str> {
+        let current = self.nodes.get(name).map(|row| &row.node.value.address);
+        current.or_else(|| Some(&self.departed_nodes.get(name)?.address)).map(SmolStr::as_str)
+    }
+}
+
+impl StateChange<'_> {
+    /// Remembers the address of a node that is removed. The tombstone stays when the name is registered again, because
+    /// that may have been done on the word of gossip.
+    pub(super) fn remember_departure(&mut self, key: &FoldedName, row: &NodeRow) {
+        let node = &row.node.value;
+        if self.state.feature_level < FeatureLevel::DEPARTED_NODES || !is_agent_record(node) {
+            return;
+        }
+        let departed = &mut self.state.departed_nodes;
+        departed.insert(key.clone(), DepartedNode { address: node.address.clone(), removed: self.index });
+        if departed.len() > DEPARTED_NODES_MAX
+            && let Some(oldest) = departed.iter().min_by_key(|(_, node)| node.removed).map(|(key, _)| key.clone())
+        {
+            departed.remove(&oldest);
+        }
+    }
+}
