@@ -59,6 +59,8 @@ pub enum Command {
         /// Whether none of its servers can be reached.
         is_cut: bool,
     },
+    /// Writes those of the checks that make the health of an existing node's services worse, and nothing else.
+    Degrade(Box<Registration>),
 }
 
 impl Command {

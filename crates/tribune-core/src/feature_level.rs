@@ -115,6 +115,7 @@ impl Command {
             | Self::PutCoordinates(_)
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => FeatureLevel::FIRST,
+            Self::Degrade(_) => FeatureLevel::DEGRADATIONS,
             Self::Acl(change) => change.feature_level(),
             Self::SetDatacenterLink { .. } => FeatureLevel::DATACENTER_LINKS,
             Self::RaiseFeatureLevel(level) => (*level).max(FeatureLevel(2)),

@@ -101,6 +101,7 @@ impl State {
         let mut change = StateChange::new(self, index, recorder);
         let refused = match command {
             Command::Register(registration) => change.register(registration).err(),
+            Command::Degrade(registration) => change.degrade(registration).err(),
             Command::Deregister(deregistration) => {
                 change.deregister(&deregistration.node.folded(), &deregistration.target);
                 None

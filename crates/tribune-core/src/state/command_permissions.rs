@@ -26,6 +26,7 @@ impl Command {
     pub fn is_judged_by_state(&self) -> bool {
         match self {
             Self::Register(_)
+            | Self::Degrade(_)
             | Self::Deregister(_)
             | Self::Session(_)
             | Self::Transaction(_)
@@ -52,6 +53,7 @@ impl State {
         };
         match command {
             Command::Register(registration) => judge.register(registration),
+            Command::Degrade(registration) => judge.write_node(&registration.node.name),
             Command::Deregister(Deregistration { node, target }) => {
                 judge.deregister(&node.folded(), target, node.as_str())
             }

@@ -4,8 +4,10 @@
 //! new: a token that may write a node may already remove everything on it.
 
 use super::NodeView;
+use super::catalog::StateChange;
+use crate::authority::Authority;
 use crate::check::SERVICE_MAINTENANCE_PREFIX;
-use crate::command::Registration;
+use crate::command::{CommandRefusal, Registration};
 use crate::model::{Check, HealthStatus};
 
 impl Registration {
@@ -13,6 +15,17 @@ impl Registration {
     pub fn has_only_failing_checks(&self) -> bool {
         let is_failing = |check: &Check| check.status != HealthStatus::Passing;
         self.skip_node_update && self.service.is_none() && !self.checks.is_empty() && self.checks.iter().all(is_failing)
+    }
+}
+
+impl StateChange<'_> {
+    /// Writes the checks that are still degradations now: the catalog may have changed since they were proposed.
+    pub(super) fn degrade(&mut self, registration: &Registration) -> Result<(), CommandRefusal> {
+        let Some(node) = self.state.view(&Authority::Unrestricted).node(registration.node.name.as_str()) else {
+            return Ok(());
+        };
+        let checks = registration.checks.iter().filter(|check| node.is_degraded_by(check)).cloned().collect();
+        self.register(&Registration { skip_node_update: true, checks, ..Registration::new(registration.node.clone()) })
     }
 }
 

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FoldedName, Index, ReadConsistency,
-    Registration, State, Timestamp, Topic,
+    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FeatureLevel, FoldedName, Index,
+    ReadConsistency, Registration, State, Timestamp, Topic,
 };
 
 use super::Replica;
@@ -68,7 +68,7 @@ impl Catalog for Replica {
         };
         match (self.propose(authority, command.into()).await, failing) {
             (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
-                Ok(self.propose(&Authority::Unrestricted, Command::Register(failing)).await?)
+                Ok(self.degrade(authority, failing).await?)
             }
             (outcome, _) => Ok(outcome?),
         }
@@ -81,8 +81,24 @@ impl Catalog for Replica {
     }
 }
 
+impl Replica {
+    /// Proposes a degradation. While some servers are too old for that command, an ordinary registration takes its place,
+    /// which is not checked again when it is applied.
+    async fn degrade(&self, agent: &Authority, failing: Box<Registration>) -> Result<CommandOutcome, Error> {
+        match self.propose(agent, Command::Degrade(failing.clone())).await {
+            Err(_)
+                if self.state().feature_level() < FeatureLevel::DEGRADATIONS
+                    && may_degrade(&self.state(), agent, &failing) =>
+            {
+                self.propose(&Authority::Unrestricted, Command::Register(failing)).await
+            }
+            outcome => outcome,
+        }
+    }
+}
+
 /// Whether an agent may write these checks without a token for their services: it may write their node, and they only get
-/// worse. The denial has just been confirmed by a quorum, but the check is not repeated when the write is applied.
+/// worse.
 fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
     state.view(&Authority::Unrestricted).node(failing.node.name.as_str()).is_some_and(|node| {
         failing.checks.iter().all(|check| node.is_degraded_by(check))

@@ -45,7 +45,7 @@ impl ApplyMetrics {
 /// What Consul calls the operation; `None` where it has none of the kind.
 fn operation(command: &Command) -> Option<Operation> {
     Some(match command {
-        Command::Register(_) => ("fsm.register", None),
+        Command::Register(_) | Command::Degrade(_) => ("fsm.register", None),
         Command::Deregister(_) => ("fsm.deregister", None),
         Command::SetAutopilot { .. } => ("fsm.autopilot", None),
         Command::Transaction(_) => ("fsm.txn", None),

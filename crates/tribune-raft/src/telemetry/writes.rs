@@ -45,7 +45,7 @@ impl WriteMetrics {
     pub(crate) fn start_proposal(&self, proposal: &LogProposal) -> Option<TimedWrite> {
         let LogProposal::Command(command) = proposal else { return None };
         let time = match &**command {
-            Command::Register(_) => &self.register,
+            Command::Register(_) | Command::Degrade(_) => &self.register,
             Command::Deregister(_) => &self.deregister,
             Command::Kv(_) => &self.kv,
             Command::Session(_) => &self.session,
