@@ -167,6 +167,7 @@ impl Daemon {
         self.start_listeners(bound)?;
         self.join_pools();
         self.start_certificate_renewal();
+        self.start_server_verification();
         self.start_metrics();
         self.follow_events();
         self.follow_recursors();
@@ -387,6 +388,19 @@ impl Daemon {
             stop.run_until_cancelled(renewal.run()).await;
             stop.cancelled().await;
             "the renewal of the certificate"
+        });
+    }
+
+    /// Has a client agent verify the certificates of its servers.
+    fn start_server_verification(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
+            return;
+        }
+        self.tasks.spawn(async move {
+            let (security, datacenter) = (&node.parts.security, node.settings.load().datacenter.clone());
+            stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
+            "the verification of servers"
         });
     }
 

@@ -14,6 +14,7 @@ mod gossip_quorum;
 #[cfg(test)]
 mod isolated_leader;
 mod mass_failure_guard;
+mod member_restriction;
 mod restored_nodes;
 pub(crate) mod sessions;
 
@@ -24,7 +25,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::membership::{Member, UnknownNodes, reconcile_members};
-use tribune_core::{Authority, Command, CommandOutcome, Index, Node, State, Topic};
+use tribune_core::{
+    Authority, Command, CommandOutcome, Deregistration, DeregistrationTarget, FeatureLevel, Index, Node, State, Topic,
+};
 use tribune_gossip::{GossipMember, GossipPool};
 use tribune_net::NodeClient;
 use tribune_raft::{RaftRole, Replica};
@@ -45,6 +48,8 @@ use certified_servers::CertifiedServers;
 pub(crate) use certified_servers::{IDENTITY_PATH, confirms_identity};
 use gossip_quorum::GossipQuorum;
 use mass_failure_guard::{GuardState, MassFailureGuard};
+use member_restriction::MemberRestriction;
+pub(crate) use member_restriction::share_registered_addresses;
 use restored_nodes::RestoredNodes;
 
 /// Time between two rounds in which nothing changed.
@@ -63,6 +68,8 @@ pub(crate) struct LeaderLoop {
     autopilot: AutopilotLoop,
     /// How long nodes of a restored state wait for their agents.
     restored_node_timeout: Duration,
+    /// Whether the record of a node changes only with its token.
+    has_access_control: bool,
     authority: Authority,
 }
 
@@ -96,6 +103,7 @@ impl LeaderLoop {
             certified_servers,
             autopilot,
             restored_node_timeout: settings.restored_node_timeout,
+            has_access_control: settings.acl.enabled,
             authority: Authority::unrestricted(),
         }
     }
@@ -142,6 +150,7 @@ impl LeaderLoop {
         let mut changes = self.pool.changes();
         let mut quorum = GossipQuorum::default();
         let mut restored_nodes = RestoredNodes::new(self.restored_node_timeout);
+        let mut restriction = MemberRestriction::new();
         loop {
             changes.borrow_and_update();
             let suspicions = self.pool.suspicions();
@@ -152,6 +161,10 @@ impl LeaderLoop {
             let state = self.replica.state();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             restored_nodes.add_awaited(&mut members, state.view(&self.authority), now);
+            if self.has_access_control {
+                let servers: Vec<_> = self.replica.cluster().servers.iter().map(|it| it.server.clone()).collect();
+                restriction.apply(&mut members, &servers, unknown_nodes, state.view(&self.authority));
+            }
             for command in restored_nodes.retire_servers(state.view(&self.authority)) {
                 self.propose_command(term, command).await;
             }
@@ -163,7 +176,10 @@ impl LeaderLoop {
             drop(state);
             sleep(ROUND_PAUSE).await;
             // The guard and the first seconds of a quorum end with time, which no event signals.
-            if guard != GuardState::Off || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority()) {
+            if guard != GuardState::Off
+                || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority())
+                || restriction.awaits_raft_address()
+            {
                 continue;
             }
             tokio::select! {
@@ -209,6 +225,7 @@ impl LeaderLoop {
         let seen = state.index();
         match reconcile_members(members, unknown_nodes, state.view(&self.authority)) {
             Ok(commands) => {
+                self.remember_departures(term, &commands, state).await;
                 for command in commands {
                     self.propose_command(term, command).await;
                 }
@@ -217,6 +234,21 @@ impl LeaderLoop {
         }
         metrics::histogram!("leader.reconcile").record(begun.elapsed().as_secs_f64() * 1e3);
         seen
+    }
+
+    /// With access control, has the catalog remember the addresses of removed nodes as soon as one is removed and all
+    /// servers are able to.
+    async fn remember_departures(&self, term: u64, commands: &[Command], state: &State) {
+        let removes_node = |command: &Command| {
+            matches!(command, Command::Deregister(Deregistration { target: DeregistrationTarget::Node, .. }))
+        };
+        let level = FeatureLevel::DEPARTED_NODES;
+        if self.has_access_control && state.feature_level() < level && commands.iter().any(removes_node) {
+            let raised = self.replica.propose_as_leader(term, &self.authority, Command::RaiseFeatureLevel(level)).await;
+            if let Err(error) = raised {
+                debug!(%error, "the addresses of removed nodes are not remembered yet");
+            }
+        }
     }
 
     /// A proposal that fails is made again in the next round if it is still needed.

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
-use tribune_core::membership::{Liveness, Member, ServerRegistration};
+use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration};
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap};
-use tribune_gossip::{GossipMember as Gossiped, GossipPool, MemberStatus};
+use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
 use tribune_net::PeerRole;
 use tribune_raft::ServerInfo;
 
@@ -39,6 +39,9 @@ pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
 
+/// The tags that decide whether and where a member is called as a server, and what part it has in Raft.
+pub(crate) const ROLE_TAGS: &[&str] = &["role", "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
+
 /// The addresses at which others reach this node, with the ports that the system chose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AdvertisedAddresses {
@@ -53,7 +56,7 @@ pub(crate) struct AdvertisedAddresses {
 pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
     let mut meta = settings.identity.meta.clone();
     // Clients filter by it; the whole datacenter is one segment.
-    meta.insert("consul-network-segment".to_owned(), String::new());
+    meta.insert(AGENT_META_KEY.to_owned(), String::new());
     Node {
         name: settings.identity.name.clone(),
         id: id.into(),

@@ -12,6 +12,7 @@ mod events;
 mod federation;
 mod gossip_pools;
 mod http_frontend;
+mod keyring_servers;
 mod machine;
 mod operator;
 mod raft_transport;
@@ -29,6 +30,7 @@ mod sockets;
 mod start;
 mod token_authority;
 mod unix_socket;
+mod verified_servers;
 mod wan_service;
 mod web_interface;
 

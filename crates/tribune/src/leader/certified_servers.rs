@@ -18,7 +18,7 @@ use tracing::warn;
 use tribune_core::{DatacenterName, LogThrottle, NAME_BYTES_MAX};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, collect_body};
-use tribune_raft::Replica;
+use tribune_raft::{Replica, ServerInfo};
 
 use crate::membership;
 
@@ -65,11 +65,22 @@ impl CertifiedServers {
         }
     }
 
-    /// The members without those who only claim to be servers.
+    /// The members without those who only claim to be servers, or use the id of a living server under another name.
     pub(crate) fn trusted_members(&self) -> Vec<GossipMember> {
-        let unproven: BTreeSet<String> = self.uncertified_servers().into_iter().map(|(id, _)| id).collect();
-        let is_proven = |member: &&GossipMember| !unproven.contains(&member.id);
-        self.pool.members().iter().filter(is_proven).cloned().collect()
+        let unproven: BTreeSet<(String, SocketAddr)> = self.uncertified_servers().into_iter().collect();
+        let (members, cluster) = (self.pool.members(), self.replica.cluster());
+        let is_alive = |server: &&ServerInfo| {
+            members
+                .iter()
+                .any(|it| it.id == server.id && it.name == server.name.as_str() && it.status == MemberStatus::Alive)
+        };
+        let living: Vec<&ServerInfo> = cluster.servers.iter().map(|it| &it.server).filter(is_alive).collect();
+        let is_trusted = |member: &&GossipMember| {
+            let is_unproven =
+                membership::is_server(member) && unproven.contains(&(member.id.clone(), call_address(member)));
+            !is_unproven && !living.iter().any(|server| server.id == member.id && server.name.as_str() != member.name)
+        };
+        members.iter().filter(is_trusted).cloned().collect()
     }
 
     /// Calls those who have not shown a certificate yet, again and again.
@@ -134,11 +145,14 @@ impl CertifiedServers {
         let servers = members.iter().filter(|member| {
             member.status == MemberStatus::Alive && membership::is_server(member) && !takes_part(&member.id)
         });
-        // One without an address for calls is none, whatever it says.
-        let call_address = |member: &GossipMember| membership::rpc_address(member).unwrap_or(member.address);
         let addresses = servers.map(|member| (member.id.clone(), call_address(member)));
         addresses.filter(|(id, address)| certified.get(id) != Some(address)).collect()
     }
+}
+
+/// A member without an address for calls is no server, whatever it says: the call to its gossip port fails.
+fn call_address(member: &GossipMember) -> SocketAddr {
+    membership::rpc_address(member).unwrap_or(member.address)
 }
 
 /// Whether the server with this id answers there. One of the version before does not know the call, but has shown its

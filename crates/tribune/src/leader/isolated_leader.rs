@@ -56,7 +56,19 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
     let (own_record, authority) = (node(info.name.as_str()), Authority::unrestricted());
     let replica = replica.clone();
     let restored_node_timeout = Duration::ZERO;
-    (LeaderLoop { replica, pool, own_record, certified_servers, autopilot, authority, restored_node_timeout }, running)
+    (
+        LeaderLoop {
+            replica,
+            pool,
+            own_record,
+            certified_servers,
+            autopilot,
+            authority,
+            restored_node_timeout,
+            has_access_control: false,
+        },
+        running,
+    )
 }
 
 /// Whether an agent that is no member is in the catalog of so many servers after a while.

@@ -10,6 +10,7 @@ use tribune_wan::{ForwardingConfig, Uplink, UplinkAuthorizerConfig};
 
 use super::cluster_affinity::ClusterAffinity;
 use super::security::NodeSecurity;
+use super::verified_servers::VerifiedServers;
 use crate::membership;
 use crate::settings::Settings;
 
@@ -19,6 +20,7 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
     let own_datacenter = settings.datacenter.clone();
     let discovery = Arc::new(LanDiscovery {
         pool: pool.clone(),
+        verified_servers: security.verified_servers.clone(),
         own_datacenter: own_datacenter.clone(),
         cluster_affinity: ClusterAffinity::default(),
     });
@@ -35,9 +37,10 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
     Uplink::with_access_control(own, client, discovery, config, acl)
 }
 
-/// Finds the servers of this datacenter among the members of its pool.
+/// Finds the servers of this datacenter among those it has verified and the members of its pool.
 struct LanDiscovery {
     pool: GossipPool,
+    verified_servers: Arc<VerifiedServers>,
     own_datacenter: DatacenterName,
     cluster_affinity: ClusterAffinity,
 }
@@ -47,21 +50,18 @@ impl EndpointDiscovery for LanDiscovery {
         if *datacenter != self.own_datacenter {
             return Vec::new();
         }
-        let members = self.pool.members();
-        let serves = |member: &&GossipMember| {
-            membership::is_server(member) && matches!(member.status, MemberStatus::Alive | MemberStatus::Failed)
-        };
+        let servers = self.verified_servers.select(&self.pool.members());
         let to_gateway = |member: &GossipMember| {
             let endpoint =
                 NodeEndpoint { address: membership::rpc_address(member)?, datacenter: self.own_datacenter.clone() };
             Some(DiscoveredEndpoint { name: member.name.clone(), endpoint, round_trip: member.round_trip })
         };
-        let servers = self.cluster_affinity.own_servers(members.iter().filter(serves).collect(), Instant::now());
+        let servers = self.cluster_affinity.own_servers(servers.iter().collect(), Instant::now());
         servers.into_iter().filter_map(to_gateway).collect()
     }
 
     fn has_live_gateway(&self, _: &DatacenterName) -> bool {
-        self.pool.members().iter().any(|member| member.status == MemberStatus::Alive && membership::is_server(member))
+        self.verified_servers.select(&self.pool.members()).iter().any(|server| server.status == MemberStatus::Alive)
     }
 
     fn datacenters(&self) -> Vec<DatacenterName> {

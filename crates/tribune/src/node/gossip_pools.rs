@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming, GossipTransport};
 
+use super::keyring_servers::TlsKeyringServers;
 use super::security::NodeSecurity;
 use super::sockets::GossipSockets;
 use super::start::StartContext;
@@ -14,7 +15,7 @@ use crate::membership;
 use crate::settings::JoinSettings;
 
 /// The folder of the data directory.
-const GOSSIP_FOLDER: &str = "serf";
+pub(super) const GOSSIP_FOLDER: &str = "serf";
 
 pub(crate) async fn start_lan_pool(
     context: &StartContext<'_>,
@@ -29,6 +30,12 @@ pub(crate) async fn start_lan_pool(
     // In the tags from the first message on, so that nobody of another cluster joins while the log is read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
     config.sweeps = settings.cluster.is_server();
+    config.confirms_departures = settings.cluster.is_server();
+    config.role_tags = membership::ROLE_TAGS;
+    if security.uses_tls() {
+        let servers = TlsKeyringServers { datacenter: settings.datacenter.clone(), client: security.lan_client() };
+        config.keyring_servers = Some(Arc::new(servers));
+    }
     config.keyring = settings.cluster.gossip_key.clone();
     if settings.cluster.persists_keyring {
         config.keyring_file = state_file_path(data_dir, "local.keyring")?;
@@ -51,6 +58,8 @@ pub(crate) async fn start_wan_pool(
     let address = advertised.wan.unwrap_or(advertised.lan);
     let mut config = Config::new(name, id, settings.datacenter.clone(), address);
     config.tags = membership::gossip_tags(settings, id, advertised, true);
+    config.confirms_departures = true;
+    config.role_tags = membership::ROLE_TAGS;
     config.lan_pool = Some(lan_pool.clone());
     config.timing = if settings.is_dev { GossipTiming::local() } else { GossipTiming::wan() };
     apply_join_settings(&mut config, &settings.cluster.wan, state_file_path(data_dir, "remote.snapshot")?);

@@ -3,9 +3,10 @@
 //! | path | who may call | what it does |
 //! |---|---|---|
 //! | `/raft/<method>` | servers | a call of Raft |
-//! | `/rpc/identity` | servers | asks which server this is |
+//! | `/rpc/identity` | servers and client agents | asks which server this is |
 //! | `/rpc/found` | servers | asks for this server's vote to bootstrap the datacenter |
 //! | `/rpc/certificate` | whoever reaches the port and has a key of the gossip | gives a client agent a certificate |
+//! | `/rpc/keyring` | servers and client agents that have a gossip key | confirms a keyring operation, or returns newer keys |
 //! | `/rpc/propose` | servers and client agents | proposes a command |
 //! | `/rpc/slice` | servers and client agents | a part of the catalog, now or when it has changed |
 //! | `/rpc/query` | servers and client agents | what a prepared query finds, now or when that has changed |
@@ -38,6 +39,7 @@ use tribune_wan::{RpcService, is_api_path};
 
 use super::agent_certificate::CERTIFICATE_PATH;
 use super::cross_site::is_addressed_by_ip;
+use super::keyring_servers::KEYRING_PATH;
 use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
 use crate::leader::IDENTITY_PATH;
 use crate::runtimes::run_on;
@@ -47,6 +49,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest public key of an agent, encrypted.
 const PUBLIC_KEY_BYTES_MAX: usize = 4096;
+
+/// Longest request about the keyring: all keys of a member, or its name and one key.
+const KEYRING_REQUEST_BYTES_MAX: usize = 4096;
 
 /// What the cluster port needs to answer.
 pub(crate) struct RpcServer {
@@ -81,12 +86,12 @@ pub(crate) type RpcRefusal = (StatusCode, String);
 impl RpcServer {
     pub(crate) fn into_router(self) -> Router {
         let server = Arc::new(self);
-        // Only servers make these calls, and need their answers however busy this one is.
+        // Only servers make the calls above the layer. All need their answers however busy this server is.
         let consensus = Router::new()
             .route("/raft/{method}", post(call_raft))
-            .route(IDENTITY_PATH, post(get_identity))
             .route(BOOTSTRAP_VOTE_PATH, post(vote_to_bootstrap))
             .route_layer(from_fn_with_state(Arc::clone(&server), refuse_agents))
+            .route(IDENTITY_PATH, post(get_identity))
             .method_not_allowed_fallback(refuse_method);
         consensus
             .fallback(answer_on_request_runtime)
@@ -129,7 +134,19 @@ impl RpcServer {
         if request.uri().path() == CERTIFICATE_PATH {
             return Ok(self.issue_certificate(request).await?.into_response());
         }
+        if request.uri().path() == KEYRING_PATH {
+            return Ok(self.answer_keyring_request(request).await?.into_response());
+        }
         Ok(self.rpc_service.answer_call(request).await.into_response())
+    }
+
+    /// Gossip keys are never sent in clear text.
+    async fn answer_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        if !self.is_encrypted(&request) {
+            return Err((StatusCode::FORBIDDEN, "this call needs TLS; give all servers a certificate".to_owned()));
+        }
+        let sealed = read_body(request, KEYRING_REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
+        self.pool.answer_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
     }
 
     /// Gives a client agent a certificate for the key that it sends.

@@ -15,6 +15,7 @@ use tribune_net::{
 };
 
 use super::agent_certificate::CertificateRenewal;
+use super::verified_servers::VerifiedServers;
 use crate::membership::{self, CERTIFICATE_END_TAG};
 use crate::settings::{self, Settings};
 
@@ -31,6 +32,8 @@ pub(crate) struct NodeSecurity {
     https_client_auth: ClientAuth,
     /// Other nodes with which this one has no connection, and why.
     pub(crate) refusals: PeerRefusals,
+    /// The servers whose certificate this node has verified, if it is a client agent.
+    pub(crate) verified_servers: Arc<VerifiedServers>,
     /// Whom health checks trust, and what they show.
     pub(crate) probe_credentials: ProbeCredentials,
     /// The name of this node, which services may bear that use the certificate of its agent.
@@ -55,6 +58,7 @@ impl NodeSecurity {
             lan_source: specific_address(settings.network.rpc.ip()),
             wan_source: settings.network.wan.and_then(|wan| specific_address(wan.ip())),
             refusals: PeerRefusals::default(),
+            verified_servers: Arc::new(VerifiedServers::new(settings.data_dir.as_deref())),
             probe_credentials: ProbeCredentials::default(),
             node_name: settings.identity.name.to_string(),
             rpc,

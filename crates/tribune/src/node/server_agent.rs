@@ -27,7 +27,7 @@ use super::start::StartContext;
 use crate::bootstrap::{BootstrapVoter, Bootstrapper};
 use crate::data_dir::RAFT_FOLDER;
 use crate::leader::sessions::SessionLeases;
-use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders};
+use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::membership;
 use crate::settings::{BootstrapMode, NodeRole, Settings};
 
@@ -215,6 +215,13 @@ impl ServerAgent {
             stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
             "the update of server addresses"
         });
+        if settings.acl.enabled {
+            let (server, stopped) = (self.clone(), stop.clone());
+            tasks.spawn(async move {
+                stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.pool)).await;
+                "the update of registered addresses"
+            });
+        }
         let (replica, stopped) = (self.replica.clone(), stop.clone());
         tasks.spawn(async move {
             announce_leaders(replica, stopped).await;

@@ -1,0 +1,98 @@
+//! With access control, keeps gossip from changing what only a node's token may change. The rules are in
+//! `tribune-core/src/membership/ownership.rs`; this file knows which members are exempt, and reports the others.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+use tribune_core::membership::{Liveness, Member, UnknownNodes};
+use tribune_core::state::View;
+use tribune_core::{FoldedName, LogThrottle, Topic};
+use tribune_gossip::{GossipMember, GossipPool};
+use tribune_raft::{Replica, ServerInfo};
+
+use super::{ROUND_INTERVAL, ROUND_PAUSE};
+
+/// How long after a server first contradicts the catalog the leader looks for its new Raft address in every round.
+const RAFT_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Restricts the members of one leader's rounds.
+pub(super) struct MemberRestriction {
+    warnings: LogThrottle<Instant>,
+    /// Since when each member that claims to be a server has contradicted the catalog.
+    unverified_servers: BTreeMap<FoldedName, Instant>,
+}
+
+impl MemberRestriction {
+    pub(super) fn new() -> Self {
+        Self { warnings: LogThrottle::per_minute(1), unverified_servers: BTreeMap::new() }
+    }
+
+    /// Restricts all members but the servers that Raft has at the same address: those have responded there with a
+    /// server's certificate, which is worth more than any token.
+    pub(super) fn apply(
+        &mut self,
+        members: &mut [Member],
+        servers: &[ServerInfo],
+        unknown: UnknownNodes,
+        view: View<'_>,
+    ) {
+        let (now, before) = (Instant::now(), std::mem::take(&mut self.unverified_servers));
+        let mut count = 0;
+        for member in members.iter_mut().filter(|member| !servers.iter().any(|server| is_server(member, server))) {
+            let (address, is_alive) = (member.node.address.clone(), member.liveness == Liveness::Alive);
+            let claims_server = member.server.is_some();
+            if !(member.restrict_to_catalog(unknown, view) && is_alive) {
+                continue;
+            }
+            count += 1;
+            let name = member.node.name.folded();
+            if self.warnings.admit((), now).is_some() {
+                warn!(
+                    member = %name, %address,
+                    "a member differs from the catalog in its address or node id, which gossip cannot change; if the \
+                     agent is yours, give it an agent token with node:write"
+                );
+            }
+            if claims_server {
+                self.unverified_servers.insert(name.clone(), before.get(&name).copied().unwrap_or(now));
+            }
+        }
+        metrics::gauge!("tribune.members.unverified").set(f64::from(count));
+    }
+
+    /// Whether a server may just have moved. No event signals the change of its Raft address.
+    pub(super) fn awaits_raft_address(&self) -> bool {
+        self.unverified_servers.values().any(|since| since.elapsed() < RAFT_ADDRESS_TIMEOUT)
+    }
+}
+
+fn is_server(member: &Member, server: &ServerInfo) -> bool {
+    let address = || Some(SocketAddr::new(member.node.address.parse().ok()?, member.server.as_ref()?.port));
+    member.node.id == server.id && member.node.name == server.name && address() == Some(server.address)
+}
+
+/// Keeps telling the pool the addresses that its members have in the catalog, so that an agent gets its name back from
+/// an impostor. Runs on every server with access control, and never returns.
+pub(crate) async fn share_registered_addresses(replica: &Replica, pool: &GossipPool) {
+    let mut changes = pool.changes();
+    loop {
+        changes.borrow_and_update();
+        let state = replica.state();
+        let registered = |member: &GossipMember| {
+            let name = FoldedName::new(&member.name);
+            let address: IpAddr = state.registered_address(&name)?.parse().ok()?;
+            Some((name, address))
+        };
+        let (addresses, seen) = (pool.members().iter().filter_map(registered).collect(), state.index());
+        drop(state);
+        pool.set_registered_addresses(addresses).await;
+        sleep(ROUND_PAUSE).await;
+        tokio::select! {
+            _ = replica.changed(&Topic::Nodes, seen, Instant::now() + ROUND_INTERVAL) => {}
+            changed = changes.changed() => if changed.is_err() { return std::future::pending().await },
+        }
+    }
+}

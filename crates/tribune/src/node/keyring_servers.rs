@@ -1,0 +1,60 @@
+//! How a member asks the servers of its datacenter about the gossip keyring: over TLS, so only a holder of a server's
+//! certificate can respond.
+
+use std::fmt;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
+use tribune_core::DatacenterName;
+use tribune_gossip::{GossipMember, KeyringServers, MemberStatus};
+use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
+
+use crate::membership;
+
+/// The call by which a member has a keyring operation confirmed, or fetches newer keys.
+pub(crate) const KEYRING_PATH: &str = "/rpc/keyring";
+
+/// How long all servers together may take: half of what the sender of an operation waits.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Most members that are asked. Anybody may claim to be a server, so those that have been alive longest come first.
+const SERVERS_MAX: usize = 32;
+
+/// Calls the members that claim to be servers.
+pub(crate) struct TlsKeyringServers {
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) client: NodeClient,
+}
+
+impl fmt::Debug for TlsKeyringServers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsKeyringServers").field("datacenter", &self.datacenter).finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl KeyringServers for TlsKeyringServers {
+    async fn request(&self, members: &[GossipMember], request: Bytes) -> Result<Bytes, String> {
+        // To a member with outdated keys all servers seem to have failed.
+        let is_candidate =
+            |member: &&GossipMember| membership::is_server(member) && member.status != MemberStatus::Left;
+        let mut servers: Vec<&GossipMember> = members.iter().filter(is_candidate).collect();
+        servers.sort_by_key(|server| (server.status, server.since));
+        let (deadline, mut calls) = (Instant::now() + ANSWER_TIMEOUT, stream::FuturesUnordered::new());
+        for address in servers.into_iter().filter_map(membership::rpc_address).take(SERVERS_MAX) {
+            let (to, request) = (NodeEndpoint { address, datacenter: self.datacenter.clone() }, request.clone());
+            calls.push(async move { self.client.post(&to, KEYRING_PATH, request, deadline).await });
+        }
+        let mut failure = "no server is known".to_owned();
+        while let Some(answer) = calls.next().await {
+            match answer {
+                Ok(answer) => return Ok(answer),
+                Err(error) => failure = error.reason().to_owned(),
+            }
+        }
+        Err(failure)
+    }
+}
