@@ -12,7 +12,7 @@ use tribune_integration::{
 const DELETE_ALL: &[u8] = b"\x81\xa2Kv\x81\xaaDeleteTree\xa0";
 
 /// Calls between nodes: of Raft, of client agents, of the federation.
-const CALLS: [&str; 22] = [
+const CALLS: [&str; 23] = [
     "/raft/append",
     "/raft/heartbeat",
     "/raft/vote",
@@ -28,6 +28,7 @@ const CALLS: [&str; 22] = [
     "/raft/room",
     "/rpc/found",
     "/rpc/identity",
+    "/rpc/keyring",
     "/rpc/knock",
     "/rpc/slice",
     "/rpc/query",
