@@ -388,7 +388,11 @@ impl DnsHandler {
 
     async fn forward_packet(&self, deferred: &DeferredQuery) -> DeferredOutcome {
         metrics::counter!("dns.recursion").increment(1);
-        match self.recursors.forward_packet(&deferred.config, &deferred.packet, deferred.transport).await {
+        match self
+            .recursors
+            .forward_packet(&deferred.config, deferred.peer.ip(), &deferred.packet, deferred.transport)
+            .await
+        {
             Some(packet) => DeferredOutcome::Packet(packet),
             None => {
                 metrics::counter!("dns.recursion_failed").increment(1);

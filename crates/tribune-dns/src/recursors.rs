@@ -4,6 +4,8 @@
 //! when it comes from the recursor that was asked and repeats id and question. Anything else is ignored until the
 //! timeout, so a forged packet cannot even make a question fail.
 
+mod single_flight;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,14 +13,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::Instant;
 use tokio::time::error::Elapsed;
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use tribune_core::dns::{DnsRecord, DnsTransport, DomainName, RecordType, UDP_BYTES_MAX};
 
 use crate::config::{Config, RecursorStrategy};
 use crate::convert::{HEADER_BYTES, address_records, name_length};
 use crate::tcp::{read_message, write_message};
+use single_flight::{RecursorFlight, RecursorFlights};
 
 /// Largest message.
 const MESSAGE_BYTES_MAX: usize = 65_535;
@@ -28,6 +31,9 @@ const TRUNCATED: u8 = 0x02;
 /// How long a recursor is skipped after a timeout; then one question tries it again.
 const TIMEOUT_PAUSE: Duration = Duration::from_secs(5);
 
+/// How often a datagram that several clients wait for is sent within `recursor_timeout`, so that one loss does not fail all.
+const SHARED_SENDS_MAX: u32 = 4;
+
 /// The client of the recursors, with what is known of their health.
 #[derive(Debug)]
 pub(crate) struct RecursorClient {
@@ -35,6 +41,7 @@ pub(crate) struct RecursorClient {
     own: Vec<SocketAddr>,
     /// Health of those that were asked; bounded, for only recursors from a configuration are.
     health: Mutex<BTreeMap<SocketAddr, RecursorHealth>>,
+    flights: RecursorFlights,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +75,7 @@ impl RecursorHealth {
 
 impl RecursorClient {
     pub(crate) fn new(own: Vec<SocketAddr>) -> Self {
-        Self { own, health: Mutex::default() }
+        Self { own, health: Mutex::default(), flights: RecursorFlights::default() }
     }
 
     /// Forwards `packet` over the transport it came by; returns the first useful answer with the id of the packet, or
@@ -76,12 +83,13 @@ impl RecursorClient {
     pub(crate) async fn forward_packet(
         &self,
         config: &Config,
+        client: IpAddr,
         packet: &[u8],
         transport: DnsTransport,
     ) -> Option<Vec<u8>> {
         let (mut recursors, silent) = self.recursor_order(config);
         recursors.extend(silent);
-        let mut answer = self.ask_recursors(config, &recursors, packet, transport).await?;
+        let mut answer = self.ask_once(config, client, recursors, packet, transport).await?;
         if transport == DnsTransport::Udp && answer.len() > UDP_BYTES_MAX {
             truncate_answer(&mut answer);
         }
@@ -93,6 +101,7 @@ impl RecursorClient {
     pub(crate) async fn resolve_addresses(
         &self,
         config: &Config,
+        client: IpAddr,
         name: &DomainName,
         asked: RecordType,
     ) -> Vec<DnsRecord> {
@@ -108,7 +117,7 @@ impl RecursorClient {
             packet.extend_from_slice(&kind.0.to_be_bytes());
             packet.extend_from_slice(&[0, 1]);
             let (recursors, _) = self.recursor_order(config);
-            let answer = self.ask_recursors(config, &recursors, &packet, DnsTransport::Udp).await;
+            let answer = self.ask_once(config, client, recursors, &packet, DnsTransport::Udp).await;
             for record in answer.map(|answer| address_records(&answer)).unwrap_or_default() {
                 if !records.contains(&record) {
                     records.push(record);
@@ -131,9 +140,35 @@ impl RecursorClient {
             .partition(|recursor| !health.get_mut(recursor).is_some_and(|health| health.is_skipped(now)))
     }
 
+    /// Asks the recursors, unless the same packet is under way already or has just failed.
+    async fn ask_once(
+        &self,
+        config: &Config,
+        client: IpAddr,
+        mut recursors: Vec<SocketAddr>,
+        packet: &[u8],
+        transport: DnsTransport,
+    ) -> Option<Vec<u8>> {
+        let Some(flight) = self.flights.join(client, packet, transport, *recursors.first()?) else {
+            metrics::counter!("dns.recursion_suppressed").increment(1);
+            return None;
+        };
+        // Behind silent recursors, a loop is too slow to be recognized. A retry therefore starts with the next recursor.
+        let first = flight.failures % recursors.len();
+        recursors.rotate_left(first);
+        let ask = self.ask_recursors(config, &flight, &recursors, packet, transport);
+        let mut answer = self.flights.wait_for_answer(&flight, ask).await?;
+        // The answer may be that to another client's packet, with another id and letter case.
+        let question = HEADER_BYTES..HEADER_BYTES + question_length(&packet[HEADER_BYTES..]);
+        answer[..2].copy_from_slice(&packet[..2]);
+        answer[question.clone()].copy_from_slice(&packet[question]);
+        Some(answer)
+    }
+
     async fn ask_recursors(
         &self,
         config: &Config,
+        flight: &RecursorFlight,
         recursors: &[SocketAddr],
         packet: &[u8],
         transport: DnsTransport,
@@ -143,7 +178,7 @@ impl RecursorClient {
             question[..2].copy_from_slice(&rand::random::<[u8; 2]>());
             let exchange = async {
                 match transport {
-                    DnsTransport::Udp => exchange_udp(recursor, &question).await,
+                    DnsTransport::Udp => exchange_udp(recursor, &question, flight, config.recursor_timeout).await,
                     DnsTransport::Tcp => exchange_tcp(recursor, &question).await,
                 }
             };
@@ -151,10 +186,7 @@ impl RecursorClient {
             let exchanged = tokio::time::timeout(config.recursor_timeout, exchange).await;
             self.record_outcome(recursor, sent, &exchanged);
             match exchanged {
-                Ok(Ok(mut answer)) if is_useful(&answer) => {
-                    answer[..2].copy_from_slice(&packet[..2]);
-                    return Some(answer);
-                }
+                Ok(Ok(answer)) if is_useful(&answer) => return Some(answer),
                 Ok(Ok(answer)) => {
                     debug!(%recursor, code = answer[3] & 0x0f, "recursor has no useful answer");
                 }
@@ -165,11 +197,16 @@ impl RecursorClient {
         None
     }
 
-    fn record_outcome<T>(&self, recursor: SocketAddr, sent: Instant, exchanged: &Result<io::Result<T>, Elapsed>) {
+    fn record_outcome(&self, recursor: SocketAddr, sent: Instant, exchanged: &Result<io::Result<Vec<u8>>, Elapsed>) {
         let (mut health, now) = (self.health.lock(), Instant::now());
         let health = health.entry(recursor).or_default();
         match exchanged {
-            Ok(Ok(_)) => *health = RecursorHealth { last_answer: Some(now), skipped_until: None },
+            Ok(Ok(answer)) => {
+                if health.skipped_until.is_some() && is_useful(answer) {
+                    self.flights.forget_failures();
+                }
+                *health = RecursorHealth { last_answer: Some(now), skipped_until: None };
+            }
             // This took no time.
             Ok(Err(_)) => {}
             Err(_) => health.record_timeout(sent, now),
@@ -197,7 +234,12 @@ fn is_own_address(recursor: SocketAddr, own: &[SocketAddr]) -> bool {
     })
 }
 
-async fn exchange_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn exchange_udp(
+    recursor: SocketAddr,
+    question: &[u8],
+    flight: &RecursorFlight,
+    timeout: Duration,
+) -> io::Result<Vec<u8>> {
     let any: IpAddr = match recursor {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -206,8 +248,18 @@ async fn exchange_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u
     socket.connect(recursor).await?;
     socket.send(question).await?;
     let mut answer = vec![0; MESSAGE_BYTES_MAX];
+    let (start, mut sends) = (Instant::now(), 1);
     loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = tokio::select! {
+            received = socket.recv(&mut answer) => received?,
+            () = sleep_until(start + timeout / SHARED_SENDS_MAX * sends), if sends < SHARED_SENDS_MAX => {
+                sends += 1;
+                if flight.is_shared() {
+                    socket.send(question).await?;
+                }
+                continue;
+            }
+        };
         if is_answer_to(&answer[..length], question) {
             answer.truncate(length);
             return Ok(answer);

@@ -9,6 +9,7 @@ mod gossip;
 mod hidden_data;
 mod letter_case;
 mod query_limit;
+mod recursor_loops;
 mod reserved_checks;
 mod revocation;
 mod routes;

@@ -41,7 +41,12 @@ impl DnsHandler {
         for name in names {
             let resolved = match deferred.config.zone.contains(name) {
                 true => timeout_at(until, self.follow_alias(deferred, name.clone())).await.ok().and_then(Result::ok),
-                false => timeout_at(until, self.recursors.resolve_addresses(&deferred.config, name, kind)).await.ok(),
+                false => timeout_at(
+                    until,
+                    self.recursors.resolve_addresses(&deferred.config, deferred.peer.ip(), name, kind),
+                )
+                .await
+                .ok(),
             };
             if resolved.is_none() && is_required(name, kind, &deferred.config.zone) {
                 return DeferredOutcome::Failed;
