@@ -23,6 +23,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         dns_domain: "consul".to_owned(),
         dns_port: None,
         dns_only_passing: false,
+        sessions: Default::default(),
+        session_ttl: std::time::Duration::from_secs(3600),
     };
     let api = Api::new(move |request| forward(client.clone(), agent.clone(), request));
     let listener = tokio::net::TcpListener::bind(own).await?;

@@ -13,6 +13,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use tribune_api::headers::TOKEN;
 
+use crate::login_sessions::LoginSession;
 use crate::turns::{PageTurn, ReaderAddress};
 
 /// What these questions call themselves.
@@ -48,6 +49,8 @@ impl fmt::Debug for Api {
 pub(crate) struct ApiSession {
     pub(crate) api: Api,
     pub(crate) token: Option<HeaderValue>,
+    /// The session that the token belongs to.
+    pub(crate) login: Option<LoginSession>,
     pub(crate) datacenter: String,
     /// Whether that is another one than the agent's.
     pub(crate) is_remote: bool,
@@ -168,6 +171,7 @@ impl ApiSession {
         body: Bytes,
     ) -> Result<(HeaderMap, Bytes), ApiFailure> {
         let ApiTarget(target) = path.parameter("dc", &self.datacenter);
+        let is_read = method == Method::GET;
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = target.parse().map_err(|error: http::uri::InvalidUri| ApiFailure {
@@ -180,13 +184,25 @@ impl ApiSession {
         request.headers_mut().insert(CACHE_CONTROL, STALE_ANSWERS);
         request.headers_mut().insert(USER_AGENT, PROGRAM);
         request.extensions_mut().insert(self.reader);
+        self.require_active_login()?;
         let (head, body) = (self.api.0)(request).await.into_parts();
+        if is_read {
+            self.require_active_login()?;
+        }
         if head.status.is_success() {
             return Ok((head.headers, body));
         }
         let text = String::from_utf8_lossy(&body).trim().to_owned();
         let text = if text.is_empty() { head.status.to_string() } else { text };
         Err(ApiFailure { status: head.status, text })
+    }
+
+    /// A session can end while its request waits for a body or for a change.
+    fn require_active_login(&self) -> Result<(), ApiFailure> {
+        if self.login.as_ref().is_none_or(LoginSession::is_active) {
+            return Ok(());
+        }
+        Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "the session has ended: log in again".to_owned() })
     }
 }
 

@@ -13,6 +13,7 @@ mod api;
 mod duration_text;
 
 mod assets;
+mod login_sessions;
 mod session;
 mod turns;
 mod visit;
@@ -39,12 +40,14 @@ mod search;
 mod servers;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{get, post};
 use http::Uri;
 
 pub use api::Api;
+pub use login_sessions::LoginSessions;
 pub use turns::ReaderAddress;
 
 /// What the interface needs to know of its agent.
@@ -62,6 +65,10 @@ pub struct Config {
     pub dns_port: Option<u16>,
     /// Whether DNS leaves out instances that need attention (`dns_config.only_passing`).
     pub dns_only_passing: bool,
+    /// The sessions of readers who have logged in.
+    pub sessions: LoginSessions,
+    /// How long a login lasts (`ui_config.session_ttl`).
+    pub session_ttl: Duration,
 }
 
 /// What all pages share.
@@ -69,6 +76,7 @@ pub struct Config {
 struct Site {
     config: Config,
     api: Api,
+    cookie_name: String,
     form_secret: session::FormSecret,
     turns: turns::ReaderTurns,
 }
@@ -83,7 +91,8 @@ impl Site {
 /// The pages, below [`Config::content_path`].
 pub fn router(api: Api, config: Config) -> Router {
     let base = config.content_path.clone();
-    let site = Arc::new(Site { config, api, form_secret: Default::default(), turns: Default::default() });
+    let cookie_name = session::cookie_name(&config);
+    let site = Arc::new(Site { config, api, cookie_name, form_secret: Default::default(), turns: Default::default() });
     let pages = Router::new()
         .route("/assets/{name}", get(assets::get_asset))
         .route("/login", get(session::show_login).post(session::log_in))

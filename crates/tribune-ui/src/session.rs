@@ -1,24 +1,27 @@
-//! Who looks: the token that a reader has logged in with, kept by the browser where no script can read it. And what
-//! tells a form of ours from one of another site.
+//! Logging in and out, the session cookie, and the token that protects forms against cross-site request forgery.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::net::IpAddr;
 
-use axum::extract::State;
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::header::{COOKIE, ORIGIN, SET_COOKIE};
+use http::header::{COOKIE, FORWARDED, ORIGIN, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use maud::{Markup, html};
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use tribune_api::QueryParameters;
+use tribune_api::headers::FORWARDED_FOR;
 
-use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
+use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
-use crate::visit::{Visit, secure};
+use crate::login_sessions::LoginSession;
+use crate::visit::{Visit, see_other};
+use crate::{Config, Site};
 
+/// The cookie in which earlier versions stored the token itself.
 const TOKEN_COOKIE: &str = "tribune_token";
 /// Name of the field that every form of ours carries.
 const FORM_FIELD: &str = "form_token";
@@ -39,10 +42,9 @@ impl fmt::Debug for FormToken {
 }
 
 impl FormSecret {
-    /// The token for forms of whoever has this cookie.
-    pub(crate) fn token_for(&self, headers: &HeaderMap) -> FormToken {
-        let reader = token(headers);
-        let part = |number: u8| self.0.hash_one((number, reader.as_ref().map(HeaderValue::as_bytes)));
+    /// The token for forms of this session, or of readers without one.
+    pub(crate) fn token_for(&self, login: Option<&LoginSession>) -> FormToken {
+        let part = |number: u8| self.0.hash_one((number, login.map(|login| login.id)));
         FormToken(format!("{:016x}{:016x}", part(0), part(1)))
     }
 }
@@ -65,14 +67,30 @@ impl FormToken {
     }
 }
 
-/// The token in the browser's cookie.
-pub(crate) fn token(headers: &HeaderMap) -> Option<HeaderValue> {
-    let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-    let (_, token) = pairs.find(|(name, value)| *name == TOKEN_COOKIE && !value.is_empty())?;
-    let mut token = HeaderValue::from_str(token).ok()?;
-    token.set_sensitive(true);
-    Some(token)
+/// Returns the name of an agent's session cookie. Agents on one host share the browser's cookies, so each has its own name.
+pub(crate) fn cookie_name(config: &Config) -> String {
+    let hash = digest(&SHA256, format!("{}.{}", config.node, config.datacenter).as_bytes());
+    let suffix: String = hash.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    format!("tribune_session_{suffix}")
+}
+
+/// Returns the active session of a request and its token.
+pub(crate) fn find_login(site: &Site, headers: &HeaderMap, client: IpAddr) -> Option<(LoginSession, HeaderValue)> {
+    cookie_values(headers, &site.cookie_name).find_map(|cookie| site.config.sessions.open(cookie, client))
+}
+
+/// Makes a browser delete the token that an earlier version stored in it.
+pub(crate) fn remove_token_cookie(site: &Site, headers: &HeaderMap, response: &mut Response) {
+    if cookie_values(headers, TOKEN_COOKIE).next().is_some() {
+        let cookie = HeaderValue::try_from(format!("{TOKEN_COOKIE}=; Path={}; Max-Age=0", site.config.content_path));
+        response.headers_mut().extend(cookie.map(|cookie| (SET_COOKIE, cookie)));
+    }
+}
+
+fn cookie_values<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let cookies = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+    let pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
+    pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
 }
 
 /// What the agent says of a token.
@@ -132,7 +150,7 @@ fn login_form(visit: &Visit, own: Option<OwnToken>, error: Option<&str>) -> Mark
                 }
             } @else {
                 h1 { "Log in" }
-                p { "Pages show what the token may read. The browser keeps it until it is closed." }
+                p { "Pages show what the token may read. The login ends after " (duration_text(visit.site.config.session_ttl)) ", or when the browser is closed." }
                 form method="post" action={ (base) "login" } {
                     (visit.form_token.field())
                     input type="hidden" name="from" value=[visit.query.get("from")];
@@ -153,39 +171,56 @@ pub(crate) async fn log_in(visit: Visit, headers: HeaderMap, body: Bytes) -> Res
         Err(failure) => return visit.respond(Err(failure)).await,
     };
     let secret = fields.get("token").unwrap_or_default().trim();
-    if let Err(failure) = check_secret(&visit, secret).await {
-        let form = login_form(&visit, None, Some(&failure.text));
-        return visit.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
+    let cookie = match start_session(&visit, &headers, secret).await {
+        Ok(cookie) => cookie,
+        Err(failure) => {
+            metrics::counter!("tribune.ui.logins_refused").increment(1);
+            let form = login_form(&visit, None, Some(&failure.text));
+            return visit.respond(Ok(Content::new(Tab::None, "Log in", form))).await;
+        }
+    };
+    metrics::counter!("tribune.ui.logins").increment(1);
+    if let Some(previous) = &visit.api.login {
+        previous.end();
     }
     let base = &visit.site.config.content_path;
     let from = fields.get("from").filter(|from| from.starts_with(base.as_str()) && !from.contains(['\\', '\n']));
-    redirect_with_cookie((&visit.site, from.unwrap_or(base)), &headers, secret, "")
+    redirect_with_cookie((&visit.site, from.unwrap_or(base)), &headers, &cookie, "")
 }
 
-/// Whether there is a token with this secret, and a cookie can hold it.
-async fn check_secret(visit: &Visit, secret: &str) -> Result<(), ApiFailure> {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b";,\"\\".contains(&byte);
-    if secret.is_empty() || !secret.bytes().all(is_plain) {
+/// Starts a session if there is a token with this secret, and returns the value of its cookie.
+async fn start_session(visit: &Visit, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
+    let Some(token) = HeaderValue::from_str(secret).ok().filter(|token| !token.is_empty()) else {
         return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "no token has such a secret ID".to_owned() });
-    }
-    let session = ApiSession { token: HeaderValue::from_str(secret).ok(), ..visit.api.clone() };
-    session.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await.map(drop)
+    };
+    let api = ApiSession { token: Some(token), login: None, ..visit.api.clone() };
+    let own = api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await?.value;
+    // The next request may come through another instance of the proxy.
+    let is_proxied = headers.contains_key(FORWARDED_FOR) || headers.contains_key(FORWARDED);
+    let (config, browser) = (&visit.site.config, (!is_proxied).then_some(api.reader.0));
+    config.sessions.start(secret, &own.accessor_id, browser, config.session_ttl).ok_or_else(|| ApiFailure {
+        status: StatusCode::INTERNAL_SERVER_ERROR,
+        text: "the system provided no randomness for a session: try again".to_owned(),
+    })
 }
 
-pub(crate) async fn log_out(State(site): State<Arc<Site>>, headers: HeaderMap, body: Bytes) -> Response {
-    match site.form_secret.token_for(&headers).accept(&body) {
-        Ok(_) => redirect_with_cookie((&site, &site.config.content_path), &headers, "", "; Max-Age=0"),
-        Err(failure) => (failure.status, failure.text).into_response(),
+pub(crate) async fn log_out(visit: Visit, headers: HeaderMap, body: Bytes) -> Response {
+    let base = &visit.site.config.content_path;
+    let Some(login) = &visit.api.login else { return see_other(base) };
+    if let Err(failure) = visit.form_token.accept(&body) {
+        return (failure.status, failure.text).into_response();
     }
+    login.end();
+    redirect_with_cookie((&visit.site, base), &headers, "", "; Max-Age=0")
 }
 
-fn redirect_with_cookie((site, to): (&Site, &str), headers: &HeaderMap, secret: &str, more: &str) -> Response {
+fn redirect_with_cookie((site, to): (&Site, &str), headers: &HeaderMap, value: &str, more: &str) -> Response {
     let base = &site.config.content_path;
     // Browsers name the page that sends a form.
     let is_secure = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let secure_flag = if is_secure { "; Secure" } else { "" };
-    let cookie = format!("{TOKEN_COOKIE}={secret}; Path={base}; HttpOnly; SameSite=Strict{secure_flag}{more}");
-    let mut response = secure(Redirect::to(to).into_response());
+    let cookie = format!("{}={value}; Path={base}; HttpOnly; SameSite=Strict{secure_flag}{more}", site.cookie_name);
+    let mut response = see_other(to);
     if let Ok(mut cookie) = HeaderValue::from_str(&cookie) {
         cookie.set_sensitive(true);
         response.headers_mut().insert(SET_COOKIE, cookie);
@@ -199,15 +234,15 @@ mod tests {
 
     #[test]
     fn the_form_of_one_reader_is_of_no_use_to_another() {
-        let secret = FormSecret::default();
-        let of = |cookie: &'static str| {
-            let cookie = HeaderValue::from_static(cookie);
-            secret.token_for(&HeaderMap::from_iter([(COOKIE, cookie)]))
+        let (secret, sessions) = (FormSecret::default(), crate::LoginSessions::default());
+        let log_in = || {
+            let cookie = sessions.start("secret", "a", None, std::time::Duration::from_secs(3600)).unwrap();
+            sessions.open(&cookie, [10, 0, 0, 1].into()).map(|(login, _)| login)
         };
-        let form = |reader: &FormToken| Bytes::from(format!("{FORM_FIELD}={}&a=b", reader.0));
-        let (one, other) = (of("tribune_token=one"), of("x=y"));
-        assert!(one.accept(&form(&of("tribune_token=one"))).is_ok());
-        assert!(one.accept(&form(&other)).is_err() && other.accept(&form(&one)).is_err());
-        assert!(other.accept(&form(&secret.token_for(&HeaderMap::new()))).is_ok(), "neither has a token");
+        let readers = [log_in(), log_in(), None];
+        for (sender, owner) in (0..3).flat_map(|sender| (0..3).map(move |owner| (sender, owner))) {
+            let form = Bytes::from(format!("{FORM_FIELD}={}&a=b", secret.token_for(readers[owner].as_ref()).0));
+            assert_eq!(secret.token_for(readers[sender].as_ref()).accept(&form).is_ok(), sender == owner);
+        }
     }
 }

@@ -60,11 +60,14 @@ impl FromRequestParts<Arc<Site>> for Visit {
         );
         let datacenter = named.iter().find(|(key, _)| key == "dc").map(|(_, value)| value.clone());
         let reader = parts.extensions.get::<ReaderAddress>().copied().unwrap_or_default();
+        let (login, token) = session::find_login(site, &parts.headers, reader.0).unzip();
+        let form_token = site.form_secret.token_for(login.as_ref());
         let api = ApiSession {
             reader,
             turn: site.turns.begin(reader).await,
             api: site.api.clone(),
-            token: session::token(&parts.headers),
+            token,
+            login,
             is_remote: datacenter.as_ref().is_some_and(|datacenter| *datacenter != site.config.datacenter),
             datacenter: datacenter.unwrap_or_else(|| site.config.datacenter.clone()),
         };
@@ -77,7 +80,7 @@ impl FromRequestParts<Arc<Site>> for Visit {
             path: site.full_path(&parts.uri),
             now: Timestamp::now(),
             known,
-            form_token: site.form_secret.token_for(&parts.headers),
+            form_token,
             headers: parts.headers.clone(),
             names: named.into_iter().filter(|(key, _)| key != "dc").map(|(_, value)| value).collect(),
         })
@@ -159,6 +162,7 @@ impl Visit {
         let around = Surroundings { datacenters, has_leader, reader };
         let text = Bytes::from(layout::document(self, &content, &around).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
+        session::remove_token_cookie(&self.site, &self.headers, &mut response);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

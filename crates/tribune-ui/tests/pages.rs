@@ -57,6 +57,8 @@ impl Site {
             dns_domain: "consul".to_owned(),
             dns_port: Some(8600),
             dns_only_passing: false,
+            sessions: Default::default(),
+            session_ttl: std::time::Duration::from_secs(3600),
         };
         Self { pages: tribune_ui::router(api, config), asked }
     }
@@ -215,7 +217,7 @@ async fn readers_are_who_their_token_says() {
     let request = Request::post("/ui/login").header("origin", "https://localhost:8500");
     let page = site.send(request, &body).await;
     let cookie = page.headers[SET_COOKIE].to_str().unwrap();
-    assert_eq!(cookie, "tribune_token=a-secret; Path=/ui/; HttpOnly; SameSite=Strict; Secure");
+    assert!(cookie.ends_with("; Path=/ui/; HttpOnly; SameSite=Strict; Secure") && !cookie.contains("a-secret"));
     let cookie = cookie.split(';').next().unwrap();
     site.send(Request::get("/ui/dc1/services").header(COOKIE, format!("other=1; {cookie}")), "").await;
     let asked = site.asked.lock().unwrap();

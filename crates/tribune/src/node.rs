@@ -138,6 +138,8 @@ pub(crate) struct RunningNode {
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
     seen_event_ids: Mutex<BTreeSet<String>>,
+    /// Logins to the web interface, which is rebuilt on every reload.
+    ui_sessions: tribune_ui::LoginSessions,
 }
 
 impl RunningNode {
@@ -153,6 +155,7 @@ impl RunningNode {
             has_left: watch::Sender::new(None),
             received_events: ReceivedEvents::default(),
             seen_event_ids: Mutex::default(),
+            ui_sessions: tribune_ui::LoginSessions::default(),
         })
     }
 
@@ -234,8 +237,8 @@ impl RunningNode {
             write_networks: settings.http.allow_write_from.clone(),
             cross_site_guard: CrossSiteGuard::new(&settings),
         };
-        let ui = settings.ui_path.clone();
-        let ui = ui.map(|path| WebInterface::new(self.parts.frontend.clone().into_page_api(), &settings, path));
+        let (api, sessions) = (self.parts.frontend.clone().into_page_api(), self.ui_sessions.clone());
+        let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
         self.parts.frontend.set_backend(rules, backend, ui);
     }
 

@@ -76,6 +76,8 @@ pub struct Settings {
     pub http: HttpSettings,
     /// The path of the web interface, with a slash at both ends; `None` when it is off.
     pub ui_path: Option<String>,
+    /// How long a login to the web interface lasts.
+    pub ui_session_ttl: Duration,
     /// How the endpoints of the datacenter answer.
     pub api: DatacenterApiConfig,
     /// The reloadable settings for requests that enter at this agent; [`Settings::origin`] adds the others.
@@ -166,6 +168,7 @@ impl Settings {
             is_dev: config.is_dev,
             data_dir: resolve_data_dir(config),
             ui_path: ui::resolve_ui(config),
+            ui_session_ttl: ui::resolve_session_ttl(config),
             leaving: resolve_leaving(config, is_server),
             api: DatacenterApiConfig {
                 requires_key_list: acl.enabled && acl.requires_key_list,

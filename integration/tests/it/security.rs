@@ -15,3 +15,4 @@ mod revocation;
 mod routes;
 mod secrets;
 mod small_disk;
+mod ui_sessions;

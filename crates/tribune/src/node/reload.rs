@@ -51,7 +51,11 @@ impl RunningNode {
         self.dns_changed.notify_one();
         self.parts.log.set_level(new.logging.level);
         self.parts.watches.replace(new.watches.clone());
-        if old.http != new.http || old.api != new.api || old.entry != new.entry {
+        if old.http != new.http
+            || old.api != new.api
+            || old.entry != new.entry
+            || old.ui_session_ttl != new.ui_session_ttl
+        {
             self.update_frontend();
         }
         if old.identity.meta != new.identity.meta {

@@ -10,7 +10,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tower::ServiceExt;
 use tribune_net::ClientAddress;
 use tribune_raft::lower_thread_priority;
-use tribune_ui::{Api, ReaderAddress};
+use tribune_ui::{Api, LoginSessions, ReaderAddress};
 
 use crate::runtimes::run_on;
 use crate::settings::Settings;
@@ -24,7 +24,7 @@ pub(crate) struct WebInterface {
 
 impl WebInterface {
     /// Pages made of what this API answers.
-    pub(crate) fn new(api: Api, settings: &Settings, path: String) -> Self {
+    pub(crate) fn new(api: Api, sessions: LoginSessions, settings: &Settings, path: String) -> Self {
         let config = tribune_ui::Config {
             content_path: path.clone(),
             datacenter: settings.datacenter.to_string(),
@@ -33,6 +33,8 @@ impl WebInterface {
             // A port that the system chose is not known here.
             dns_port: settings.network.dns.first().map(|address| address.port()).filter(|port| *port > 0),
             dns_only_passing: settings.dns.zone.only_passing,
+            sessions,
+            session_ttl: settings.ui_session_ttl,
         };
         Self { path, pages: tribune_ui::router(api, config) }
     }

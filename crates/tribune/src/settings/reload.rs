@@ -11,6 +11,7 @@ impl Settings {
         self.identity.meta = new.identity.meta;
         self.acl.tokens = new.acl.tokens;
         self.http = new.http;
+        self.ui_session_ttl = new.ui_session_ttl;
         self.api = new.api;
         self.entry = new.entry;
         self.dns = new.dns;

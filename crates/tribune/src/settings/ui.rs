@@ -1,6 +1,14 @@
 //! Whether the web interface is served, and where.
 
+use std::time::Duration;
+
 use crate::config::Config;
+
+/// A cookie that leaks to another port of the host is usable for this long.
+const SESSION_TTL: Duration = Duration::from_secs(3600);
+
+/// The longest `ui_config.session_ttl`, for displays that nobody attends.
+const SESSION_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The path below which the web interface is served, with a slash at both ends; `None` when it is off.
 pub(super) fn resolve_ui(config: &mut Config) -> Option<String> {
@@ -16,4 +24,13 @@ pub(super) fn resolve_ui(config: &mut Config) -> Option<String> {
         config.refuse(PATH, "must be a path such as \"/ui/\", of letters, digits, - and _, and not below /v1/");
     }
     is_enabled.then_some(path)
+}
+
+pub(super) fn resolve_session_ttl(config: &mut Config) -> Duration {
+    const KEY: &str = "ui_config.session_ttl";
+    let ttl = config.get(KEY, SESSION_TTL, "how long a login to the web interface lasts");
+    if ttl.is_zero() || ttl > SESSION_TTL_MAX {
+        config.refuse(KEY, "must be longer than 0s and at most 720h");
+    }
+    ttl
 }
