@@ -27,7 +27,7 @@ addresses {
 }
 
 http_config {
-  # Services are registered on this host only; everyone else reads.
+  # Only programs on this host write; everyone else reads.
   allow_write_http_from = ["127.0.0.0/8", "::1/128"]
 
   response_headers {

@@ -105,7 +105,6 @@ impl TestNode {
     /// Starts a node without waiting for it.
     pub fn launch(settings: NodeSettings) -> Result<Self> {
         let folder = TempDir::with_prefix("tribune-test-")?;
-        write_configuration(&settings, folder.path())?;
         let child = spawn(&settings, folder.path())?;
         let nowhere = SocketAddr::from((settings.host.address, 0));
         Ok(Self { settings, folder, child, running: true, http: nowhere, dns: nowhere })
@@ -297,6 +296,7 @@ impl Drop for TestNode {
 }
 
 fn spawn(settings: &NodeSettings, folder: &Path) -> Result<Child> {
+    write_configuration(settings, folder)?;
     let program = settings.program.path()?;
     let log = File::create(folder.join("log"))?;
     let wrappers = settings.host.wrapper.iter().chain(&settings.wrapper).map(OsString::from);
@@ -334,7 +334,10 @@ fn write_configuration(settings: &NodeSettings, folder: &Path) -> Result<()> {
 /// Ours is asked to take any port and says which; Consul cannot do that and gets ports that were free just now.
 fn ports(program: &Program) -> Result<Value> {
     if !program.is_consul() {
-        return Ok(json!({"http": 0, "dns": 0, "server": 0, "serf_lan": 0, "serf_wan": -1, "https": -1, "grpc": -1}));
+        let any = program.any_port()?;
+        return Ok(
+            json!({"http": any, "dns": any, "server": any, "serf_lan": any, "serf_wan": -1, "https": -1, "grpc": -1}),
+        );
     }
     let free = (0..4).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
     Ok(

@@ -1,12 +1,15 @@
 //! Which program the tests start.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::{Value, json};
 
 use crate::wait::eventually;
 
@@ -47,6 +50,19 @@ impl Program {
     /// Whether this is a Consul.
     pub fn is_consul(&self) -> bool {
         matches!(self, Self::Consul(_))
+    }
+
+    /// The value of a port that makes this build choose a free one: `"auto"`, or 0 in builds that do not know that yet.
+    pub(crate) fn any_port(&self) -> Result<Value> {
+        static KNOWN: Mutex<BTreeMap<PathBuf, Value>> = Mutex::new(BTreeMap::new());
+        let (path, mut known) = (self.path()?, KNOWN.lock().unwrap_or_else(PoisonError::into_inner));
+        if !known.contains_key(&path) {
+            let keys = Command::new(&path).args(["validate", "-keys"]).output();
+            let keys = keys.with_context(|| format!("cannot start {}", path.display()))?;
+            let knows_auto = String::from_utf8_lossy(&keys.stdout).contains("\"auto\"");
+            known.insert(path.clone(), if knows_auto { json!("auto") } else { json!(0) });
+        }
+        Ok(known[&path].clone())
     }
 
     /// The file to execute.

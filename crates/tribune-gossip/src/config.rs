@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tribune_core::DatacenterName;
 
+use crate::allowed_networks::AllowedNetworks;
 use crate::keyring::Keyring;
 use crate::pool::GossipPool;
 use crate::rotation::KeyringServers;
@@ -26,6 +27,8 @@ pub struct Config {
     pub datacenter: DatacenterName,
     /// The address the others reach this node under.
     pub address: SocketAddr,
+    /// The networks in which members may be. Default: all.
+    pub allowed_networks: AllowedNetworks,
     /// The member's tags.
     pub tags: BTreeMap<String, String>,
     /// In the pool of all servers: the pool of this datacenter. A server that claims to be of this datacenter and is no
@@ -78,6 +81,7 @@ impl Config {
             id: id.into(),
             datacenter,
             address,
+            allowed_networks: AllowedNetworks::default(),
             tags: BTreeMap::new(),
             lan_pool: None,
             timing: GossipTiming::lan(),

@@ -4,7 +4,7 @@
 mod connection_slots;
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,6 +43,18 @@ const ERROR_PAUSE: Duration = Duration::from_millis(50);
 /// Sends packets from the socket that also receives, and opens a connection per exchange.
 pub(crate) struct LanTransport(pub(crate) Arc<UdpSocket>);
 
+impl LanTransport {
+    /// Connects from the address that packets are sent from, because the other side may allow only that network.
+    async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        let source = self.0.local_addr()?.ip();
+        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        if !source.is_unspecified() && source.is_ipv4() == to.is_ipv4() {
+            socket.bind(SocketAddr::new(source, 0))?;
+        }
+        socket.connect(to).await
+    }
+}
+
 #[async_trait]
 impl GossipTransport for LanTransport {
     async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
@@ -54,7 +66,7 @@ impl GossipTransport for LanTransport {
     async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
         let exchange = async {
             metrics::counter!("memberlist.tcp.connect", "network" => "lan").increment(1);
-            let mut stream = TcpStream::connect(to.socket).await?;
+            let mut stream = self.connect(to.socket).await?;
             stream.set_nodelay(true)?;
             write_frame(&mut stream, &bytes).await?;
             let length = read_length(&mut stream, EXCHANGE_BYTES_MAX).await?;
@@ -99,6 +111,7 @@ async fn receive_packets(pool: GossipPool, udp: Arc<UdpSocket>, stop: Cancellati
             received = udp.recv_from(&mut buffer) => received,
         };
         match received {
+            Ok((_, from)) if !pool.shared.allowed_networks.admits(from.ip()) => {}
             Ok((length, _)) => pool.receive_packet(&buffer[..length]),
             Err(error) => {
                 debug!(%error, "packet not received");
@@ -118,6 +131,7 @@ async fn accept_connections(pool: GossipPool, tcp: TcpListener, stop: Cancellati
             () = stop.cancelled() => break,
             Some(_) = serving.join_next(), if !serving.is_empty() => {}
             accepted = tcp.accept() => match accepted {
+                Ok((_, from)) if !pool.shared.allowed_networks.admits(from.ip()) => {}
                 Ok((stream, from)) => {
                     metrics::counter!("memberlist.tcp.accept", "network" => "lan").increment(1);
                     if let Some(slot) = slots.acquire(from.ip()) {

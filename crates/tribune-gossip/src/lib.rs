@@ -9,6 +9,7 @@
 //!
 //! Nothing outside this crate names foca. The bytes go over a [`GossipTransport`].
 
+mod allowed_networks;
 mod blocking;
 mod broadcast;
 mod config;
@@ -35,6 +36,7 @@ mod wire;
 #[cfg(test)]
 mod attacks;
 
+pub use allowed_networks::AllowedNetworks;
 pub use config::{Config, GossipTiming, RECONNECT_TIMEOUT};
 pub use consul::{ConsulAgentFound, is_consul_agent};
 pub use error::Error;

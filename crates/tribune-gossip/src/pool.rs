@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_core::{DatacenterName, FoldedName, LogThrottle};
 
+use crate::allowed_networks::AllowedNetworks;
 use crate::blocking::run_off_runtime;
 use crate::config::Config;
 use crate::crypto::{AnswerBinding, GossipCrypto, GossipRefusal, PoolLabel};
@@ -105,6 +106,7 @@ pub(crate) struct PoolShared {
     pub(crate) suspicions: ArcSwap<Suspicions>,
     pub(crate) stream_client: StreamClient,
     pub(crate) network: &'static str,
+    pub(crate) allowed_networks: AllowedNetworks,
     pub(crate) stop: CancellationToken,
     pub(crate) name: String,
     pub(crate) lan_pool: Option<GossipPool>,
@@ -160,7 +162,8 @@ fn check_config(config: &Config) -> Result<(), Error> {
             config.address
         )));
     }
-    Ok(())
+    let refusal = config.allowed_networks.refusal(config.address.ip());
+    refusal.map_or(Ok(()), |reason| Err(Error::Config(format!("the advertised address {reason}"))))
 }
 
 /// The keys: those of the file, else those of the configuration, which are then written to the file.
@@ -189,6 +192,7 @@ async fn start_pool(
     crypto: GossipCrypto,
     network: &'static str,
 ) -> (GossipPool, GossipTasks) {
+    let transport = config.allowed_networks.confine(transport);
     let (commands, commands_in) = mpsc::channel(COMMANDS_MAX);
     let (packets, packets_in) = mpsc::channel(PACKETS_MAX);
     let (outgoing, outgoing_in) = mpsc::channel(OUTGOING_MAX);
@@ -203,6 +207,7 @@ async fn start_pool(
         suspicions: ArcSwap::default(),
         stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto), network },
         network,
+        allowed_networks: config.allowed_networks.clone(),
         stop: stop.clone(),
         name: config.name.clone(),
         lan_pool: config.lan_pool.clone(),

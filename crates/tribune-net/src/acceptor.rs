@@ -57,6 +57,7 @@ pub struct Acceptor {
     accepted: Counter,
     is_long_poll: LongPollPredicate,
     stream_handler: Option<StreamHandler>,
+    admits_client: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
 }
 
 impl Acceptor {
@@ -73,6 +74,7 @@ impl Acceptor {
             accepted: Counter::noop(),
             is_long_poll: |_| false,
             stream_handler: None,
+            admits_client: Box::new(|_| true),
         }
     }
 
@@ -80,6 +82,12 @@ impl Acceptor {
     #[must_use]
     pub fn with_limiter(self, admission: &ConnectionLimiter) -> Self {
         Self { limiter: admission.clone(), ..self }
+    }
+
+    /// The same acceptor, which closes connections from addresses that are not admitted before it reads anything.
+    #[must_use]
+    pub fn with_client_filter(self, admits: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
+        Self { admits_client: Box::new(admits), ..self }
     }
 
     /// The same acceptor, which counts its connections.
@@ -180,7 +188,9 @@ impl Acceptor {
                 // Nothing is awaited between two of these: whoever could hold up the loop would shut out everybody.
                 (stream, client) = arrivals.accept_next() => {
                     self.accepted.increment(1);
-                    arrivals.serve_or_refuse(stream, client, &server, &handler, &mut tasks);
+                    if (self.admits_client)(client) {
+                        arrivals.serve_or_refuse(stream, client, &server, &handler, &mut tasks);
+                    }
                 }
             }
         }

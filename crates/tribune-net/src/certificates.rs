@@ -61,9 +61,27 @@ pub struct TlsFiles {
     pub key_file: Option<PathBuf>,
     /// Oldest version spoken.
     pub min_version: TlsVersion,
+    /// The cipher suites that TLS 1.2 may use, by their IANA names; empty for all. A reload does not change them.
+    pub cipher_suites: Vec<String>,
 }
 
 impl TlsFiles {
+    /// Whether `cipher_suites` contains a suite that is implemented, without which only TLS 1.3 is spoken.
+    pub fn allows_tls12(&self) -> bool {
+        self.crypto_provider().cipher_suites.iter().any(|suite| suite.tls13().is_none())
+    }
+
+    /// As in Go, the suites of TLS 1.3 cannot be restricted.
+    fn crypto_provider(&self) -> CryptoProvider {
+        // Go also names the ChaCha20 suites without their hash.
+        let is_listed = |name: &str| self.cipher_suites.iter().any(|it| it == name || format!("{it}_SHA256") == name);
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites.retain(|suite| {
+            self.cipher_suites.is_empty() || suite.tls13().is_some() || suite.suite().as_str().is_some_and(is_listed)
+        });
+        provider
+    }
+
     /// Fails when a certificate is named without its key, or a key without its certificate. Reads no file.
     pub fn check_pair(&self) -> Result<(), TlsError> {
         match (&self.cert_file, &self.key_file) {
@@ -131,7 +149,7 @@ pub(crate) struct TrustedCa {
 impl TlsCredentials {
     /// Loads the files. The domain is that of the names in certificates (`server.<dc>.<domain>`).
     pub fn load(files: &TlsFiles, domain: &str) -> Result<Self, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(files.crypto_provider());
         let material = CertificateMaterial::load(files, &provider)?;
         Ok(Self(Arc::new(SharedCredentials {
             domain: identity::normalize_domain(domain),

@@ -11,8 +11,11 @@
 
 mod check;
 mod definition;
+mod environment;
 mod inert;
+mod port;
 mod sources;
+mod unenforced;
 mod value;
 
 use std::collections::BTreeMap;
@@ -20,18 +23,20 @@ use std::ops::RangeInclusive;
 
 use tribune_api::hcl::{ConfigNode, ConfigValue};
 
+pub use environment::ConfigEnvironment;
 pub use sources::{ConfigSource, ConfigSources};
 pub use tribune_api::hcl::Diagnostic;
 
 pub(crate) use definition::DefinitionKind;
+pub(crate) use port::ConfiguredPort;
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
 use inert::{INERT_KEYS, TypeCheck};
 use sources::ParsedSource;
 use value::{check_type, whole_number};
 
-/// Ports; -1 turns an interface off, 0 lets the system choose.
-pub(crate) const PORTS: RangeInclusive<i64> = -1..=65_535;
+/// Port numbers; -1 and 0 turn an interface off.
+const PORTS: RangeInclusive<i64> = -1..=65_535;
 
 /// A configuration is invalid; each diagnostic is one mistake.
 #[derive(Debug, thiserror::Error)]

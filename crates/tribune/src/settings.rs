@@ -145,12 +145,13 @@ impl Settings {
 
     /// Reads every key. The settings are of use only if the configuration finds nothing wrong with it.
     pub(crate) fn resolve(config: &mut Config) -> Self {
+        config.refuse_unenforced();
         let identity = identity::resolve_identity(config);
         let (datacenter, primary_datacenter) = identity::resolve_datacenters(config);
         let acl = acl::resolve_acl(config);
         let cluster = cluster::resolve_cluster(config);
         let is_server = cluster.is_server();
-        let mut network = network::resolve_network(config);
+        let mut network = network::resolve_network(config, is_server);
         let (mut dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
         dns.zone.node = Some(identity.name.folded());
         let http = http::resolve_http(config);
@@ -325,9 +326,12 @@ mod tests {
 
     #[test]
     fn ports_can_be_off_chosen_and_several() {
-        let (settings, _) = resolve("ports { http = 0 dns = -1 } client_addr = \"127.0.0.1 ::1\"", true).unwrap();
+        let (settings, _) =
+            resolve("ports { http = \"auto\" dns = 0 serf_wan = 0 } client_addr = \"127.0.0.1 ::1\"", true).unwrap();
         assert_eq!(settings.network.http, ["127.0.0.1:0".parse().unwrap(), "[::1]:0".parse().unwrap()]);
-        assert_eq!(settings.network.dns, []);
+        assert_eq!((settings.network.dns, settings.network.wan), (Vec::new(), None));
+        refuse("ports { server = 0 }", "ports.server cannot be turned off");
+        refuse("ports { serf_lan = -1 }", "ports.serf_lan cannot be turned off");
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod delayed_requests;
 mod gossip;
 mod hidden_data;
 mod letter_case;
+mod protective_settings;
 mod query_limit;
 mod recursor_loops;
 mod reserved_checks;

@@ -14,6 +14,7 @@ use tracing::{debug, warn};
 
 use super::GossipEngine;
 use super::suspicion::Suspicion;
+use crate::allowed_networks::AllowedNetworks;
 use crate::broadcast::BroadcastStore;
 use crate::member::{GossipPeer, MemberKey};
 use crate::member_list::{MemberEntry, MemberList};
@@ -31,6 +32,7 @@ pub(super) struct MemberFilter<'a> {
     broadcasts: &'a Mutex<BroadcastStore>,
     suspects: &'a BTreeMap<MemberKey, Suspicion>,
     horizon: GossipVersion,
+    allowed_networks: &'a AllowedNetworks,
     /// How many new members are still admitted.
     room_left: usize,
     pub(super) admitted: usize,
@@ -42,6 +44,9 @@ pub(super) struct MemberFilter<'a> {
 impl MemberFilter<'_> {
     pub(super) fn admits(&mut self, change: &Member<GossipPeer>) -> bool {
         let peer = change.id();
+        if !self.allowed_networks.admits(peer.address.ip()) {
+            return false;
+        }
         if peer.generation > self.horizon {
             self.refused += 1;
             return false;
@@ -85,6 +90,7 @@ impl GossipEngine {
             member_list: &self.member_list,
             broadcasts: &self.broadcasts,
             suspects: &self.lifeguard.suspects,
+            allowed_networks: &self.shared.allowed_networks,
             horizon: self.horizon.at(now),
             room_left: MEMBERS_MAX.saturating_sub(known),
             admitted: 0,

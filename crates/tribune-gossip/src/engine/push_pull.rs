@@ -110,7 +110,8 @@ impl GossipEngine {
         if answer.facts.key() != answer.from.key || answer.facts.check_size().is_err() {
             return Err("the answer contradicts itself".into());
         }
-        self.shared.incompatibility(own, &answer.facts).map_or(Ok(()), Err)
+        let refusal = self.shared.allowed_networks.refusal(answer.from.address.ip());
+        refusal.or_else(|| self.shared.incompatibility(own, &answer.facts)).map_or(Ok(()), Err)
     }
 
     /// Sends the other side what it lacks.
@@ -163,7 +164,7 @@ impl GossipEngine {
         let (mut unknown, mut left_over) = (0, false);
         for record in records.iter().take(MEMBERS_MAX) {
             let peer = record.peer;
-            if peer.generation > horizon {
+            if peer.generation > horizon || !self.shared.allowed_networks.admits(peer.address.ip()) {
                 continue;
             }
             if peer.key == self.own_peer().key {

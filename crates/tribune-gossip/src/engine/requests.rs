@@ -137,6 +137,9 @@ impl GossipEngine {
 
     fn decide_join(&self, request: &PushPullRequest) -> JoinDecision {
         let PushPullRequest { from, facts, .. } = request;
+        if let Some(reason) = self.shared.allowed_networks.refusal(from.address.ip()) {
+            return JoinDecision::Refuse(reason);
+        }
         if facts.key() != from.key || facts.check_size().is_err() {
             return JoinDecision::Refuse("the request contradicts itself".into());
         }

@@ -110,6 +110,12 @@ impl ConnectionArguments {
     /// The settings of a client. It does not retry: a person at a terminal decides whether to try again.
     /// Commands that keep running, such as `watch` and `lock`, pace themselves and need no circuit breaker.
     pub(super) fn build_config(&self) -> anyhow::Result<Config> {
+        // A command that is meant for one namespace must not act on everything.
+        for variable in ["CONSUL_NAMESPACE", "CONSUL_PARTITION"] {
+            if std::env::var(variable).is_ok_and(|name| parse_namespace(&name).is_err()) {
+                anyhow::bail!("Error: namespaces and partitions are not supported: unset {variable}");
+            }
+        }
         Ok(Config {
             addresses: vec![self.agent_address(is_env_true("CONSUL_HTTP_SSL"))?],
             token: self.read_token()?,

@@ -7,7 +7,7 @@ use tribune_api::hcl::ConfigFormat;
 
 use super::flag::config_format_parser;
 use super::output::{CommandResult, align_columns, print, succeed_with};
-use crate::config::{ConfigSource, ConfigSources};
+use crate::config::{ConfigEnvironment, ConfigSource, ConfigSources};
 use crate::settings::Settings;
 
 /// Checks configuration files and folders as the agent would read them.
@@ -38,6 +38,7 @@ pub(super) fn run(arguments: &ValidateArguments) -> CommandResult {
     }
     let sources = ConfigSources {
         files: arguments.paths.iter().cloned().map(ConfigSource::Path).collect(),
+        environment: ConfigEnvironment::of_process(),
         format: arguments.config_format,
         text_only: arguments.text_only,
         refuses_faults: true,

@@ -1,5 +1,5 @@
 //! Keys that Consul knows and that change nothing here, by what their values look like. What is neither read nor listed
-//! here is unknown.
+//! here is unknown. A key that protects something must either work or be listed in `unenforced.rs` as well.
 
 use std::time::Duration;
 
@@ -31,8 +31,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (
         Silent,
         DURATION,
-        "acl.disabled_ttl acl.policy_ttl acl.role_ttl acl_disabled_ttl dns_config.cache_max_age dns_config.max_stale \
-         performance.leave_drain_time",
+        "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age dns_config.max_stale performance.leave_drain_time",
     ),
     // 0 stands for the default.
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
@@ -57,15 +56,9 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
          telemetry.circonus_broker_select_tag telemetry.circonus_check_display_name \
          telemetry.circonus_check_force_metric_activation telemetry.circonus_check_id \
          telemetry.circonus_check_instance_id telemetry.circonus_check_search_tag telemetry.circonus_check_tags \
-         telemetry.circonus_submission_interval telemetry.circonus_submission_url tls.defaults.tls_cipher_suites \
-         tls.https.tls_cipher_suites tls.internal_rpc.tls_cipher_suites tls_cipher_suites ui_dir",
+         telemetry.circonus_submission_interval telemetry.circonus_submission_url ui_dir",
     ),
-    (
-        Unsupported(""),
-        check_type::<Vec<String>>,
-        "auto_encrypt.dns_san auto_encrypt.ip_san experiments primary_gateways serf_lan_allowed_cidrs \
-         serf_wan_allowed_cidrs",
-    ),
+    (Unsupported(""), check_type::<Vec<String>>, "experiments primary_gateways"),
     (
         Unsupported(""),
         DURATION,
@@ -79,7 +72,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         Unsupported(""),
         COUNT,
         "gossip_lan.gossip_nodes gossip_lan.retransmit_mult gossip_lan.suspicion_mult gossip_wan.gossip_nodes \
-         gossip_wan.retransmit_mult gossip_wan.suspicion_mult http_config.max_header_bytes limits.rpc_max_burst",
+         gossip_wan.retransmit_mult gossip_wan.suspicion_mult limits.rpc_max_burst",
     ),
     (Unsupported(""), check_number, "limits.rpc_rate sync_coordinate_rate_target"),
     (

@@ -1,12 +1,12 @@
 //! Where a configuration comes from: files and folders as the command line names them (a folder's files by name), then
-//! `-hcl` fragments, then flags.
+//! the environment, then `-hcl` fragments, then flags.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation};
 
-use super::Config;
+use super::{Config, ConfigEnvironment};
 
 /// Largest configuration file. Ten thousand service definitions fit; something larger is a mistake, such as a
 /// log file in a configuration directory.
@@ -26,6 +26,8 @@ pub enum ConfigSource {
 pub struct ConfigSources {
     /// Files, folders and fragments in the order of the command line; fragments are read after all files.
     pub files: Vec<ConfigSource>,
+    /// What environment variables add.
+    pub environment: ConfigEnvironment,
     /// Format of files whatever their name (`-config-format`).
     pub format: Option<ConfigFormat>,
     /// Keys set by flags, over everything else.
@@ -47,12 +49,19 @@ impl ConfigSources {
         let is_fragment = |source: &&ConfigSource| matches!(source, ConfigSource::Fragment(_));
         let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
         let mut parsed = Vec::new();
-        for source in first.into_iter().chain(last) {
-            read_source(source, self.format, &mut parsed);
+        if let Some(directory) = self.environment.directory.as_ref().filter(|it| !self.names_path(it)) {
+            read_folder(directory, self.format, &mut parsed);
         }
+        first.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
+        parsed.extend(self.environment.sources.iter().cloned());
+        last.into_iter().for_each(|source| read_source(source, self.format, &mut parsed));
         parsed.extend(self.flags.iter().map(|(path, node)| Ok(nest_at_path(path, node.clone()))));
         let (text_only, refuses_faults) = (self.text_only, self.refuses_faults);
         Config { text_only, refuses_faults, ..Config::new(parsed, self.is_dev) }
+    }
+
+    fn names_path(&self, path: &Path) -> bool {
+        self.files.iter().any(|source| matches!(source, ConfigSource::Path(named) if named == path))
     }
 }
 

@@ -38,7 +38,11 @@ impl AgentProcess {
     /// Starts it. What it writes is added to its log.
     pub(super) fn start(&mut self) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let child = Command::new(std::env::current_exe()?)
+        let mut command = Command::new(std::env::current_exe()?);
+        for variable in crate::config::ConfigEnvironment::VARIABLES {
+            command.env_remove(variable);
+        }
+        let child = command
             .arg("demo")
             .arg(format!("--agent={}", self.configuration.display()))
             .arg(format!("--parent={}", std::process::id()))

@@ -175,6 +175,8 @@ impl Federation {
     ) -> anyhow::Result<()> {
         let has_access_control = rpc_service.has_access_control();
         let acceptor = Acceptor::new(listener, share_open_files(&settings.node_limits, WAN_SIXTEENTHS));
+        let networks = settings.network.wan_networks.clone();
+        let acceptor = acceptor.with_client_filter(move |client| networks.admits(client));
         // Other datacenters have to show a certificate of one of their servers.
         let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
         let (summaries, stopped) = (self.summaries.clone(), stop.clone());

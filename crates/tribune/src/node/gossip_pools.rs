@@ -29,6 +29,7 @@ pub(crate) async fn start_lan_pool(
     config.tags.extend(security.certificate_end_tag());
     // In the tags from the first message on, so that nobody of another cluster joins while the log is read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
+    config.allowed_networks = settings.network.lan_networks.clone();
     config.sweeps = settings.cluster.is_server();
     config.confirms_departures = settings.cluster.is_server();
     config.role_tags = membership::ROLE_TAGS;
@@ -58,6 +59,7 @@ pub(crate) async fn start_wan_pool(
     let address = advertised.wan.unwrap_or(advertised.lan);
     let mut config = Config::new(name, id, settings.datacenter.clone(), address);
     config.tags = membership::gossip_tags(settings, id, advertised, true);
+    config.allowed_networks = settings.network.wan_networks.clone();
     config.confirms_departures = true;
     config.role_tags = membership::ROLE_TAGS;
     config.lan_pool = Some(lan_pool.clone());

@@ -31,7 +31,7 @@ use super::request_token::{move_token_to_header, restore_in_redirect};
 use super::web_interface::WebInterface;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 
-/// Endpoints of the agent itself, to which `allow_write_http_from` applies.
+/// Endpoints of the agent itself.
 const AGENT_PREFIX: &str = "/v1/agent/";
 
 /// User events, which every agent sends and receives by itself in its own datacenter.
@@ -47,7 +47,7 @@ const AGENT_STARTING: &str = "the agent is starting; ask again";
 pub(crate) struct HttpAccessRules {
     /// Path prefixes that are refused (`http_config.block_endpoints`).
     pub(crate) blocked_prefixes: Vec<String>,
-    /// Networks from which the agent's own endpoints may be written; empty means all
+    /// Networks from which writes are accepted; empty means all
     /// (`http_config.allow_write_http_from`).
     pub(crate) write_networks: Vec<IpNet>,
     /// Keeps out web pages that are open on this host.
@@ -269,7 +269,7 @@ impl HttpAccessRules {
             return Some(ENDPOINT_BLOCKED);
         }
         let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
-        if self.write_networks.is_empty() || only_reads || !path.starts_with(AGENT_PREFIX) {
+        if self.write_networks.is_empty() || only_reads {
             return None;
         }
         let client = client.map(|client| client.to_canonical());
@@ -318,6 +318,6 @@ mod tests {
         check(Method::PUT, "/v1/agent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
         check(Method::PUT, "/v1/%61gent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
         check(Method::GET, "/v1/agent/services", "192.0.2.1", None);
-        check(Method::PUT, "/v1/catalog/register", "192.0.2.1", None);
+        check(Method::PUT, "/v1/catalog/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
     }
 }

@@ -71,6 +71,12 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     let down_policy = read_policy(config, ("acl.down_policy", "down", about), DownPolicy::ALL, DownPolicy::as_str);
     let about = "how long a client agent goes by what its servers said of a token";
     let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), about);
+    let about = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
+    let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, about));
+    let token_ttl = others.into_iter().flatten().fold(token_ttl, Duration::min);
+    if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
+        config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
+    }
     let about = "listing keys needs the right `list` on their prefix";
     let requires_key_list = config.get("acl.enable_key_list_policy", false, about);
     let about = "tokens that are set through the API are kept in the data directory";
@@ -147,6 +153,12 @@ mod tests {
         assert_eq!(warnings.len(), 3, "{warnings:?}");
         let (both, _) = resolve("acl { default_policy = \"deny\" } acl_default_policy = \"allow\"").unwrap();
         assert_eq!(both.default_policy, DefaultPolicy::Deny);
+    }
+
+    #[test]
+    fn the_shortest_ttl_limits_the_token_cache() {
+        let (acl, _) = resolve("acl { token_ttl = \"1h\" policy_ttl = \"5s\" role_ttl = \"9s\" }").unwrap();
+        assert_eq!(acl.token_ttl, Duration::from_secs(5));
     }
 
     #[test]

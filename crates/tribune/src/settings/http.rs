@@ -1,6 +1,5 @@
 //! How HTTP answers, and what clients and other nodes may do with connections.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
@@ -13,6 +12,7 @@ use tribune_http::{CONFIGURED_BYTES_MAX, DatacenterApiConfig};
 use tribune_net::AcceptorLimits;
 
 use super::naming;
+use super::network::read_networks;
 use crate::config::{Config, TextMap};
 
 /// The error for a client with more connections than its share.
@@ -26,7 +26,7 @@ pub struct HttpSettings {
     pub block_endpoints: Vec<String>,
     /// Headers of every answer.
     pub response_headers: Vec<(HeaderName, HeaderValue)>,
-    /// Networks from which agent endpoints may be written; empty means all.
+    /// Networks from which writes are accepted; empty means all.
     pub allow_write_from: Vec<IpNet>,
     /// Names accepted in `Host` besides this node's own.
     pub allowed_hosts: Vec<String>,
@@ -37,10 +37,11 @@ pub(super) fn resolve_http(config: &mut Config) -> HttpSettings {
     let mut block_endpoints: Vec<String> = config.get("http_config.block_endpoints", Vec::new(), about);
     // An empty one would block everything.
     block_endpoints.retain(|prefix| !prefix.is_empty());
+    let about = "networks from which the HTTP API accepts writes; none means all";
     HttpSettings {
         block_endpoints,
         response_headers: parse_response_headers(config),
-        allow_write_from: parse_write_networks(config),
+        allow_write_from: read_networks(config, "http_config.allow_write_http_from", about),
         allowed_hosts: check_allowed_hosts(config),
     }
 }
@@ -56,19 +57,6 @@ fn parse_response_headers(config: &mut Config) -> Vec<(HeaderName, HeaderValue)>
         }
     }
     headers
-}
-
-fn parse_write_networks(config: &mut Config) -> Vec<IpNet> {
-    const KEY: &str = "http_config.allow_write_http_from";
-    let mut networks = Vec::new();
-    let about = "networks from which the agent's own endpoints may be written; none means all";
-    for text in config.get(KEY, Vec::new(), about) {
-        match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
-            Ok(network) => networks.push(network),
-            Err(_) => config.refuse(KEY, &format!("must hold networks such as \"10.0.0.0/8\", not {text:?}")),
-        }
-    }
-    networks
 }
 
 fn check_allowed_hosts(config: &mut Config) -> Vec<String> {
@@ -128,8 +116,10 @@ fn read_bytes_max(config: &mut Config, key: &str, bytes: &mut usize, about: &'st
 
 /// What clients may do with connections, and what other nodes may.
 pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
+    let mut for_clients = AcceptorLimits::new(TOO_MANY_CONNECTIONS);
+    limit_headers(config, &mut for_clients);
     [
-        (AcceptorLimits::new(TOO_MANY_CONNECTIONS), "http_max_conns_per_client", "https_handshake_timeout"),
+        (for_clients, "http_max_conns_per_client", "https_handshake_timeout"),
         (AcceptorLimits::for_nodes(), "rpc_max_conns_per_client", "rpc_handshake_timeout"),
     ]
     .map(|(mut limits, connections, handshake)| {
@@ -146,6 +136,25 @@ pub(super) fn resolve_connections(config: &mut Config) -> [AcceptorLimits; 2] {
         }
         limits
     })
+}
+
+fn limit_headers(config: &mut Config, limits: &mut AcceptorLimits) {
+    const KEY: &str = "http_config.max_header_bytes";
+    /// The smallest read buffer that hyper accepts.
+    const BYTES_MIN: usize = 8192;
+    let mut written = 0_i64;
+    config.read_within(KEY, -1..=i64::MAX, &mut written, "lowers the limit on the headers of a request; 0 keeps it");
+    match usize::try_from(written).unwrap_or_default() {
+        0 => {}
+        1..BYTES_MIN => config.refuse(KEY, &format!("must be at least {BYTES_MIN}")),
+        bytes => {
+            if bytes > limits.header_bytes_max {
+                config.warn(KEY, &format!("cannot raise the limit above {}", limits.header_bytes_max));
+            }
+            limits.header_bytes_max = limits.header_bytes_max.min(bytes);
+            limits.http2_header_bytes_max = limits.http2_header_bytes_max.min(bytes);
+        }
+    }
 }
 
 #[cfg(test)]

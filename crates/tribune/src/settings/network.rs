@@ -3,9 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use ipnet::IpNet;
+use tribune_gossip::AllowedNetworks;
+
 use super::address::{self, HostAddresses};
 use super::unix_sockets::{self, UnixSocketSettings};
-use crate::config::{Config, PORTS, TextMap};
+use crate::config::{Config, ConfiguredPort, TextMap};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -18,6 +21,10 @@ pub struct NetworkSettings {
     pub lan: SocketAddr,
     /// Where servers accept calls of other datacenters; `None` when that is off. Port 0 lets the system choose.
     pub wan: Option<SocketAddr>,
+    /// The networks in which members of this datacenter may be.
+    pub lan_networks: AllowedNetworks,
+    /// The networks in which servers of the federation may be.
+    pub wan_networks: AllowedNetworks,
     /// Address advertised to other nodes.
     pub advertise: IpAddr,
     /// Address advertised to other datacenters.
@@ -44,8 +51,20 @@ pub struct NetworkSettings {
     pub client: Vec<IpAddr>,
 }
 
-pub(super) fn resolve_network(config: &mut Config) -> NetworkSettings {
-    NetworkResolver { host: HostAddresses::read(), config }.resolve()
+pub(super) fn resolve_network(config: &mut Config, is_server: bool) -> NetworkSettings {
+    NetworkResolver { host: HostAddresses::read(), config }.resolve(is_server)
+}
+
+/// Reads a list of networks in CIDR notation, or of single addresses.
+pub(super) fn read_networks(config: &mut Config, key: &str, about: &'static str) -> Vec<IpNet> {
+    let mut networks = Vec::new();
+    for text in config.get(key, Vec::new(), about) {
+        match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
+            Ok(network) => networks.push(network),
+            Err(_) => config.refuse(key, &format!("must hold networks such as \"10.0.0.0/8\", not {text:?}")),
+        }
+    }
+    networks
 }
 
 /// Refuses ports for encrypted DNS where there is no certificate to show.
@@ -64,7 +83,7 @@ struct NetworkResolver<'a> {
 }
 
 impl NetworkResolver<'_> {
-    fn resolve(&mut self) -> NetworkSettings {
+    fn resolve(&mut self, is_server: bool) -> NetworkSettings {
         let any = IpAddr::V4(if self.config.is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED });
         let about = "address for traffic between nodes; else all";
         let bind = self.address("bind_addr", about);
@@ -82,10 +101,10 @@ impl NetworkResolver<'_> {
         let client = client.map_or_else(Vec::new, |text| self.parse_addresses("client_addr", &text));
         let client = if client.is_empty() { vec![LOOPBACK] } else { client };
         let (http, http_sockets) = self.sockets(["addresses.http", "ports.http"], 8500, &client);
-        let (https, https_sockets) = self.sockets(["addresses.https", "ports.https"], -1, &client);
+        let (https, https_sockets) = self.sockets(["addresses.https", "ports.https"], 0, &client);
         let (dns, dns_sockets) = self.sockets(["addresses.dns", "ports.dns"], 8600, &client);
-        let (dns_tls, dns_tls_sockets) = self.sockets(["addresses.dns_tls", "ports.dns_tls"], -1, &client);
-        let (dns_https, dns_https_sockets) = self.sockets(["addresses.dns_https", "ports.dns_https"], -1, &client);
+        let (dns_tls, dns_tls_sockets) = self.sockets(["addresses.dns_tls", "ports.dns_tls"], 0, &client);
+        let (dns_https, dns_https_sockets) = self.sockets(["addresses.dns_https", "ports.dns_https"], 0, &client);
         self.refuse_equal_sockets(&[
             ("http", &http),
             ("https", &https),
@@ -106,13 +125,15 @@ impl NetworkResolver<'_> {
             self.config.refuse("addresses.https", &format!("must differ from addresses.http: both are {path:?}"));
         }
 
-        let rpc_port = self.port("ports.server", 8300, "port between servers").unwrap_or(0);
-        let lan_port = self.port("ports.serf_lan", 8301, "port of gossip in the datacenter").unwrap_or(0);
-        let wan_port = self.port("ports.serf_wan", 8302, "port between datacenters; -1 turns it off");
+        let rpc_port = self.required_port("ports.server", 8300, is_server, "port between servers");
+        let lan_port = self.required_port("ports.serf_lan", 8301, true, "port of gossip in the datacenter");
+        let wan_port = self.port("ports.serf_wan", 8302, "port between datacenters; -1 or 0 turns it off");
         NetworkSettings {
             rpc: SocketAddr::new(bind, rpc_port),
             lan: SocketAddr::new(lan.unwrap_or(bind), lan_port),
             wan: wan_port.map(|port| SocketAddr::new(wan.unwrap_or(bind), port)),
+            lan_networks: self.allowed_networks("serf_lan_allowed_cidrs"),
+            wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,
             advertise_wan,
             tagged_addresses,
@@ -190,12 +211,12 @@ impl NetworkResolver<'_> {
     fn sockets(
         &mut self,
         [addresses, port]: [&str; 2],
-        default_port: i32,
+        default_port: u16,
         client: &[IpAddr],
     ) -> (Vec<SocketAddr>, Vec<PathBuf>) {
         let about = "where this interface listens, when not on `client_addr`; for HTTP also unix:///path";
         let written = self.config.get(addresses, None::<String>, about);
-        let about = "port for clients; -1 turns the interface off, 0 lets the system choose";
+        let about = "port for clients; -1 or 0 turns the interface off, \"auto\" lets the system choose";
         let Some(port) = self.port(port, default_port, about) else { return Default::default() };
         let written = written.map(|text| {
             let parsed = address::parse_listen_addresses(&text, &self.host);
@@ -209,10 +230,24 @@ impl NetworkResolver<'_> {
         (ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(), sockets)
     }
 
-    /// A port, or `None` for one that is off.
-    fn port(&mut self, key: &str, mut port: i32, about: &'static str) -> Option<u16> {
-        self.config.read_within(key, PORTS, &mut port, about);
-        u16::try_from(port).ok()
+    /// The port to bind, or `None` for one that is off. A `default` of 0 is off.
+    fn port(&mut self, key: &str, default: u16, about: &'static str) -> Option<u16> {
+        let default = if default == 0 { ConfiguredPort::Off } else { ConfiguredPort::Number(default) };
+        self.config.get(key, default, about).to_bind()
+    }
+
+    /// The port of a listener that a node cannot do without, if it `is_used`.
+    fn required_port(&mut self, key: &str, default: u16, is_used: bool, about: &'static str) -> u16 {
+        let port = self.port(key, default, about);
+        if port.is_none() && is_used {
+            self.config.refuse(key, "cannot be turned off: set a port, or \"auto\" to let the system choose one");
+        }
+        port.unwrap_or(default)
+    }
+
+    fn allowed_networks(&mut self, key: &'static str) -> AllowedNetworks {
+        let about = "networks in which the members of this gossip pool must be; none means all";
+        AllowedNetworks::new(key, read_networks(self.config, key, about))
     }
 
     fn refuse_equal_sockets(&mut self, interfaces: &[(&str, &[SocketAddr])]) {

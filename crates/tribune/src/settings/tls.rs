@@ -53,7 +53,7 @@ impl TlsSettings {
     pub fn changes_files_only(&self, other: &Self) -> bool {
         let kind = |tls: &Self| {
             let purposes = [&tls.files, &tls.https_files];
-            let shape = |files: &TlsFiles| (files.cert_file.is_some(), files.min_version);
+            let shape = |files: &TlsFiles| (files.cert_file.is_some(), files.min_version, files.cipher_suites.clone());
             let shapes = purposes.map(|files| files.as_ref().map(shape));
             let awaits = (tls.awaits_certificate, tls.https_awaits_certificate);
             let inside = (tls.accepts_host_names, tls.issues_certificates, tls.is_optional_for_rpc, awaits);
@@ -185,7 +185,15 @@ impl TlsResolver<'_> {
         let about = "oldest version of TLS that is spoken: `TLSv1_2` or `TLSv1_3`; else the former";
         let version = self.read::<String>(purpose, "tls_min_version", about).next();
         let min_version = version.map_or(TlsVersion::default(), |(path, text)| self.parse_version(&path, &text));
-        ConfiguredTlsFiles { files: TlsFiles { ca_file, ca_path, cert_file, key_file, min_version }, key_paths }
+        let about = "cipher suites that TLS 1.2 may use, separated by commas; else all, which are AEAD with ECDHE";
+        let (path, suites) = self.read::<String>(purpose, "tls_cipher_suites", about).next().unwrap_or_default();
+        let cipher_suites =
+            suites.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        let files = TlsFiles { ca_file, ca_path, cert_file, key_file, min_version, cipher_suites };
+        if !files.allows_tls12() {
+            self.config.warn(&path, "lists no cipher suite that is implemented, so only TLS 1.3 is spoken");
+        }
+        ConfiguredTlsFiles { files, key_paths }
     }
 
     /// Whether callers must present a certificate, and the path at which that was written. Of the keys at the top of a
@@ -487,7 +495,7 @@ mod tests {
     #[test]
     fn flat_keys_hold_for_everything() {
         let folder = Folder::new();
-        let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 0 }}");
+        let text = format!("{FLAT} verify_incoming = true verify_server_hostname = true ports {{ https = 8501 }}");
         let (tls, warnings) = resolve(&folder.text(&text)).unwrap();
         assert_eq!(warnings, []);
         assert!(tls.verify_incoming_rpc && tls.verify_incoming_https);
@@ -600,8 +608,7 @@ mod tests {
     #[test]
     fn of_files_that_cannot_be_used_nothing_else_is_said() {
         let folder = Folder::new();
-        let more =
-            "verify_incoming = true retry_join_wan = [\"10.0.0.1\"] ports { https = 0 dns_tls = 0 dns_https = 0 }";
+        let more = "verify_incoming = true retry_join_wan = [\"10.0.0.1\"] ports { https = 8501 dns_tls = 853 dns_https = 8443 }";
         for files in ["key_file = \"@/no.pem\"", "key_file = \"@/other-key.pem\"", ""] {
             let text = format!("ca_file = \"@/ca.pem\" cert_file = \"@/server.pem\" {files} {more}");
             let refused = resolve(&folder.text(&text)).unwrap_err().to_string();

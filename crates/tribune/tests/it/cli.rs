@@ -37,7 +37,7 @@ impl Node {
     }
 
     fn start_with(more: &str) -> Self {
-        let fragment = r#"node_name = "alpha"  ports { http = 0  dns = 0  server = 0  serf_lan = 0  serf_wan = 0 }"#;
+        let fragment = r#"node_name = "alpha"  ports { http = "auto"  dns = "auto"  server = "auto"  serf_lan = "auto"  serf_wan = "auto" }"#;
         let files = vec![ConfigSource::Fragment(format!("{fragment} {more}"))];
         let sources = ConfigSources { files, is_dev: true, ..ConfigSources::default() };
         let (settings, _) = Settings::read(&sources).unwrap();

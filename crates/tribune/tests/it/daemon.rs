@@ -22,7 +22,7 @@ pub(crate) async fn start(data_dir: &Path, more: &str) -> anyhow::Result<Daemon>
 pub(crate) fn text(data_dir: &Path, more: &str) -> String {
     format!(
         "server = true bootstrap_expect = 1 node_name = \"one\" bind_addr = \"127.0.0.1\" data_dir = {data_dir:?} \
-         ports {{ http = 0 dns = 0 server = 0 serf_lan = 0 serf_wan = 0 }} {more}"
+         ports {{ http = \"auto\" dns = \"auto\" server = \"auto\" serf_lan = \"auto\" serf_wan = \"auto\" }} {more}"
     )
 }
 
@@ -159,7 +159,7 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
     let itself = json(server.http_addresses[0], "/v1/agent/self").await;
     let agent = format!(
         "{common} node_name = \"agent\" bind_addr = \"127.0.0.1\" data_dir = {:?} retry_join = [\"127.0.0.1:{}\"] \
-         ports {{ http = 0 dns = 0 serf_lan = 0 }} {agent}",
+         ports {{ http = \"auto\" dns = \"auto\" serf_lan = \"auto\" }} {agent}",
         folder.path().join("agent"),
         itself["Member"]["Port"]
     );
@@ -196,7 +196,7 @@ const REFUSED_MAX: Duration = Duration::from_secs(15);
 async fn https_is_served_with_the_certificate_that_a_server_gave() {
     let (_folder, server, agent) = start_pair(
         "verify_incoming = true auto_encrypt { allow_tls = true }",
-        "auto_encrypt { tls = true } ports { https = 0 }",
+        "auto_encrypt { tls = true } ports { https = \"auto\" }",
     )
     .await;
     register(&agent, &server, "web").await;
@@ -290,7 +290,7 @@ async fn addresses_without_a_port_are_joined_at_the_agents_own() {
     let port = json(first.http_addresses[0], "/v1/agent/self").await["Member"]["Port"].clone();
     let second = format!(
         "node_name = \"two\" bind_addr = \"127.0.0.2\" data_dir = {:?} retry_join = [\"127.0.0.1\"] \
-         ports {{ http = 0 dns = -1 serf_lan = {port} }}",
+         ports {{ http = \"auto\" dns = -1 serf_lan = {port} }}",
         other.path()
     );
     let second = start_from(vec![ConfigSource::Fragment(second)]).await.unwrap();

@@ -83,7 +83,7 @@ async fn encrypted_questions_get_the_same_answers() {
     let file = |name: &str| folder.join(name);
     // Callers of HTTPS must show a certificate; who asks for names need not, as over UDP.
     let more = format!(
-        "ports {{ dns_tls = 0 dns_https = 0 }} tls {{ https {{ ca_file = {:?} cert_file = {:?} key_file = {:?} \
+        "ports {{ dns_tls = \"auto\" dns_https = \"auto\" }} tls {{ https {{ ca_file = {:?} cert_file = {:?} key_file = {:?} \
          verify_incoming = true }} }}",
         file("consul-agent-ca.pem"),
         file("dc1-server-consul-0.pem"),

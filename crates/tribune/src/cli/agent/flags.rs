@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use tribune_api::hcl::{ConfigFormat, ConfigNode, ConfigValue, SourceLocation};
 
 use crate::cli::flag::config_format_parser;
-use crate::config::{ConfigSource, ConfigSources};
+use crate::config::{ConfigEnvironment, ConfigSource, ConfigSources, ConfiguredPort};
 
 /// Runs an agent: a server with catalog, health checks, HTTP API and DNS.
 #[derive(Debug)]
@@ -30,13 +30,15 @@ enum FlagValueKind {
     Switch,
     /// A whole number.
     Number,
+    /// A whole number, or `auto`.
+    Port,
     /// A string; may be given several times.
     Texts,
     /// `key:value`; may be given several times.
     Pair,
 }
 
-use FlagValueKind::{Number, Pair, Switch, Text, Texts};
+use FlagValueKind::{Number, Pair, Port, Switch, Text, Texts};
 
 const fn flag(name: &'static str, key: &'static str, takes: FlagValueKind, help: &'static str) -> ConfigFlag {
     ConfigFlag { name, key, takes, help }
@@ -49,7 +51,7 @@ const FLAGS: &[ConfigFlag] = &[
         "allow-write-http-from",
         "http_config.allow_write_http_from",
         Texts,
-        "Network from which the agent's endpoints may be written; may be repeated",
+        "Network from which the HTTP API accepts writes; may be repeated",
     ),
     flag("alt-domain", "alt_domain", Text, "Second DNS domain"),
     flag("auto-reload-config", "auto_reload_config", Switch, "Read changed configuration files by itself"),
@@ -63,15 +65,15 @@ const FLAGS: &[ConfigFlag] = &[
     flag("default-query-time", "default_query_time", Text, "How long a blocking query waits by default"),
     flag("disable-host-node-id", "disable_host_node_id", Switch, "Generate a random node id (always done)"),
     flag("disable-keyring-file", "disable_keyring_file", Switch, "Keep no file of gossip keys"),
-    flag("dns-port", "ports.dns", Number, "Port of DNS; -1 turns it off"),
+    flag("dns-port", "ports.dns", Port, "Port of DNS; -1 or 0 turns it off"),
     flag("domain", "domain", Text, "DNS domain"),
     flag("enable-local-script-checks", "enable_local_script_checks", Switch, "Allow script checks from files"),
     flag("enable-script-checks", "enable_script_checks", Switch, "Allow script checks from files and by HTTP"),
     flag("encrypt", "encrypt", Text, "Key of the gossip encryption"),
     flag("grpc-port", "ports.grpc", Number, "Port of gRPC"),
     flag("grpc-tls-port", "ports.grpc_tls", Number, "Port of gRPC over TLS"),
-    flag("http-port", "ports.http", Number, "Port of HTTP; -1 turns it off"),
-    flag("https-port", "ports.https", Number, "Port of HTTPS"),
+    flag("http-port", "ports.http", Port, "Port of HTTP; -1 or 0 turns it off"),
+    flag("https-port", "ports.https", Port, "Port of HTTPS"),
     flag("join", "start_join", Texts, "Address of a node to join at start"),
     flag("join-wan", "start_join_wan", Texts, "Address of a server of another datacenter to join at start"),
     flag("log-file", "log_file", Text, "Write the log to this file besides"),
@@ -101,12 +103,12 @@ const FLAGS: &[ConfigFlag] = &[
     flag("segment", "segment", Text, "Network segment"),
     flag("serf-lan-allowed-cidrs", "serf_lan_allowed_cidrs", Texts, "Network that may gossip here"),
     flag("serf-lan-bind", "serf_lan", Text, "Address for gossip in the datacenter"),
-    flag("serf-lan-port", "ports.serf_lan", Number, "Port of gossip in the datacenter"),
+    flag("serf-lan-port", "ports.serf_lan", Port, "Port of gossip in the datacenter"),
     flag("serf-wan-allowed-cidrs", "serf_wan_allowed_cidrs", Texts, "Network that may gossip between datacenters"),
     flag("serf-wan-bind", "serf_wan", Text, "Address for gossip between datacenters"),
-    flag("serf-wan-port", "ports.serf_wan", Number, "Port of gossip between datacenters; -1 turns it off"),
+    flag("serf-wan-port", "ports.serf_wan", Port, "Port of gossip between datacenters; -1 or 0 turns it off"),
     flag("server", "server", Switch, "Be a server"),
-    flag("server-port", "ports.server", Number, "Port between servers"),
+    flag("server-port", "ports.server", Port, "Port between servers"),
     flag("syslog", "enable_syslog", Switch, "Write the log to syslog"),
     flag("ui", "ui", Switch, "Serve the web interface"),
     flag("ui-content-path", "ui_content_path", Text, "Path of the web interface"),
@@ -148,6 +150,7 @@ impl clap::FromArgMatches for AgentArguments {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self(ConfigSources {
             files: collect_sources(matches),
+            environment: ConfigEnvironment::of_process(),
             format: matches.get_one::<ConfigFormat>("config-format").copied(),
             flags: FLAGS.iter().flat_map(|flag| flag.read_value(matches)).collect(),
             is_dev: matches.get_flag("dev"),
@@ -174,12 +177,21 @@ fn collect_sources(matches: &ArgMatches) -> Vec<ConfigSource> {
     paths.chain(named("hcl").into_iter().map(|(_, text)| ConfigSource::Fragment(text))).collect()
 }
 
+fn parse_port(text: &str) -> Result<ConfigValue, &'static str> {
+    match text.parse::<i64>() {
+        Ok(number) => Ok(ConfigValue::Number(number.into())),
+        Err(_) if text == ConfiguredPort::AUTO => Ok(ConfigValue::Text(text.to_owned())),
+        Err(_) => Err("expected a port number or `auto`"),
+    }
+}
+
 impl ConfigFlag {
     fn to_clap_argument(&self) -> Arg {
         let plain = Arg::new(self.name).long(self.name);
         let argument = match self.takes {
             Switch => plain.action(ArgAction::SetTrue),
             Number => plain.value_parser(clap::value_parser!(i64)).allow_negative_numbers(true).value_name("NUMBER"),
+            Port => plain.value_parser(parse_port).allow_negative_numbers(true).value_name("PORT"),
             Text => plain.value_name("TEXT"),
             Texts => plain.action(ArgAction::Append).value_name("TEXT"),
             Pair => plain.action(ArgAction::Append).value_name("KEY:VALUE"),
@@ -198,6 +210,7 @@ impl ConfigFlag {
         let value = match self.takes {
             Switch => ConfigValue::Bool(matches.get_flag(self.name)),
             Number => ConfigValue::Number((*matches.get_one::<i64>(self.name)?).into()),
+            Port => matches.get_one::<ConfigValue>(self.name)?.clone(),
             Text => ConfigValue::Text(matches.get_one::<String>(self.name)?.clone()),
             Texts => ConfigValue::List(texts().map(|text| node(ConfigValue::Text(text.clone()))).collect()),
             Pair => ConfigValue::Map(
@@ -233,7 +246,7 @@ mod tests {
         for flag in FLAGS {
             let value = match flag.takes {
                 Switch => "=true",
-                Number => "=3",
+                Number | Port => "=3",
                 Text | Texts | Pair => "=10s",
             };
             let mut config = sources(&format!("agent --{}{value}", flag.name)).read();

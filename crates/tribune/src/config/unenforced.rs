@@ -1,0 +1,81 @@
+//! Consul's settings that protect something and that this program cannot enforce. They stop the start, because an operator
+//! who misses a warning would rely on a protection that does not exist.
+
+use serde_json::Value;
+
+use super::Config;
+
+/// Whether a value turns the protection on.
+type AsksForProtection = fn(&Value) -> bool;
+
+const IS_TRUE: AsksForProtection = |value| *value == true;
+const IS_NAMED: AsksForProtection = |value| *value != "" && *value != "default";
+const HAS_ENTRIES: AsksForProtection = |value| value.to_string().contains(':');
+
+const SEPARATE: &str = "all agents share one pool and one catalog; use separate datacenters or serf_lan_allowed_cidrs";
+const CONFIGURE: &str = "the agent would not receive its security settings; configure acl, encrypt and TLS directly";
+const NO_RATE_LIMIT: &str =
+    "request rates are not limited; limit them in a proxy, or use limits.http_max_conns_per_client";
+const NO_INTENTIONS: &str = "there is no service mesh, so no connection would be denied";
+
+/// Each key, with what the operator must know before removing it.
+const UNENFORCED_KEYS: &[(&str, AsksForProtection, &str)] = &[
+    ("acl.msp_disable_bootstrap", IS_TRUE, "set acl.tokens.initial_management, which rules out a later bootstrap"),
+    ("audit.enabled", IS_TRUE, "no audit log is written"),
+    ("auto_config.enabled", IS_TRUE, CONFIGURE),
+    ("cloud.resource_id", IS_NAMED, CONFIGURE),
+    ("config_entries", |value| value.to_string().contains("\"service-intentions\""), NO_INTENTIONS),
+    ("default_intention_policy", |value| *value == "deny", NO_INTENTIONS),
+    ("limits.request_limits.mode", |value| *value == "enforcing", NO_RATE_LIMIT),
+    ("limits.rpc_rate", |value| value.as_f64().is_some_and(|rate| rate > 0.0), NO_RATE_LIMIT),
+    ("partition", IS_NAMED, SEPARATE),
+    ("segment", IS_NAMED, SEPARATE),
+    ("segments", HAS_ENTRIES, SEPARATE),
+];
+
+impl Config {
+    /// Refuses every protection that is turned on and would not be enforced.
+    pub(crate) fn refuse_unenforced(&mut self) {
+        for (key, asks_for_protection, advice) in UNENFORCED_KEYS {
+            let value = self.find(key).last().map(|node| match node.to_json() {
+                // JSON that was converted from HCL wraps values in lists.
+                Value::Array(mut items) if items.len() == 1 => items.remove(0),
+                value => value,
+            });
+            if value.as_ref().is_some_and(asks_for_protection) {
+                self.refuse(key, &format!("cannot be enforced by this version, remove it: {advice}"));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{ConfigSource, ConfigSources};
+    use crate::settings::Settings;
+
+    #[test]
+    fn a_protection_stops_the_start_only_when_it_is_on() {
+        let read = |text: String| {
+            let files = vec![ConfigSource::Fragment(text)];
+            Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() }).map(drop)
+        };
+        for (text, on, off) in [
+            ("acl { msp_disable_bootstrap = @ }", "true", "false"),
+            ("audit { enabled = @ }", "true", "false"),
+            ("auto_config { enabled = @ }", "true", "false"),
+            ("cloud { resource_id = @ }", r#""a""#, r#""""#),
+            ("config_entries { bootstrap = [{ Kind = @ }] }", r#""service-intentions""#, r#""proxy-defaults""#),
+            ("default_intention_policy = @", r#""deny""#, r#""allow""#),
+            ("limits { request_limits { mode = @ } }", r#""enforcing""#, r#""permissive""#),
+            ("limits { rpc_rate = @ }", "0.5", "-1"),
+            ("partition = @", r#""team""#, r#""default""#),
+            ("segment = @", r#""alpha""#, r#""""#),
+            ("segments = @", r#"[{ name = "alpha" }]"#, "[]"),
+        ] {
+            let refused = read(text.replace('@', on)).unwrap_err().to_string();
+            assert!(refused.contains("cannot be enforced"), "{text}: {refused}");
+            read(text.replace('@', off)).unwrap();
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! A setting that protects either works or stops the start.
+
+use std::net::TcpStream;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tribune_integration::{
+    CertificateAuthority, Client, Host, NodeSettings, Ports, Program, Ready, Request, TestNode, eventually, free_port,
+    skip,
+};
+
+use crate::LIMIT;
+
+/// An agent on a loopback address of its own.
+struct PoolAgent {
+    node: TestNode,
+    name: String,
+    gossip_address: String,
+}
+
+impl PoolAgent {
+    /// With an authority it is the server of a datacenter of its own, and joins the WAN pool.
+    fn start(name: &str, host: &Host, authority: Option<&CertificateAuthority>, more: Value) -> Self {
+        let ports = Ports::choose(host).unwrap();
+        let mut settings = NodeSettings { host: host.clone(), ready: Ready::Answers, ..NodeSettings::default() };
+        match authority {
+            Some(authority) => {
+                settings.configuration = authority.server(name).unwrap().configuration();
+                settings.configuration["datacenter"] = json!(name);
+            }
+            None => settings.arguments.clear(),
+        }
+        settings.configuration["node_name"] = json!(name);
+        settings.configuration["ports"] = ports.configuration(authority.is_some());
+        settings.configuration.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let (port, query) = if authority.is_some() { (ports.serf_wan, "?wan=1") } else { (ports.serf_lan, "") };
+        let gossip_address = format!("{}:{port}{query}", host.address);
+        Self { node: TestNode::start_with(settings).unwrap(), name: name.to_owned(), gossip_address }
+    }
+
+    fn join(&self, other: &Self) -> bool {
+        let request = Request::new("PUT", &format!("/v1/agent/join/{}", other.gossip_address));
+        request.send(self.node.http()).unwrap().status == 200
+    }
+
+    fn lists(&self, other: &Self) -> bool {
+        let query = if self.gossip_address.contains('?') { "?wan=1" } else { "" };
+        self.node.get(&format!("/v1/agent/members{query}")).unwrap().text().contains(&format!("\"{}", other.name))
+    }
+}
+
+fn check_pool_is_confined(setting: &str, authority: Option<&CertificateAuthority>) {
+    if Program::under_test().is_consul() {
+        return skip("it reports success for a join that it ignores");
+    }
+    let hosts = [(); 5].map(|()| Host::loopback());
+    let allowed = [0, 1, 2].map(|number| format!("{}/32", hosts[number].address));
+    let guarded = PoolAgent::start("guarded", &hosts[0], authority, json!({setting: allowed}));
+    let friend = PoolAgent::start("friend", &hosts[1], authority, json!({}));
+    let outsider = PoolAgent::start("outsider", &hosts[3], authority, json!({}));
+    assert!(!outsider.join(&guarded) && !guarded.join(&outsider));
+
+    let advertise = if authority.is_some() { "advertise_addr_wan" } else { "advertise_addr" };
+    let false_source = PoolAgent::start("source", &hosts[4], authority, json!({advertise: hosts[2].address}));
+    let false_address = PoolAgent::start("address", &hosts[2], authority, json!({advertise: hosts[4].address}));
+    assert!(!false_source.join(&guarded) && !false_address.join(&guarded) && !guarded.join(&false_address));
+
+    // An allowed member that admits everybody does not bring them in.
+    assert!(outsider.join(&friend) && friend.join(&guarded));
+    eventually("the allowed member is listed", LIMIT, || Ok(guarded.lists(&friend))).unwrap();
+    assert!(![outsider, false_source, false_address].iter().any(|other| guarded.lists(other)));
+}
+
+#[test]
+fn lan_members_must_be_in_the_allowed_networks() {
+    check_pool_is_confined("serf_lan_allowed_cidrs", None);
+}
+
+#[test]
+fn wan_members_must_be_in_the_allowed_networks() {
+    let authority = CertificateAuthority::create(&Program::under_test()).unwrap();
+    check_pool_is_confined("serf_wan_allowed_cidrs", Some(&authority));
+}
+
+#[test]
+fn port_zero_turns_an_interface_off() {
+    let configuration = json!({"ports": {"http": 0, "dns": 0}});
+    let node = TestNode::launch(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    eventually("the banner is printed", LIMIT, || Ok(node.log().contains("Cluster Addr"))).unwrap();
+    assert!(node.log().contains("(HTTP: -1, HTTPS: -1, gRPC: -1, DNS: -1)"), "{}", node.log());
+}
+
+#[test]
+fn the_variables_of_the_container_image_configure_the_agent() {
+    if Program::under_test().is_consul() {
+        return skip("a script in its image reads them");
+    }
+    let with = |variables: &[String]| NodeSettings {
+        wrapper: [&["env".to_owned()][..], variables].concat(),
+        ready: Ready::Answers,
+        ..NodeSettings::default()
+    };
+    let deny = json!({"acl": {"enabled": true, "default_policy": "deny"}});
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("acl.json"), deny.to_string()).unwrap();
+    for variable in [format!("CONSUL_LOCAL_CONFIG={deny}"), format!("CONSUL_CONFIG_DIR={}", folder.path().display())] {
+        let node = TestNode::start_with(with(&[variable, "CONSUL_BIND_INTERFACE=lo".to_owned()])).unwrap();
+        assert_eq!(node.get("/v1/agent/self").unwrap().status, 403);
+    }
+    for (variable, error) in [
+        ("CONSUL_LOCAL_CONFIG={\"acl\": ", "CONSUL_LOCAL_CONFIG"),
+        ("CONSUL_BIND_INTERFACE=missing0", "CONSUL_BIND_INTERFACE"),
+        ("CONSUL_CONFIG_DIR=/nonexistent", "/nonexistent"),
+    ] {
+        let mut node = TestNode::launch(with(&[variable.to_owned()])).unwrap();
+        assert!(!node.wait_end().unwrap().success() && node.log().contains(error), "{}", node.log());
+    }
+}
+
+#[test]
+fn allow_write_http_from_covers_every_write() {
+    let configuration = json!({"http_config": {"allow_write_http_from": ["192.0.2.0/24"]}});
+    let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    for path in ["/v1/kv/a", "/v1/catalog/register", "/v1/txn", "/v1/agent/service/register"] {
+        let response = Request::new("PUT", path).body("{}").send(node.http()).unwrap();
+        assert_eq!((response.status, response.text().as_str()), (403, "Access is restricted"), "{path}");
+    }
+}
+
+#[test]
+fn only_the_listed_cipher_suites_are_negotiated() {
+    let Some(openssl) = Client::find("openssl") else { return };
+    let (authority, port) = (CertificateAuthority::create(&Program::under_test()).unwrap(), free_port().unwrap());
+    let mut configuration = authority.server("dc1").unwrap().configuration();
+    configuration["verify_incoming"] = json!(false);
+    configuration["ports"] = json!({"https": port});
+    configuration["tls_cipher_suites"] = json!("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384");
+    let _node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
+    let address = format!("127.0.0.1:{port}");
+    eventually("HTTPS is served", LIMIT, || Ok(TcpStream::connect(&address).is_ok())).unwrap();
+    let connects = |suite: &str| {
+        let arguments = ["s_client", "-tls1_2", "-cipher", suite, "-connect", &address];
+        Command::new(&openssl).args(arguments).output().unwrap().status.success()
+    };
+    assert!(connects("ECDHE-ECDSA-AES256-GCM-SHA384") && !connects("ECDHE-ECDSA-AES128-GCM-SHA256"));
+}
