@@ -19,6 +19,11 @@ pub trait AgentOperations: Send + Sync + 'static {
     /// The members of the LAN pool, or of the WAN pool.
     fn list_members(&self, wan: bool) -> Vec<MemberBody>;
 
+    /// The CA that signs the HTTPS certificates of client agents; `None` if this node issues none.
+    fn agent_ca(&self) -> Option<crate::AgentCaWatch> {
+        None
+    }
+
     /// The body of `/v1/agent/version`.
     fn version(&self) -> AgentVersion;
 

@@ -44,6 +44,7 @@ mod reading_client;
 mod selection;
 mod server_context;
 
+mod ca_roots;
 mod catalog;
 mod clients;
 mod health;
@@ -79,6 +80,7 @@ use tribune_raft::Replica;
 
 pub use agent::AgentApiConfig;
 pub use agent_operations::{AgentOperations, OperationError, parse_log_level};
+pub use ca_roots::{AGENT_CA_PENDING, AgentCaWatch};
 pub use datacenter::DatacenterApiConfig;
 pub use error::LeaderlessResponse;
 pub use event::{ReceivedEvents, UserEvents};

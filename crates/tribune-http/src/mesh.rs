@@ -2,35 +2,23 @@
 //! access control keeps anybody from anybody, and there is a CA root, for which some clients wait, but no certificate
 //! of a service.
 
-use std::sync::LazyLock;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use axum::Router;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
-use http::HeaderValue;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, sleep_until};
-use tribune_api::mesh::{CONFIG_KINDS, CaRoot, CaRoots};
-use tribune_api::timestamp::format_rfc3339;
+use tribune_api::mesh::CONFIG_KINDS;
 use tribune_api::{ApiError, json};
+use tribune_core::Topic;
 use tribune_core::acl::{Access, DefaultPolicy, Resource};
-use tribune_core::{Timestamp, Topic};
-use tribune_net::authority::{CaRequest, create_ca};
 
 use crate::agent::AgentContext;
+use crate::ca_roots::{get_agent_roots, get_roots};
 use crate::cacheable_query::CacheableQuery;
-use crate::datacenter::INDEX;
 use crate::datacenter_read::DatacenterRead;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
-
-/// The root of this process, and the index of the answer with it. Its key is thrown away: it never vouches for anybody.
-static CA_ROOTS: LazyLock<Result<(u64, CaRoots), ApiError>> = LazyLock::new(create_roots);
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Below `/v1/agent/`.
 pub(crate) fn agent_routes() -> Router<Guarded<AgentContext>> {
@@ -108,43 +96,4 @@ async fn check_intention(context: Authorized<ServerContext>, query: Query) -> Re
     context.authority.require(Resource::Service, require("destination")?, Access::Read)?;
     let is_allowed = context.dc.authorizer.default_policy() != Some(DefaultPolicy::Deny);
     Ok(json::to_vec(&json!({"Allowed": is_allowed}), query.layout)?.into())
-}
-
-async fn get_agent_roots(context: Authorized<AgentContext>, query: Query) -> Result<Response, Error> {
-    let wait = context.jitter.add_to(query.parse_wait(context.config.waits)?);
-    if has_current_roots(&query)? {
-        sleep(wait).await;
-    }
-    roots_response(&query)
-}
-
-async fn get_roots(read: DatacenterRead) -> Result<Response, Error> {
-    if has_current_roots(&read.query)? {
-        let until = Instant::now() + read.options.wait;
-        read.dc.replica.read_after_wait(read.dc.required_consistency(&read.options), until, sleep_until(until)).await?;
-    }
-    roots_response(&read.query)
-}
-
-/// Whether the request blocks. The roots do not change as long as the process lives.
-fn has_current_roots(query: &Query) -> Result<bool, Error> {
-    let (index, _) = CA_ROOTS.as_ref().map_err(ApiError::clone)?;
-    Ok(query.parse_number("index")? == Some(*index))
-}
-
-fn roots_response(query: &Query) -> Result<Response, Error> {
-    let (index, roots) = CA_ROOTS.as_ref().map_err(ApiError::clone)?;
-    let body = JsonBody::from(json::to_vec(roots, query.layout)?);
-    Ok(([(INDEX, HeaderValue::from(*index))], body).into_response())
-}
-
-fn create_roots() -> Result<(u64, CaRoots), ApiError> {
-    let cluster_id = uuid::Uuid::new_v4().to_string();
-    let request = CaRequest { days: 3650, cluster_id: Some(cluster_id.clone()), ..CaRequest::default() };
-    let failed = |error| ApiError::server_error("the CA root could not be made").with_detail(error);
-    let root = create_ca(&request).map_err(failed)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let at = |time: Duration| format_rfc3339(Timestamp(u64::try_from(time.as_millis()).unwrap_or_default()));
-    let root = CaRoot::new(&cluster_id, root.certificate, [at(now), at(now + DAY * request.days)]);
-    Ok((now.as_secs(), CaRoots::new(&format!("{cluster_id}.{}", request.domain), root)))
 }

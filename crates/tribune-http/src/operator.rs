@@ -32,6 +32,11 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Whether this server leads its datacenter.
     fn is_leader(&self) -> bool;
 
+    /// The CA that signs the HTTPS certificates of client agents; `None` if this node issues none.
+    fn agent_ca(&self) -> Option<crate::AgentCaWatch> {
+        None
+    }
+
     /// Forwards a request to the leader and returns its response, whatever the status. [`OperationError::Failed`] with
     /// Consul's text when there is no leader or it cannot be reached.
     async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError>;

@@ -205,7 +205,7 @@ pub(crate) fn node_params(request: &CertificateRequest) -> Result<CertificatePar
     Ok(params)
 }
 
-fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>, AuthorityError> {
+pub(crate) fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>, AuthorityError> {
     let wrong = |error: &dyn std::fmt::Display| AuthorityError::Ca(error.to_string());
     let key = KeyPair::from_pem(&ca.key).map_err(|error| wrong(&error))?;
     let (_, pem) = parse_x509_pem(ca.certificate.as_bytes()).map_err(|error| wrong(&error))?;

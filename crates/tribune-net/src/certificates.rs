@@ -239,6 +239,12 @@ impl TlsCredentials {
         own.is_some_and(|own| !identity::certificate_claims(&own.cert[0], self.domain()).is_empty())
     }
 
+    /// The DNS names and addresses in our own certificate.
+    pub fn own_host_names(&self) -> Vec<String> {
+        let names = self.own_certificate().and_then(|own| identity::host_names(&own.cert[0]));
+        names.map(|(names, _)| names).unwrap_or_default()
+    }
+
     /// The certificates of the CAs.
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.0.current.load().authorities.iter().map(|it| it.certificate.clone()).collect()

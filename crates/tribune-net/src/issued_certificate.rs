@@ -4,8 +4,8 @@
 //!   CA (ca_file) ─▶ server.dc1.consul ─▶ client.dc1.consul      the agent shows the last two
 //! ```
 //!
-//! A server signs them with the key of its own certificate, which the agent shows behind its own. So there is no other CA
-//! whose key would have to be stored, shared and guarded, and every server can check them at once. Such a certificate
+//! A server signs them with the key of its own certificate, which the agent shows behind its own. So nodes trust no CA
+//! but that of `ca_file`, and every server can check them at once (for HTTPS, see `agent_ca.rs`). Such a certificate
 //! makes its holder a client agent of the server's datacenter and nothing else, for a few days, and counts only on the
 //! port between the nodes of that datacenter.
 
@@ -84,7 +84,7 @@ impl TlsCredentials {
     /// Shows from now on the certificate that a server has given for this key.
     pub fn install_certificate(&self, key: &AgentKey, chain: Vec<Vec<u8>>) -> Result<(), AuthorityError> {
         let unusable = |why: String| AuthorityError::Failed(format!("the server's answer cannot be used: {why}"));
-        if !(2..=CHAIN_LENGTH_MAX).contains(&chain.len()) {
+        if !(1..=CHAIN_LENGTH_MAX).contains(&chain.len()) {
             return Err(unusable(format!("it holds {} certificates", chain.len())));
         }
         let private_key = PrivateKeyDer::try_from(key.0.serialize_der()).map_err(|why| unusable(why.to_owned()))?;
@@ -93,6 +93,14 @@ impl TlsCredentials {
         let own = CertifiedKey::new(chain.into_iter().map(CertificateDer::from).collect(), private_key);
         own.keys_match().map_err(|error| unusable(error.to_string()))?;
         self.replace_issued(own).map_err(|error| unusable(error.why))
+    }
+
+    /// Shows the issued certificate of `other` from now on, if ours is missing or expires earlier.
+    pub fn copy_newer_certificate(&self, other: &Self) {
+        if let Some(certificate) = other.own_certificate().filter(|_| self.expiry() < other.expiry()) {
+            // It was parsed when `other` installed it.
+            let _ = self.replace_issued(CertifiedKey::clone(&certificate));
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! several; both tell a request that was certainly not processed from one that may have been. Only this crate knows what
 //! a certificate is; [`authority`] makes them.
 
+mod agent_ca;
 mod certificate_verifier;
 mod certificates;
 mod datacenter_rules;
@@ -41,6 +42,7 @@ mod acceptor;
 pub mod authority;
 
 pub use acceptor::{Acceptor, SecuredStream, StreamHandler};
+pub use agent_ca::{AgentCa, CertificateNamePolicy};
 pub use call::{
     ANSWER_BYTES_MAX, BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery,
     EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport,

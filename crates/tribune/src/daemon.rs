@@ -315,7 +315,8 @@ impl Daemon {
         let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
         if let Some(listener) = rpc {
             let (http, rpc_service) = ((settings, frontend.clone()), rpc_service.clone());
-            server.serve_rpc((listener, security), http, rpc_service, &mut self.tasks, stop.clone())?;
+            let issuer = crate::node::CertificateIssuer::of(&self.node);
+            server.serve_rpc((listener, security), http, rpc_service, issuer, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {
             let http = (settings, frontend);
@@ -382,7 +383,8 @@ impl Daemon {
     /// Has servers give this agent a certificate, where it is to have one of theirs.
     fn start_certificate_renewal(&mut self) {
         let (security, settings) = (&self.node.parts.security, self.node.settings.load());
-        let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool) else { return };
+        let tokens = self.node.parts.tokens.clone();
+        let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool, tokens) else { return };
         let stop = self.stop_serving.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(renewal.run()).await;

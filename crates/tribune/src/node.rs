@@ -2,8 +2,10 @@
 
 mod access_control;
 mod agent_authorizer;
+mod agent_ca_store;
 mod agent_certificate;
 mod agent_self;
+mod certificate_issuer;
 mod client_agent;
 mod cluster_affinity;
 mod connection_limits;
@@ -68,6 +70,7 @@ use crate::settings::Settings;
 use crate::watch::ConfiguredWatches;
 use crate::{membership, telemetry, version};
 
+pub(crate) use certificate_issuer::CertificateIssuer;
 pub(crate) use connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
 pub(crate) use federation::Federation;
 pub(crate) use gossip_pools::start_lan_pool;
@@ -211,7 +214,9 @@ impl RunningNode {
         let node = AgentApiConfig { name: settings.identity.name.clone(), waits: config.waits, seed };
         let authorizer = &self.parts.authorizer;
         let (tokens, name) = (self.parts.tokens.clone(), &settings.identity.name);
-        let agent_authorizer: Arc<dyn Authorizer> = Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name));
+        let renewal = self.parts.security.certificate_renewal(&settings, &self.parts.lan_pool, tokens.clone());
+        let agent_authorizer: Arc<dyn Authorizer> =
+            Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name).with_renewal(renewal));
         let local_agent = self.parts.local_agent.clone();
         let router = tribune_http::agent_router(local_agent, me.clone(), agent_authorizer.clone(), node)
             .merge(tribune_http::event_router(me.clone()));
@@ -309,6 +314,11 @@ impl AgentOperations for RunningNode {
             shown
         };
         pool.members().iter().map(to_api).collect()
+    }
+
+    fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
+        let RunningRole::Server(server, _) = &self.parts.role else { return None };
+        server.agent_ca.as_ref().map(|store| store.active())
     }
 
     fn version(&self) -> AgentVersion {

@@ -42,6 +42,7 @@ pub(crate) use definitions::read_services;
 pub use http::HttpSettings;
 pub use identity::IdentitySettings;
 pub use network::NetworkSettings;
+pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
 pub use unix_sockets::UnixSocketSettings;
 
@@ -160,7 +161,7 @@ impl Settings {
         let domain = dns.zone.domain.to_string();
         let tls = tls::TlsResolver { config, datacenter: &datacenter, domain: &domain, is_server }
             .resolve(!network.https.is_empty() || !network.https_sockets.is_empty());
-        if tls.https_files.is_none() && !tls.https_awaits_certificate {
+        if tls.https_files.is_none() {
             network.https.clear();
             network.https_sockets.clear();
             network::refuse_secured_dns(config, &network);

@@ -1,6 +1,7 @@
 //! Attacks on the whole program: each was possible once, and its test fails without what was done about it.
 
 mod acl_replication;
+mod auto_encrypt;
 mod client_cache;
 mod connections;
 mod cross_site;

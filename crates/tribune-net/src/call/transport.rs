@@ -37,7 +37,12 @@ pub trait NodeTransport: Send + Sync + 'static {
 
     /// Posts a message and gives the whole answer, if its status is good.
     async fn post(&self, to: &NodeEndpoint, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        read_answer(self.send(to, post_request(path, body)?, deadline).await?, deadline).await
+        self.fetch(to, post_request(path, body)?, deadline).await
+    }
+
+    /// Sends `request` and returns the whole body of the response, if its status is 200.
+    async fn fetch(&self, to: &NodeEndpoint, request: Request<Bytes>, deadline: Instant) -> Result<Bytes, CallError> {
+        read_answer(self.send(to, request, deadline).await?, deadline).await
     }
 }
 

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
 use tribune_core::{Authority, AuthorizeError, Authorizer, NodeName, TokenAuthority};
 
+use super::agent_certificate::CertificateRenewal;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 
 pub(crate) struct AgentAuthorizer {
@@ -15,6 +16,8 @@ pub(crate) struct AgentAuthorizer {
     tokens: Arc<AgentTokenStore>,
     /// What the recovery token allows.
     recovery: Arc<Rights>,
+    /// With `auto_encrypt`, an agent needs its token before it can resolve tokens in the usual way.
+    renewal: Option<CertificateRenewal>,
 }
 
 impl AgentAuthorizer {
@@ -24,18 +27,34 @@ impl AgentAuthorizer {
             Rule::exact(Resource::Agent, node.as_str(), AccessLevel::Write),
             Rule::prefix(Resource::Node, "", AccessLevel::Read),
         ];
-        Self { datacenter, tokens, recovery: Arc::new(Rights::new(DefaultPolicy::Deny, &rules)) }
+        Self { datacenter, tokens, recovery: Arc::new(Rights::new(DefaultPolicy::Deny, &rules)), renewal: None }
+    }
+
+    /// Lets tokens with `agent:write` manage this agent while it waits for its first certificate.
+    pub(crate) fn with_renewal(self, renewal: Option<CertificateRenewal>) -> Self {
+        Self { renewal, ..self }
+    }
+
+    async fn authorize_without_certificate(&self, secret: &TokenSecret) -> Option<Authority> {
+        self.datacenter.default_policy()?;
+        let renewal = self.renewal.as_ref()?;
+        renewal.confirms_agent_write(secret).await.then(|| {
+            let rules = [Rule::exact(Resource::Agent, renewal.node.as_str(), AccessLevel::Write)];
+            bearer_of(secret, Arc::new(Rights::new(DefaultPolicy::Deny, &rules)))
+        })
     }
 
     fn authorize_recovery(&self, secret: &TokenSecret) -> Option<Authority> {
         self.datacenter.default_policy()?;
         let tokens = self.tokens.load();
         let recovery = tokens.get(AgentTokenPurpose::AgentRecovery)?;
-        recovery.is_same(secret).then(|| {
-            let (secret, rights) = (secret.clone(), Arc::clone(&self.recovery));
-            Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
-        })
+        recovery.is_same(secret).then(|| bearer_of(secret, Arc::clone(&self.recovery)))
     }
+}
+
+fn bearer_of(secret: &TokenSecret, rights: Arc<Rights>) -> Authority {
+    let secret = secret.clone();
+    Authority::Token(Arc::new(TokenAuthority::configured(secret, rights)))
 }
 
 #[async_trait]
@@ -49,7 +68,10 @@ impl Authorizer for AgentAuthorizer {
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        match self.authorize_recovery(secret) {
+        if let Some(authority) = self.authorize_recovery(secret) {
+            return Ok(authority);
+        }
+        match Box::pin(self.authorize_without_certificate(secret)).await {
             Some(authority) => Ok(authority),
             None => self.datacenter.authorize(secret).await,
         }

@@ -1,21 +1,27 @@
-//! The certificate of a client agent that has none in its files (`auto_encrypt.tls`): a server gives it one for a few
-//! days, and this asks for the next in time.
+//! The client agent's side of `auto_encrypt`: requests and renews the certificate that it shows to servers, and the one for
+//! its HTTPS port.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context as _, bail};
-use tokio::time::sleep;
+use anyhow::{Context as _, anyhow};
+use http::{HeaderValue, Request};
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
-use tribune_core::{CallError, DatacenterName};
+use tribune_api::headers::TOKEN;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{DatacenterName, NodeName};
 use tribune_gossip::{GossipPool, MemberStatus};
-use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, PeerRefusals, TlsCredentials};
+use tribune_net::{AgentKey, ISSUED_DAYS, NodeClient, NodeEndpoint, NodeTransport as _, PeerRefusals, TlsCredentials};
 
+use super::certificate_issuer::{
+    AGENT_ACCESS_PATH, CERTIFICATE_PATH, HTTPS_CERTIFICATE_PATH, HttpsCertificateRequest, HttpsCertificateResponse,
+    NODE_HEADER,
+};
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::membership;
-
-/// The call by which an agent asks. Its body is the public key, encrypted as gossip is; the answer is the certificate
-/// with those behind it.
-pub(crate) const CERTIFICATE_PATH: &str = "/rpc/certificate";
 
 /// A new certificate is asked for after half the time of the last one.
 const RENEW_AFTER: Duration = Duration::from_secs(ISSUED_DAYS as u64 * 24 * 3600 / 2);
@@ -38,11 +44,19 @@ const KEPT_MAX: Duration = Duration::from_secs(20);
 /// How long one server may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps a certificate in the credentials of this agent.
+/// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no other.
+const HTTPS_FALLBACK_AFTER: Duration = Duration::from_secs(5);
+
+/// Keeps certificates in the credentials of this agent.
 pub(crate) struct CertificateRenewal {
     pub(crate) datacenter: DatacenterName,
+    pub(crate) node: NodeName,
+    pub(crate) tokens: Arc<AgentTokenStore>,
     pub(crate) pool: GossipPool,
     pub(crate) credentials: TlsCredentials,
+    /// The credentials of the HTTPS port, if it needs an issued certificate.
+    pub(crate) https: Option<TlsCredentials>,
+    pub(crate) requested_names: Vec<String>,
     /// Shows no certificate.
     pub(crate) client: NodeClient,
     pub(crate) refusals: PeerRefusals,
@@ -50,60 +64,106 @@ pub(crate) struct CertificateRenewal {
 
 impl CertificateRenewal {
     pub(crate) async fn run(self) {
-        let (mut pause, mut kept_min) = (RETRY_PAUSE, Duration::ZERO);
-        let mut reported = String::new();
+        tokio::join!(self.keep_rpc_certificate(), self.keep_https_certificate());
+    }
+
+    /// Whether this agent has no certificate yet, and a server confirms that a token has `agent:write` on it.
+    pub(crate) async fn confirms_agent_write(&self, secret: &TokenSecret) -> bool {
+        !self.credentials.has_certificate() && self.request(AGENT_ACCESS_PATH, secret, &[]).await.unwrap_or(false)
+    }
+
+    async fn keep_rpc_certificate(&self) {
+        let mut kept_min = Duration::ZERO;
         loop {
-            match self.renew().await {
-                Ok(()) => {
-                    info!(days = ISSUED_DAYS, "a server has given this agent a certificate (auto_encrypt)");
-                    (pause, reported) = (RETRY_PAUSE, String::new());
-                    self.refusals.forget_refused_certificate();
-                    let since = Instant::now();
-                    self.wait_until_due(kept_min).await;
-                    kept_min = next_kept_min(kept_min, since.elapsed());
-                }
-                Err(error) => {
-                    // The same reason again says nothing new.
-                    let why = format!("{error:#}");
-                    if why != reported && pause >= REPORTED_FROM {
-                        warn!(%why, "no server has given this agent a certificate yet (auto_encrypt); asking again");
-                        reported = why;
-                    }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_PAUSE_MAX);
-                }
-            }
+            self.retry_until_issued("servers", || self.renew()).await;
+            self.refusals.forget_refused_certificate();
+            let since = Instant::now();
+            self.wait_until_due(kept_min).await;
+            kept_min = next_kept_min(kept_min, since.elapsed());
         }
     }
 
-    /// Asks one server after the other.
+    async fn keep_https_certificate(&self) {
+        let Some(https) = &self.https else { return };
+        let fall_back = async {
+            loop {
+                sleep(HTTPS_FALLBACK_AFTER).await;
+                https.copy_newer_certificate(&self.credentials);
+            }
+        };
+        tokio::select! {
+            () = self.retry_until_issued("HTTPS", || self.renew_https(https)) => {}
+            () = fall_back => {}
+        }
+        loop {
+            sleep(RENEW_AFTER).await;
+            self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
+        }
+    }
+
+    /// Repeats a request for the certificate for `purpose` with exponential backoff, and at once with a new token.
+    async fn retry_until_issued<F: Future<Output = anyhow::Result<()>>>(&self, purpose: &str, renew: impl Fn() -> F) {
+        let (mut pause, mut reported) = (RETRY_PAUSE, String::new());
+        let mut token_changes = self.tokens.subscribe();
+        while let Err(error) = renew().await {
+            // The same reason again says nothing new.
+            let why = format!("{error:#}");
+            if why != reported && pause >= REPORTED_FROM {
+                warn!(purpose, %why, "no server has given this agent a certificate yet (auto_encrypt); asking again");
+                reported = why;
+            }
+            let _elapsed = timeout(pause, token_changes.changed()).await;
+            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        }
+        info!(purpose, days = ISSUED_DAYS, "a server has given this agent a certificate (auto_encrypt)");
+    }
+
     async fn renew(&self) -> anyhow::Result<()> {
         let key = AgentKey::generate()?;
-        let mut last_error = None;
+        let chain = self.request(CERTIFICATE_PATH, &self.agent_token(), &key.public_key()).await?;
+        Ok(self.credentials.install_certificate(&key, chain)?)
+    }
+
+    async fn renew_https(&self, https: &TlsCredentials) -> anyhow::Result<()> {
+        let key = AgentKey::generate()?;
+        let request = HttpsCertificateRequest { public_key: key.public_key(), names: self.requested_names.clone() };
+        let HttpsCertificateResponse { certificate, omitted } =
+            self.request(HTTPS_CERTIFICATE_PATH, &self.agent_token(), &rmp_serde::to_vec_named(&request)?).await?;
+        if !omitted.is_empty() {
+            warn!(
+                ?omitted,
+                "the HTTPS certificate omits wildcards and names that may belong to servers, services or other nodes: \
+                 remove them from auto_encrypt.dns_san and ip_san, or set tls.https.cert_file"
+            );
+        }
+        Ok(https.install_certificate(&key, vec![certificate])?)
+    }
+
+    fn agent_token(&self) -> TokenSecret {
+        self.tokens.load().for_use(AgentTokenPurpose::Agent)
+    }
+
+    /// Sends a request to one server after the other.
+    async fn request<T: DeserializeOwned>(&self, path: &str, secret: &TokenSecret, body: &[u8]) -> anyhow::Result<T> {
+        let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
+        token.set_sensitive(true);
+        let mut last_error = anyhow!("no server is known: retry_join must name one");
         for address in self.servers() {
             let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
-            match self.request_certificate(&to, &key).await {
-                Ok(chain) => return Ok(self.credentials.install_certificate(&key, chain)?),
-                Err(error) => last_error = Some(error),
+            let request = Request::post(path).header(TOKEN, &token).header(NODE_HEADER, self.node.as_str().as_bytes());
+            let deadline = tokio::time::Instant::now() + ANSWER_TIMEOUT;
+            match self.client.fetch(&to, request.body(self.pool.seal_proof(body))?, deadline).await {
+                Ok(response) => return rmp_serde::from_slice(&response).with_context(|| to.to_string()),
+                Err(error) => last_error = anyhow!(error).context("a server refused"),
             }
         }
-        match last_error {
-            Some(error) => Err(error).context("a server refused"),
-            None => bail!("no server is known: retry_join must name one"),
-        }
+        Err(last_error)
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
         let members = self.pool.members();
         let servers = members.iter().filter(|it| membership::is_server(it) && it.status == MemberStatus::Alive);
         servers.filter_map(membership::rpc_address).collect()
-    }
-
-    async fn request_certificate(&self, to: &NodeEndpoint, key: &AgentKey) -> Result<Vec<Vec<u8>>, CallError> {
-        let deadline = tokio::time::Instant::now() + ANSWER_TIMEOUT;
-        let sealed = self.pool.seal_proof(&key.public_key());
-        let answer = tribune_net::NodeTransport::post(&self.client, to, CERTIFICATE_PATH, sealed, deadline).await?;
-        rmp_serde::from_slice(&answer).map_err(|error| CallError::Refused(format!("{to}: {error}")))
     }
 
     /// Waits until the certificate is half over, or no server accepts it any more.

@@ -37,6 +37,9 @@ const AGENT_PREFIX: &str = "/v1/agent/";
 /// User events, which every agent sends and receives by itself in its own datacenter.
 const EVENT_PREFIX: &str = "/v1/event/";
 
+/// Only servers know the CA roots, so a client agent forwards the first path to the second.
+const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca/roots"];
+
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
 const ACCESS_RESTRICTED: &str = "Access is restricted";
 const NOT_FOR_NODES: &str = "an agent's own endpoints are not answered for other nodes: ask its HTTP port";
@@ -211,6 +214,12 @@ impl HttpFrontend {
 
 impl Backend {
     async fn answer(&self, request: &mut Request) -> Response {
+        if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
+            let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+            if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {
+                *request.uri_mut() = uri;
+            }
+        }
         // Forwarding is boxed to keep the future of a local request small.
         match self {
             Self::Server(datacenters, service) if datacenters.is_remote(request) => {

@@ -58,6 +58,10 @@ impl ServerOperations for RunningNode {
         self.require_server().is_ok_and(|server| server.replica.cluster().is_leader)
     }
 
+    fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
+        tribune_http::AgentOperations::agent_ca(self)
+    }
+
     async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
         let server = self.require_server()?;
         let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;

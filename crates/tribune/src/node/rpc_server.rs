@@ -5,7 +5,9 @@
 //! | `/raft/<method>` | servers | a call of Raft |
 //! | `/rpc/identity` | servers and client agents | asks which server this is |
 //! | `/rpc/found` | servers | asks for this server's vote to bootstrap the datacenter |
-//! | `/rpc/certificate` | whoever reaches the port and has a key of the gossip | gives a client agent a certificate |
+//! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
+//! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and of `node:write` | issues a certificate |
+//! | `/rpc/agent-access` | holders of a gossip key | whether a token may manage an agent that has no certificate yet |
 //! | `/rpc/keyring` | servers and client agents that have a gossip key | confirms a keyring operation, or returns newer keys |
 //! | `/rpc/propose` | servers and client agents | proposes a command |
 //! | `/rpc/slice` | servers and client agents | a part of the catalog, now or when it has changed |
@@ -33,11 +35,12 @@ use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
 use tribune_gossip::GossipPool;
-use tribune_net::{ClearText, PeerIdentity, PeerRole, TlsCredentials, collect_body};
+use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_wan::{RpcService, is_api_path};
 
-use super::agent_certificate::CERTIFICATE_PATH;
+use super::agent_ca_store::AGENT_CA_PATH;
+use super::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
 use super::cross_site::is_addressed_by_ip;
 use super::keyring_servers::KEYRING_PATH;
 use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
@@ -46,9 +49,6 @@ use crate::runtimes::run_on;
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Longest public key of an agent, encrypted.
-const PUBLIC_KEY_BYTES_MAX: usize = 4096;
 
 /// Longest request about the keyring: all keys of a member, or its name and one key.
 const KEYRING_REQUEST_BYTES_MAX: usize = 4096;
@@ -68,8 +68,8 @@ pub(crate) struct RpcServer {
     /// Whether callers without a certificate may do no more than ask for one.
     pub(crate) requires_certificate: bool,
     /// What client agents get certificates from; `None` where they need one of their own.
-    pub(crate) issuer: Option<TlsCredentials>,
-    /// Knows the keys of the gossip, which an agent must have that asks for a certificate.
+    pub(crate) issuer: Option<CertificateIssuer>,
+    /// Confirms keyring operations.
     pub(crate) pool: GossipPool,
     /// The runtime that answers everything but consensus calls.
     pub(crate) request_runtime: Handle,
@@ -90,6 +90,7 @@ impl RpcServer {
         let consensus = Router::new()
             .route("/raft/{method}", post(call_raft))
             .route(BOOTSTRAP_VOTE_PATH, post(vote_to_bootstrap))
+            .route(AGENT_CA_PATH, post(get_agent_ca))
             .route_layer(from_fn_with_state(Arc::clone(&server), refuse_agents))
             .route(IDENTITY_PATH, post(get_identity))
             .method_not_allowed_fallback(refuse_method);
@@ -113,7 +114,7 @@ impl RpcServer {
                 let text = format!("this is datacenter {own}, the certificate is one of {other}");
                 Err((StatusCode::FORBIDDEN, text))
             }
-            None if self.requires_certificate && request.uri().path() != CERTIFICATE_PATH => {
+            None if self.requires_certificate && !is_certificate_request(request) => {
                 let text = "an agent without a certificate may only ask for one here (auto_encrypt.tls)";
                 Err((StatusCode::FORBIDDEN, text.to_owned()))
             }
@@ -131,8 +132,8 @@ impl RpcServer {
         if request.method() != Method::POST {
             return Err(refuse_method().await);
         }
-        if request.uri().path() == CERTIFICATE_PATH {
-            return Ok(self.issue_certificate(request).await?.into_response());
+        if is_certificate_request(&request) {
+            return Ok(self.issuer()?.respond(request).await?.into_response());
         }
         if request.uri().path() == KEYRING_PATH {
             return Ok(self.answer_keyring_request(request).await?.into_response());
@@ -149,19 +150,14 @@ impl RpcServer {
         self.pool.answer_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
     }
 
-    /// Gives a client agent a certificate for the key that it sends.
-    async fn issue_certificate(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-        let refuse = |why: String| (StatusCode::FORBIDDEN, why);
-        let Some(issuer) = &self.issuer else {
-            return Err(refuse(
-                "this server gives no certificates: set auto_encrypt.allow_tls on all servers".to_owned(),
-            ));
-        };
-        let sealed = read_body(request, PUBLIC_KEY_BYTES_MAX, BODY_TIMEOUT).await?;
-        let public_key = self.pool.open_proof(&sealed).map_err(refuse)?;
-        let chain = issuer.issue_certificate(&self.datacenter, &public_key);
-        encode_message(&chain.map_err(|error| refuse(error.to_string()))?)
+    fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
+        let text = "this server gives no certificates: set auto_encrypt.allow_tls on all servers";
+        self.issuer.as_ref().ok_or_else(|| (StatusCode::FORBIDDEN, text.to_owned()))
     }
+}
+
+fn is_certificate_request(request: &Request) -> bool {
+    ISSUER_PATHS.contains(&request.uri().path())
 }
 
 /// Refuses what cannot come from a node of this datacenter. Health checks say that they are some, whoever has chosen
@@ -219,6 +215,14 @@ async fn get_identity(State(server): State<Arc<RpcServer>>) -> Result<Vec<u8>, R
     encode_message(&server.id)
 }
 
+/// Returns a private key, so a caller that counts as a server only because TLS is optional is refused.
+async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    if request.extensions().get::<PeerIdentity>().is_none() {
+        return Err((StatusCode::FORBIDDEN, "this call needs the certificate of a server".to_owned()));
+    }
+    encode_message(&server.issuer()?.ca_store.stored())
+}
+
 async fn vote_to_bootstrap(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
     let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
     let proposal: BootstrapVoteRequest = rmp_serde::from_slice(&body)
@@ -246,6 +250,6 @@ pub(crate) async fn read_body(request: Request, bytes_max: usize, time_max: Dura
     collected.map_err(|error| (error.status(), error.to_string()))
 }
 
-fn encode_message<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcRefusal> {
+pub(super) fn encode_message<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcRefusal> {
     rmp_serde::to_vec_named(message).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }

@@ -16,6 +16,7 @@ use tribune_net::{
 
 use super::agent_certificate::CertificateRenewal;
 use super::verified_servers::VerifiedServers;
+use crate::agent_tokens::AgentTokenStore;
 use crate::membership::{self, CERTIFICATE_END_TAG};
 use crate::settings::{self, Settings};
 
@@ -51,7 +52,7 @@ impl NodeSecurity {
             |files: &Option<TlsFiles>| files.as_ref().map(|files| TlsCredentials::load(files, &domain)).transpose();
         let rpc = load(&settings.tls.files)?;
         let security = Self {
-            https: if settings.tls.https_awaits_certificate { rpc.clone() } else { load(&settings.tls.https_files)? },
+            https: load(&settings.tls.https_files)?,
             rpc_client_auth: settings.tls.rpc_auth(&settings.datacenter),
             https_client_auth: settings.tls.https_auth(),
             is_rpc_tls_optional: settings.tls.is_optional_for_rpc,
@@ -85,6 +86,15 @@ impl NodeSecurity {
 
     /// Says what counts inside this datacenter besides certificates that name a role. The pool knows its members.
     pub(crate) fn set_datacenter_rules(&self, settings: &Settings, pool: &GossipPool) {
+        if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate) {
+            let datacenter = settings.datacenter.clone();
+            https.set_rules(DatacenterRules {
+                datacenter,
+                issues_certificates: false,
+                awaits_certificate: true,
+                host_role: None,
+            });
+        }
         let Some(tls) = &self.rpc else { return };
         let pool = pool.clone();
         let host_role: HostRole = Arc::new(move |names: &[String]| membership::role_of_host(&pool.members(), names));
@@ -102,9 +112,21 @@ impl NodeSecurity {
     }
 
     /// What has servers give this client agent its certificate, if they are to.
-    pub(crate) fn certificate_renewal(&self, settings: &Settings, pool: &GossipPool) -> Option<CertificateRenewal> {
+    pub(crate) fn certificate_renewal(
+        &self,
+        settings: &Settings,
+        pool: &GossipPool,
+        tokens: Arc<AgentTokenStore>,
+    ) -> Option<CertificateRenewal> {
         let credentials = self.rpc.clone().filter(|_| settings.tls.awaits_certificate)?;
+        let network = &settings.network;
+        let is_served = [&network.https, &network.dns_tls, &network.dns_https].iter().any(|it| !it.is_empty())
+            || !network.https_sockets.is_empty();
         Some(CertificateRenewal {
+            node: settings.identity.name.clone(),
+            tokens,
+            https: self.https.clone().filter(|_| is_served && settings.tls.https_awaits_certificate),
+            requested_names: settings.tls.requested_names.clone(),
             datacenter: settings.datacenter.clone(),
             pool: pool.clone(),
             credentials,

@@ -17,6 +17,8 @@ use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
 use tribune_wan::RpcService;
 
+use super::agent_ca_store::AgentCaStore;
+use super::certificate_issuer::CertificateIssuer;
 use super::connection_limits::{NODE_SIXTEENTHS, share_open_files};
 use super::http_frontend::HttpFrontend;
 use super::raft_transport::HttpRaftTransport;
@@ -49,6 +51,8 @@ pub(crate) struct ServerAgent {
     /// The latest health report of the autopilot, while this server leads.
     pub(crate) health_report: SharedHealthReport,
     pub(crate) rpc_client: NodeClient,
+    /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
+    pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
     datacenter: DatacenterName,
     own_info: ServerInfo,
     addresses: Arc<ServerAddresses>,
@@ -92,12 +96,15 @@ impl ServerAgent {
             transport: Arc::new(transport),
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
         };
+        let agent_ca = settings.tls.issues_certificates.then(|| AgentCaStore::open(settings.data_dir.as_ref()));
+        let agent_ca = agent_ca.transpose()?.map(Arc::new);
         let replica = Replica::start(config).await?;
         let server = Self {
             authorizer: create_authorizer(settings, &replica),
             replica,
             health_report: SharedHealthReport::default(),
             rpc_client: new_client(&consensus),
+            agent_ca,
             datacenter: settings.datacenter.clone(),
             own_info,
             addresses,
@@ -148,6 +155,7 @@ impl ServerAgent {
         (listener, security): (TcpListener, &NodeSecurity),
         (settings, frontend): (&Settings, HttpFrontend),
         rpc_service: RpcService,
+        issuer: Option<CertificateIssuer>,
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
@@ -163,11 +171,18 @@ impl ServerAgent {
             rpc_service,
             uses_tls: security.uses_tls(),
             requires_certificate: settings.tls.verify_incoming_rpc,
-            issuer: security.issuer(settings),
+            issuer,
             pool: self.pool.clone(),
             request_runtime: self.request_runtime.clone(),
             requests: metrics::counter!("rpc.request"),
         };
+        if let Some(store) = self.agent_ca.clone() {
+            let (server, stop) = (self.clone(), stop.clone());
+            tasks.spawn(async move {
+                stop.run_until_cancelled(store.run(&server, &server.own_info.id)).await;
+                "the synchronization of the auto_encrypt CA"
+            });
+        }
         tasks.spawn(async move {
             acceptor.serve(service.into_router(), stop.cancelled_owned()).await;
             "the port between servers"

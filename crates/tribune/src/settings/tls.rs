@@ -7,6 +7,7 @@
 //! where it is on. Client agents may have servers give them one (`auto_encrypt`).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +20,9 @@ use crate::config::{Config, ConfigType};
 const EXPIRY_NEAR: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// Most entries of `auto_encrypt.dns_san` and `auto_encrypt.ip_san` together.
+pub(crate) const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// How connections are secured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub struct TlsSettings {
     pub issues_certificates: bool,
     /// Whether this client agent has servers give it a certificate.
     pub awaits_certificate: bool,
+    /// Further DNS names and addresses for the HTTPS certificate that servers issue.
+    pub requested_names: Vec<String>,
     /// Whether health checks show the certificate of this node to services that ask for one.
     pub shows_certificate_to_checks: bool,
     /// The name that those services may bear in their certificates; `None` for that of this node.
@@ -55,7 +61,7 @@ impl TlsSettings {
             let purposes = [&tls.files, &tls.https_files];
             let shape = |files: &TlsFiles| (files.cert_file.is_some(), files.min_version, files.cipher_suites.clone());
             let shapes = purposes.map(|files| files.as_ref().map(shape));
-            let awaits = (tls.awaits_certificate, tls.https_awaits_certificate);
+            let awaits = (tls.awaits_certificate, tls.https_awaits_certificate, tls.requested_names.clone());
             let inside = (tls.accepts_host_names, tls.issues_certificates, tls.is_optional_for_rpc, awaits);
             (shapes, tls.verify_incoming_rpc, tls.verify_incoming_https, inside)
         };
@@ -132,18 +138,22 @@ impl TlsResolver<'_> {
         if let (Some((key, true)), true) = (&of_https, serves_https && !is_verified) {
             self.require_certificates(key, &https_files);
         }
-        if serves_https && https_awaits_certificate {
-            let why = "is served with the certificate that a server gives this agent (auto_encrypt), which only nodes can \
-                       verify; for other clients set cert_file and key_file";
-            self.config.warn("ports.https", why);
-        } else if serves_https && !https_files.has_certificate() {
+        if serves_https && !https_awaits_certificate && !https_files.has_certificate() {
             let why = "is not served: it needs a certificate to show; set cert_file and key_file (`tribune tls cert create` \
                        makes them)";
             self.config.warn("ports.https", why);
         }
+        let for_https = match https_awaits_certificate {
+            true if https_files.has_authority() => Some(https_files.files),
+            true => {
+                let TlsFiles { ca_file, ca_path, .. } = rpc_files.files.clone();
+                Some(TlsFiles { ca_file, ca_path, ..https_files.files })
+            }
+            false => for_https.filter(|_| https_files.has_certificate()),
+        };
         TlsSettings {
             files: files.filter(|_| rpc_files.has_authority()),
-            https_files: for_https.filter(|_| https_files.has_certificate()),
+            https_files: for_https,
             https_awaits_certificate,
             verify_incoming_rpc,
             is_optional_for_rpc,
@@ -151,6 +161,7 @@ impl TlsResolver<'_> {
             accepts_host_names,
             issues_certificates,
             awaits_certificate,
+            requested_names: self.read_requested_names(),
             shows_certificate_to_checks,
             server_name,
         }
@@ -194,6 +205,26 @@ impl TlsResolver<'_> {
             self.config.warn(&path, "lists no cipher suite that is implemented, so only TLS 1.3 is spoken");
         }
         ConfiguredTlsFiles { files, key_paths }
+    }
+
+    fn read_requested_names(&mut self) -> Vec<String> {
+        let about = "further names or addresses in the HTTPS certificate that servers issue to this client agent";
+        let [mut names, mut addresses] =
+            ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), about));
+        addresses.retain(|address| !address.is_empty());
+        if let Some(address) = addresses.iter().find(|address| address.parse::<IpAddr>().is_err()) {
+            // Consul accepts the configuration as well.
+            self.config.warn("auto_encrypt.ip_san", &format!("must hold IP addresses; {address:?} is ignored"));
+        }
+        names.retain(|name| !name.is_empty());
+        names.extend(addresses.into_iter().filter(|address| address.parse::<IpAddr>().is_ok()));
+        if names.len() > CERTIFICATE_NAMES_MAX {
+            self.config.refuse(
+                "auto_encrypt.dns_san",
+                &format!("and ip_san may have {CERTIFICATE_NAMES_MAX} entries at most"),
+            );
+        }
+        names
     }
 
     /// Whether callers must present a certificate, and the path at which that was written. Of the keys at the top of a
@@ -257,7 +288,7 @@ impl TlsResolver<'_> {
 
     /// Whether this server gives certificates to client agents, and whether this client agent has servers give it one.
     fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
-        let about = "servers give certificates to client agents that have none; who asks needs a key of the gossip";
+        let about = "servers give certificates to client agents that have none; they need the gossip key, and node:write with ACLs";
         let issues = self.config.get("auto_encrypt.allow_tls", false, about) && self.is_server;
         let about =
             "this client agent needs no certificate of its own, only `ca_file`: servers give it one and renew it";

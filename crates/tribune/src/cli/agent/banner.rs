@@ -17,6 +17,7 @@ pub(super) fn text(settings: &Settings, daemon: &Daemon) -> String {
     let founds_alone = settings.cluster.bootstraps_alone() && !settings.is_dev;
     let segment = if is_server { "<all>" } else { "<default>" };
     let (encrypted, secured) = (settings.cluster.gossip_key.is_some(), daemon.node.parts.security.uses_tls());
+    let auto_encrypt = settings.tls.issues_certificates || settings.tls.awaits_certificate;
     let lines = [
         ("Version", format!("'{}'", version::TRIBUNE)),
         ("Node ID", format!("'{}'", daemon.node_id())),
@@ -36,7 +37,9 @@ pub(super) fn text(settings: &Settings, daemon: &Daemon) -> String {
         ("Cluster Addr", format!("{} (LAN: {}, WAN: {wan})", network.advertise, reach.lan.port())),
         (
             "Encrypt",
-            format!("Gossip: {encrypted}, TLS-Outgoing: {secured}, TLS-Incoming: {secured}, Auto-Encrypt-TLS: false"),
+            format!(
+                "Gossip: {encrypted}, TLS-Outgoing: {secured}, TLS-Incoming: {secured}, Auto-Encrypt-TLS: {auto_encrypt}"
+            ),
         ),
     ];
     let mut text = String::new();
