@@ -191,6 +191,26 @@ fn the_map_names_files_that_are_there() {
     assert!(there.len() > 40, "only {} paths were found", there.len());
 }
 
+#[test]
+fn the_threat_model_names_tests_that_exist() {
+    fn read_sources(folder: &Path) -> String {
+        let read = |path: PathBuf| match path.extension() {
+            Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
+            _ if path.is_dir() => read_sources(&path),
+            _ => String::new(),
+        };
+        entries(folder).into_iter().map(read).collect()
+    }
+    let sources = read_sources(&root().join("crates")) + &read_sources(&root().join("integration/tests"));
+    let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
+    let model = text.split("\n## ").find(|section| section.starts_with("Threat model")).unwrap();
+    let cells = model.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("| `"));
+    let tests: Vec<&str> = cells.flat_map(|(_, cell)| cell.split("`, `")).collect();
+    let missing: Vec<_> = tests.iter().filter(|test| !sources.contains(&format!("fn {test}()"))).collect();
+    assert!(missing.is_empty(), "SECURITY.md names tests that do not exist: {missing:?}");
+    assert!(tests.len() > 30, "only {} tests were found", tests.len());
+}
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
