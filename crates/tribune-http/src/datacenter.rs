@@ -189,15 +189,13 @@ impl DatacenterContext {
         state: Arc<State>,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let caller = self.current_authority(&state, &read_options.authority).await?;
-        let (state_index, known) = (state.index(), read_options.index);
-        let rights_index = query.topics.rights_index(state.view(&caller));
-        let shared = self.find_or_render(entry, query, read_options, state, &caller, render).await?;
+        let (mut caller, state_index, known) = (read_options.authority.clone(), state.index(), read_options.index);
+        let shared = self.find_or_render(entry, query, read_options, state, &mut caller, render).await?;
         if shared.is_cache_hit {
             query.note_cached_access(&caller);
         }
         let has_new_data = shared.answer.index > known && !shared.answer.was_current_at(known);
-        if known == Index(0) || has_new_data || rights_index > known {
+        if known == Index(0) || has_new_data || shared.rights_index > known {
             return Ok(shared);
         }
         // A client with a higher index than this server's state has not seen this answer.
@@ -242,7 +240,7 @@ impl DatacenterContext {
                 self.watch(&query.topics, read_options, &caller, after, until).await?;
             let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
             caller = authority;
-            last = self.find_or_render(last.entry, query, read_options, state, &caller, render).await?;
+            last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
             // An index may rise without a change of this answer: then the client goes on waiting.
             let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.answer.json));
             if !has_changed || is_new || Instant::now() >= until {
@@ -251,27 +249,29 @@ impl DatacenterContext {
         }
     }
 
-    /// Returns the answer for `caller` at `state`, or at a newer one if the cache has that already. `entry` is replaced if
-    /// it is for other rights.
+    /// Returns the answer for `caller` at `state`, or at a newer one if the cache has that already. `caller` is renewed
+    /// if that state has newer ACLs, and `entry` is replaced if it is for other rights.
     async fn find_or_render(
         &self,
         mut entry: Arc<ResponseCacheEntry>,
         query: &CacheableQuery,
         read_options: &EffectiveReadOptions,
         mut state: Arc<State>,
-        caller: &Authority,
+        caller: &mut Authority,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        if *caller != entry.key().authority {
-            entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
-        }
-        let rights_index = query.topics.rights_index(state.view(caller));
         let (answer, is_cache_hit) = loop {
+            if caller.predates(&state) {
+                *caller = self.authorizer.renew(caller).await?;
+            }
+            if *caller != entry.key().authority {
+                entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
+            }
             // Never 0, which clients take for "not blocking".
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
                 ResponseLookup::Hit(answer) => break (answer, true),
                 ResponseLookup::Miss(rendering) => {
-                    let is_large = query.is_large(&state);
+                    let (is_large, state) = (query.is_large(&state), Arc::clone(&state));
                     let (render, authority) = (Arc::clone(render), caller.clone());
                     let render = move || {
                         let omission = AtomicBool::new(false);
@@ -294,7 +294,8 @@ impl DatacenterContext {
                 }
             }
         };
-        Ok(CachedAnswer { index: answer.index.max(rights_index), entry, answer, is_cache_hit })
+        let rights_index = query.topics.rights_index(state.view(caller));
+        Ok(CachedAnswer { index: answer.index.max(rights_index), rights_index, entry, answer, is_cache_hit })
     }
 
     /// The response with a cached answer and the headers of a read.
@@ -365,6 +366,7 @@ pub(crate) struct CachedAnswer {
     pub(crate) answer: Arc<RenderedAnswer>,
     /// The index for this client, which also covers the last change of its rights.
     pub(crate) index: Index,
+    rights_index: Index,
     is_cache_hit: bool,
 }
 

@@ -13,7 +13,7 @@ use tribune_api::prepared_query::{
 };
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
-use tribune_core::prepared_query::PreparedQueryDefinition;
+use tribune_core::prepared_query::{PreparedQueryDefinition, QueryRefusal};
 use tribune_core::state::View;
 use tribune_core::{Authority, Command, CommandRefusal, FoldedName, Index, SessionId, Topic, Versioned};
 
@@ -119,7 +119,11 @@ async fn put_query(
     let session = SessionId::new(&query.session).ok().filter(|_| query.name.is_empty() && query.template.is_none());
     let Some(session) = session else { return context.apply(command).await };
     // A caller without the permission must not delay others.
-    context.dc.replica.confirmed_state().await?.permit(&context.authority, &command)?;
+    let state = context.dc.replica.confirmed_state().await?;
+    if state.view(&Authority::Unrestricted).session(&session).is_none() {
+        return Err(ApiError::from(CommandRefusal::Query(QueryRefusal::NoSession(query.session))).into());
+    }
+    state.permit(&context.authority, &command)?;
     // One at a time, so that concurrent requests cannot all pass the check.
     let _permit = context.dc.session_query_permit.acquire().await;
     let bound = context.dc.replica.state().queries_bound_to(&session);

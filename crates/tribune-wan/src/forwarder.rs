@@ -24,6 +24,8 @@ use crate::repeated_reads::RequestFingerprint;
 use crate::response_fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
 use crate::target::NodeCall;
 
+/// These routes need no token, so none is sent. `tribune status` and the web UI call them in every datacenter.
+const STATUS_PREFIX: &str = "/v1/status/";
 /// The part of the contact timeout that the direct way gets while there are relays.
 const DIRECT_TIME_SHARE: f64 = 0.5;
 /// How long a datacenter that could not reach another is not used as a relay to it.
@@ -157,7 +159,10 @@ impl DatacenterTransport for FederationTransport {
         // primary, which this datacenter may not have learned to trust yet.
         let (shown, relays) = match forwarded.target.node_call() {
             Some(NodeCall::AclCopy) => (forwarded.token(), Vec::new()),
-            _ => (self.tokens.shown_in(datacenter, forwarded.token()), self.usable_relays(known, datacenter)),
+            _ if forwarded.target.path().starts_with(STATUS_PREFIX) => {
+                (TokenSecret::ANONYMOUS, self.usable_relays(known, datacenter))
+            }
+            _ => (self.tokens.shown_in(datacenter, forwarded.token())?, self.usable_relays(known, datacenter)),
         };
         let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown));
         let request = forwarded.with_datacenter(datacenter).via(&self.own).to_balanced()?;

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use http::StatusCode;
+use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{Authority, Catalog, DatacenterName, State, Timestamp, TokenAuthority, Topic};
+
+use crate::forward_error::ForwardError;
 
 /// Looks at the tokens of this datacenter.
 pub(crate) struct OutboundTokens {
@@ -24,9 +28,19 @@ impl OutboundTokens {
 
     /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any token
     /// of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
-    pub(crate) fn shown_in(&self, datacenter: &DatacenterName, secret: TokenSecret) -> TokenSecret {
-        let is_withheld = self.state().is_some_and(|state| is_withheld(&state, datacenter, &secret));
-        if is_withheld { TokenSecret::ANONYMOUS } else { secret }
+    ///
+    /// Fails while this server has no state to decide with.
+    pub(crate) fn shown_in(
+        &self,
+        datacenter: &DatacenterName,
+        secret: TokenSecret,
+    ) -> Result<TokenSecret, ForwardError> {
+        if secret == TokenSecret::ANONYMOUS {
+            return Ok(secret);
+        }
+        let no_state = || ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER);
+        let state = self.state().ok_or_else(no_state)?;
+        Ok(if is_withheld(&state, datacenter, &secret) { TokenSecret::ANONYMOUS } else { secret })
     }
 
     /// Returns whether a datacenter may relay requests. A relay sees their tokens and can forge the responses.

@@ -154,6 +154,10 @@ impl PreparedQueryExecutor {
         let (known, mut has_waited) = (request.known.as_ref(), false);
         loop {
             let (local, remotes) = self.0.look_up_locally(&request.name, &caller)?;
+            if caller.predates(&local.state) {
+                caller = authorizer.renew(&caller).await?;
+                continue;
+            }
             let remote = self.fail_over(&local, remotes).await?;
             let (topics, context) = (query_topics(local.query.as_deref()), context_topics(local.query.as_deref()));
             let version = result_version(&local, remote.as_ref(), &topics, &context);

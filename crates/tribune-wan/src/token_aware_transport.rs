@@ -45,7 +45,7 @@ impl DatacenterTransport for TokenAwareTransport {
         let (head, body) = response.into_parts();
         let text = collect_body(body, ACL_NOT_FOUND.len(), REJECTION_TIMEOUT).await.unwrap_or_default();
         if text == ACL_NOT_FOUND {
-            self.authorizer.forget(&token);
+            self.authorizer.confirm_rejection(&token).await;
         }
         Ok(Response::from_parts(head, full_body(text)))
     }

@@ -190,9 +190,15 @@ impl UplinkAuthorizer {
         let _ = self.servers.ask(secret, HoldPolicy::Never).await;
     }
 
-    /// Forgets a token that a server has rejected.
-    pub(crate) fn forget(&self, secret: &TokenSecret) {
-        self.servers.known.invalidate(secret);
+    /// Checks a token after a request with it has failed with "ACL not found", which may also be about another token or
+    /// come from another datacenter. The token is forgotten unless a server confirms it.
+    pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
+        if *secret != TokenSecret::ANONYMOUS
+            && self.servers.known.contains_key(secret)
+            && self.servers.ask(secret, HoldPolicy::Never).await.is_err()
+        {
+            self.servers.known.invalidate(secret);
+        }
     }
 
     /// Asks a server in the background, at most once in `token_ttl`.

@@ -293,7 +293,8 @@ impl Daemon {
         if authorizer.default_policy().is_some() {
             let copies_primary = settings.primary_datacenter != settings.datacenter;
             let initial_management = settings.acl.initial_management.clone();
-            let config = AclDutiesConfig { copies_primary, initial_management };
+            let primary = (!copies_primary).then(|| settings.datacenter.clone());
+            let config = AclDutiesConfig { copies_primary, primary, initial_management };
             let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
             self.tasks.spawn(async move {
                 duties.run(stop).await;

@@ -9,12 +9,17 @@ use super::snapshot::SnapshotRecord;
 use super::tables::NodeRow;
 use super::topic::Topic;
 use super::{InstanceView, State, View};
-use crate::ids::FoldedName;
+use crate::coordinate::{Coordinate, NodeCoordinate};
+use crate::ids::{FoldedName, Index, NodeName};
+use crate::model::{Node, Versioned};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, QueryOrigin, ServiceQuery, matching_instances};
 use crate::watch::WatchedTopics;
 
 /// A prefix of several node ids is ambiguous; two nodes are enough to show that.
 const ALIKE_MAX: usize = 2;
+
+/// The name under which a slice holds the node of a client that a prepared query sorts by.
+const CLIENT_PLACEHOLDER: &str = "_client";
 
 impl View<'_> {
     /// The records from which [`State::from_records`] builds a small state that answers questions about `topic` as this
@@ -56,8 +61,10 @@ impl View<'_> {
             Some(node.value.name.folded())
         };
         let mut nodes: BTreeSet<FoldedName> = records.iter().filter_map(named).collect();
-        if nodes.insert(near.node.clone()) && query.near == NEAR_CLIENT {
-            records.extend(self.state().nodes.get(&near.node).map(|entry| entry.record()));
+        match origin.client.filter(|_| query.near == NEAR_CLIENT && !nodes.contains(&near.node)) {
+            // The caller chooses the address, so it gets no more of that node than the order needs.
+            Some(client) => records.extend(client_placeholder(client, near.coordinate).into_iter().flatten()),
+            None => drop(nodes.insert(near.node)),
         }
         records.extend(nodes.iter().filter_map(|key| self.state().coordinate_record(key)));
         records
@@ -150,4 +157,11 @@ impl State {
         let alike = alike.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(ALIKE_MAX);
         alike.filter_map(|(_, name)| self.nodes.get(name)).map(|entry| &**entry)
     }
+}
+
+/// Returns the records of a node that has only the address and the coordinate of a client's node.
+fn client_placeholder(address: IpAddr, coordinate: Option<Coordinate>) -> Option<[SnapshotRecord; 2]> {
+    let (name, coordinate) = (NodeName::new(CLIENT_PLACEHOLDER).ok()?, coordinate?);
+    let node = Versioned { value: Node::new(name.clone(), address.to_string()), created: Index(0), modified: Index(0) };
+    Some([SnapshotRecord::Node(Box::new(node)), SnapshotRecord::Coordinate(NodeCoordinate { node: name, coordinate })])
 }

@@ -135,7 +135,9 @@ async fn ask_other_datacenters(
         {
             continue;
         }
-        let Ok(body) = serde_json::to_vec(&PreparedQueryJson::from(query)) else { break };
+        // The token travels in the header, which is withheld from a datacenter that may not see it.
+        let remote_query = PreparedQueryDefinition { token: "".into(), ..query.clone() };
+        let Ok(body) = serde_json::to_vec(&PreparedQueryJson::from(&remote_query)) else { break };
         let addresses =
             if datacenter == call.origin.datacenter { AddressTranslation::Off } else { read.query.addresses() };
         let path_and_query = format!("{REMOTE_EXECUTE_PATH}{}", forwarded_parameters(addresses, limit));

@@ -90,6 +90,7 @@ impl ServerOperations for Others {
         errand: ForwardedCall,
     ) -> Result<Response<Bytes>, OperationError> {
         self.note(format!("{datacenter}: {} {}", errand.method, errand.path_and_query));
+        assert!(!String::from_utf8_lossy(&errand.body).contains("stored-secret"), "a query's token is in the body");
         let known = self.datacenters.lock().unwrap();
         let Some((_, _, body)) = known.iter().find(|(name, ..)| *name == datacenter.as_str()) else {
             return Err(OperationError::Failed("No path to datacenter".to_owned()));

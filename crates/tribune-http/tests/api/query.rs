@@ -195,7 +195,8 @@ async fn other_datacenters_answer_when_nobody_is_here() {
         ("dc4".to_owned(), millis(80), FULL),
     ];
     let failover = json!({"NearestN": 2, "Datacenters": ["dc9", "dc4", "dc2"]});
-    create(&node, json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}})).await;
+    create(&node, json!({"Name": "q", "Token": "stored-secret", "Service": {"Service": "web", "Failover": failover}}))
+        .await;
     let answer = node.get("/v1/query/q/execute?limit=3").await.json();
     assert_eq!(answer["Nodes"][0]["Node"]["Node"], json!("far"));
     assert_eq!((&answer["Datacenter"], &answer["Failovers"]), (&json!("dc4"), &json!(3)));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::StatusCode;
-use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource};
+use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource, Rule};
 use tribune_core::state::AclTable;
 use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, Topic};
 
@@ -84,7 +84,9 @@ impl RpcService {
         }
         let caller = self.authorizer.authorize(&forwarded.token()).await;
         let caller = caller.map_err(|error| forbidden(error.to_string()))?;
-        match caller.allows(Resource::Service, "", Access::Read) {
+        let is_hiding = |rule: Rule| rule.resource == Resource::Service && !rule.level.includes(Access::Read);
+        let hides_some = matches!(&caller, Authority::Token(token) if token.rights.rules().any(is_hiding));
+        match !hides_some && caller.allows(Resource::Service, "", Access::Read) {
             true => Ok(caller),
             false => Err(forbidden("the caller may not see all services".to_owned())),
         }

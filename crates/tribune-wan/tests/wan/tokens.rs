@@ -218,6 +218,11 @@ async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay()
         world.sent().pop().unwrap().headers.contains_key("x-consul-token")
     };
     assert_eq!((shown_in("dc2").await, shown_in("edge").await), (true, false));
+    forwarder.answer(&dc("dc2"), with_token("/v1/status/leader", "global")).await;
+    assert!(!world.sent().pop().unwrap().headers.contains_key("x-consul-token"), "a route that needs no token got one");
+    home.is_blank.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(forwarder.answer(&dc("edge"), with_token("/v1/kv/a", "global")).await.status(), 500);
+    home.is_blank.store(false, std::sync::atomic::Ordering::Relaxed);
     world.link("a", Link::Closed);
     let status = async || forwarder.answer(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
     assert_eq!(status().await, 500);

@@ -10,9 +10,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_api::acl::{NewTokenIds, anonymous_token, builtin_policies, management_token};
-use tribune_core::acl::{ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, TokenSecret};
+use tribune_core::acl::{
+    ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, DatacenterAdmission, TokenSecret,
+};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Command, CommandOutcome, Index, Timestamp, Topic};
+use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, Index, Timestamp, Topic};
 use tribune_raft::{Error, RaftRole, Replica};
 use uuid::Uuid;
 
@@ -36,6 +38,8 @@ const BOOTSTRAP_RESET_FILE: &str = "acl-bootstrap-reset";
 pub(crate) struct AclDutiesConfig {
     /// Whether this datacenter copies policies and global tokens from another one, and so makes none.
     pub(crate) copies_primary: bool,
+    /// The name of this datacenter, if it is the primary.
+    pub(crate) primary: Option<DatacenterName>,
     /// The secret of the first token, if the configuration gives it (`acl.tokens.initial_management`).
     pub(crate) initial_management: Option<TokenSecret>,
 }
@@ -75,6 +79,7 @@ impl AclDuties {
 
     async fn run_rounds(&self, term: u64) {
         let mut pause = ROUND_PAUSE;
+        self.require_admissions(term).await;
         loop {
             let state = self.replica.state();
             let seen = state.index_of(&Topic::Acl);
@@ -99,15 +104,31 @@ impl AclDuties {
         }
     }
 
-    /// Removes the plaintext secrets that a secondary datacenter has from an older version, from a restore, or from its time as
-    /// the primary. This does not need the primary to be reachable.
+    /// Admits a primary datacenter itself before its first ACL objects are created, so that it never sends tokens to a
+    /// datacenter that it has not admitted. Existing federations have no admissions yet, and are left as they are.
+    async fn require_admissions(&self, term: u64) {
+        let Some(primary) = &self.config.primary else { return };
+        while self.replica.state().acl().objects().next().is_none() {
+            let admission = DatacenterAdmission { datacenter: primary.clone(), token: None };
+            let command = Command::Acl(Box::new(AclChange::Admit { primary: primary.clone(), admission }));
+            match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+                Ok(_) | Err(Error::NotUnderstood { .. }) => return,
+                Err(error) => debug!(%error, "failed to admit the primary datacenter; retrying"),
+            }
+            tokio::time::sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    /// Removes the plaintext secrets that a secondary datacenter has from an older version. This does not need the primary to be
+    /// reachable. A datacenter that has been a primary may only be misconfigured, so it waits until it has replicated once.
     async fn hash_global_secrets(&self, term: u64) {
         if !self.config.copies_primary {
             return;
         }
         let mut is_reported = false;
         loop {
-            if self.replica.state().acl().secrets_hashed().is_none() {
+            let is_due = |acl: &AclTable| acl.secrets_hashed().is_none() && acl.bootstrapped() == Index(0);
+            if is_due(self.replica.state().acl()) {
                 let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
                 match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
                     Ok(_) => info!("replaced the secrets of global tokens by hashes"),
@@ -259,6 +280,29 @@ mod tests {
         let duties = AclDuties::new(replica.clone(), AclDutiesConfig::default());
         assert_eq!(duties.due_changes(acl, Timestamp(0)), []);
         stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_new_primary_trusts_no_other_datacenter() {
+        let [own, edge] = ["dc1", "edge"].map(|name| DatacenterName::new(name).unwrap());
+        let (replica, stop) = lead(AclDutiesConfig { primary: Some(own.clone()), ..AclDutiesConfig::default() }).await;
+        wait_until(&replica, |acl| acl.token(&ANONYMOUS_TOKEN).is_some()).await;
+        assert!(replica.state().acl().trusts(&own) && !replica.state().acl().trusts(&edge));
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_primary_that_is_misconfigured_as_a_secondary_keeps_its_secrets() {
+        let config =
+            AclDutiesConfig { initial_management: Some(TokenSecret::new("first")), ..AclDutiesConfig::default() };
+        let (replica, stop) = lead(config).await;
+        wait_until(&replica, |acl| acl.bootstrapped() != Index(0)).await;
+        stop.cancel();
+        let duties =
+            AclDuties::new(replica.clone(), AclDutiesConfig { copies_primary: true, ..AclDutiesConfig::default() });
+        // Covers two rounds.
+        let _ = tokio::time::timeout(ROUND_PAUSE * 3 / 2, duties.hash_global_secrets(replica.cluster().term)).await;
+        assert_eq!(replica.state().acl().secrets_hashed(), None);
     }
 
     #[tokio::test]

@@ -166,6 +166,15 @@ impl AclReplicator {
             (question.known, question.first) = (Index(0), next);
             update = self.ask_primary(&question).await?;
         }
+        let is_former_primary = |acl: &AclTable| acl.bootstrapped() > Index(0) && acl.secrets_hashed().is_none();
+        if is_former_primary(self.replica.state().acl()) {
+            let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
+            match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+                // Tried again after the next replication.
+                Ok(_) | Err(Error::NotUnderstood { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         if let Some(servers) = held_back {
             bail!("new tokens are not replicated until these servers are upgraded: {servers}");
         }

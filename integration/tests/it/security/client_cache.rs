@@ -6,7 +6,7 @@ use tribune_integration::{ClusterSettings, DnsProbe, NodeSettings, Request, Test
 
 use crate::LIMIT;
 
-const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
+const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" } acl = "write""#;
 const CACHED_READS: [&str; 2] = ["/v1/catalog/service/web", "/v1/health/service/web?cached"];
 const SERVER: usize = 0;
 const CLIENT: usize = 1;
@@ -47,6 +47,9 @@ fn a_rejected_token_gets_no_cached_response() {
     assert_eq!(Request::new("DELETE", &path).send(cluster.http(SERVER)).unwrap().status, 200);
     let write = Request::new("PUT", "/v1/kv/a").header("X-Consul-Token", &deleted);
     assert_eq!(write.send(cluster.http(CLIENT)).unwrap().text(), "ACL not found");
+    // The same error for a valid token, about another token.
+    let clone = Request::new("PUT", &format!("{path}/clone")).header("X-Consul-Token", &valid).body("{}");
+    assert_eq!(clone.send(cluster.http(CLIENT)).unwrap().text(), "ACL not found");
 
     cluster.kill(SERVER).unwrap();
     for target in CACHED_READS {

@@ -35,6 +35,7 @@ fn a_prepared_query_returns_only_what_it_selects() {
     let token = cluster.node(0).token("db", rules).unwrap();
     for query in [
         json!({"Name": "with-token", "Token": token, "Service": {"Service": "db", "Tags": ["!internal-tag"]}}),
+        json!({"Name": "near", "Token": token, "Service": {"Service": "db", "Tags": ["public"], "Near": "_ip"}}),
         json!({"Name": "without-token", "Service": {"Service": "db"}}),
     ] {
         let created = Request::new("POST", "/v1/query").body(query.to_string()).send(cluster.http(0)).unwrap();
@@ -44,6 +45,11 @@ fn a_prepared_query_returns_only_what_it_selects() {
     let result = execute("with-token");
     assert!(result.contains("selected-node"), "{result}");
     assert!(!result.contains("filtered-node") && !result.contains("internal-tag"), "{result}");
+    cluster.node(0).put("/v1/catalog/register", &json!({"Node": "client-node", "Address": "10.0.0.2"})).unwrap();
+    let origin = json!({"client": {"V4": [10, 0, 0, 2]}});
+    let near =
+        call(server, "/rpc/query", &json!({"name": "near", "origin": origin, "known": null, "wait_ms": 0})).text();
+    assert!(near.contains("selected-node") && !near.contains("client-node"), "{near}");
     assert!(!execute("without-token").contains("-node"));
 }
 

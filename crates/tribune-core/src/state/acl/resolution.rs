@@ -46,7 +46,12 @@ impl State {
             return Ok(());
         }
         let token = match &caller.accessor {
-            Some(accessor) => Some(self.acl.token(accessor).ok_or(TokenRevoked::Deleted)?),
+            Some(accessor) => {
+                // A later token can have the same accessor and another secret.
+                let stored = self.acl.object(&AclKey::Token(accessor.clone()));
+                stored.filter(|stored| stored.created <= caller.acl_index).ok_or(TokenRevoked::Deleted)?;
+                self.acl.token(accessor)
+            }
             None => self.acl.token(&ANONYMOUS_TOKEN),
         };
         // The secret plays no part in the decision.

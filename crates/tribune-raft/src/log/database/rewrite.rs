@@ -74,6 +74,11 @@ impl LogDatabase {
             Some(journal) => journal.erase_records()?,
             None => File::create(path.with_file_name(crate::log::JOURNAL_FILE))?.sync_all()?,
         }
+        // The copy that a salvage has left behind holds old entries too.
+        let salvaged = path.with_file_name(crate::log::JOURNAL_FILE).with_added_extension("damaged");
+        if salvaged.exists() {
+            std::fs::remove_file(salvaged)?;
+        }
         std::fs::rename(path.with_extension(UNFINISHED), path)?;
         if let Some(directory) = path.parent() {
             File::open(directory)?.sync_all()?;
