@@ -16,6 +16,7 @@ use crate::ids::{FoldedName, NodeName};
 use crate::kv::{KvChange, KvKey};
 use crate::model::{CONNECT_PROXY, Check, Node, ServiceInstance};
 use crate::prepared_query::PreparedQueryDefinition;
+use crate::reconcile::SERVER_INSTANCE;
 use crate::session::{SessionChange, SessionId, SessionRefusal};
 use crate::txn::{CatalogOp, KvRead, Transaction, TxnOp, TxnResult};
 
@@ -158,6 +159,10 @@ impl CommandJudge<'_> {
 
     fn put_service(&self, on: Option<&NodeRow>, service: &ServiceInstance) -> Judgement {
         self.write(Resource::Service, service.name.as_str())?;
+        // The leader takes a node with this instance for a server's.
+        if let Some(on) = on.filter(|_| service.id.folded().as_str() == SERVER_INSTANCE) {
+            self.write(Resource::Node, on.node.value.name.as_str())?;
+        }
         // Whoever looks up the name finds those who write it in other letters, too.
         let others = self.state.services.get(&service.name.folded()).and_then(|service| service.name());
         others.map_or(Ok(()), |name| self.write(Resource::Service, name.as_str()))?;

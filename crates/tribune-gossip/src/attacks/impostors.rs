@@ -43,7 +43,7 @@ async fn a_living_member_keeps_its_address_role_and_status() {
     let leaving = MemberFacts { leaving: true, tags: before.tags.clone(), ..demoted.clone() };
     let record = |peer, life| PeerRecord { peer, incarnation: 0, life, version: later.generation, seconds: 0 };
     let nothing = GossipBroadcast::Facts(facts("nobody", 1));
-    for attack in 2..=10 {
+    for attack in 2..=11 {
         match attack {
             2 => send(&a, moved, &[], &nothing).await,
             3 => send(&a, ghost(0), &[(moved, State::Alive)], &nothing).await,
@@ -53,7 +53,17 @@ async fn a_living_member_keeps_its_address_role_and_status() {
             7 => drop(a.sync(vec![record(later, PeerState::Left)]).await),
             8 => drop(a.sync(vec![record(moved, PeerState::Left)]).await),
             9 => a.tell(vec![demoted.clone()], Vec::new()).await,
-            _ => a.tell(vec![leaving.clone()], Vec::new()).await,
+            10 => a.tell(vec![leaving.clone()], Vec::new()).await,
+            // A departure that arrives while a forged suspicion is being probed.
+            _ => {
+                let departures = async {
+                    for _ in 0..200 {
+                        send(&a, ghost(0), &[(real, State::Down)], &nothing).await;
+                        tokio::task::yield_now().await;
+                    }
+                };
+                tokio::join!(a.sync(vec![record(real, PeerState::Failed)]), departures);
+            }
         }
         let after = settled_view(&a, attack).await;
         assert_eq!(GossipMember { round_trip: before.round_trip, ..after }, before, "attack {attack}");

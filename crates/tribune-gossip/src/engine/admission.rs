@@ -72,7 +72,9 @@ impl MemberFilter<'_> {
         let is_unexpected_departure = || {
             let broadcasts = self.broadcasts.lock();
             let stays = broadcasts.facts(peer.key).is_some_and(|facts| !facts.leaving);
-            broadcasts.guarded.departures && stays && !self.suspects.contains_key(&peer.key)
+            broadcasts.guarded.departures
+                && stays
+                && !self.suspects.get(&peer.key).is_some_and(|suspect| suspect.is_confirmed)
         };
         // The protocol ignores earlier generations.
         peer.generation >= known.peer.generation

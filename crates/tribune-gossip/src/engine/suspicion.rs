@@ -30,6 +30,8 @@ pub(super) struct Suspicion {
     pub(super) peer: GossipPeer,
     pub(super) incarnation: u16,
     pub(super) since: Instant,
+    /// Whether a probe of this node has failed too. Until then the suspicion may be forged.
+    pub(super) is_confirmed: bool,
 }
 
 impl GossipEngine {
@@ -43,7 +45,7 @@ impl GossipEngine {
         if let Some(more) = self.throttles.suspected.admit((), now) {
             info!(member = %self.member_name(peer.key), address = %peer.address, more, "member suspected: no answer to a probe");
         }
-        self.lifeguard.suspects.insert(peer.key, Suspicion { peer, incarnation, since: now });
+        self.lifeguard.suspects.insert(peer.key, Suspicion { peer, incarnation, since: now, is_confirmed: false });
         let timeout = self
             .lifeguard
             .awareness
@@ -120,7 +122,11 @@ impl GossipEngine {
                 let _ = self.foca.announce(peer, &mut self.runtime);
                 self.drain_protocol(now);
             }
-            Ok(_) | Err(_) => {}
+            Ok(_) | Err(_) => {
+                if let Some(suspect) = self.lifeguard.suspects.get_mut(&peer.key).filter(|it| it.peer == peer) {
+                    suspect.is_confirmed = true;
+                }
+            }
         }
     }
 

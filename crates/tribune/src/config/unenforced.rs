@@ -37,12 +37,15 @@ impl Config {
     /// Refuses every protection that is turned on and would not be enforced.
     pub(crate) fn refuse_unenforced(&mut self) {
         for (key, asks_for_protection, advice) in UNENFORCED_KEYS {
-            let value = self.find(key).last().map(|node| match node.to_json() {
+            let values = self.find(key).into_iter().map(|node| match node.to_json() {
                 // JSON that was converted from HCL wraps values in lists.
                 Value::Array(mut items) if items.len() == 1 => items.remove(0),
                 value => value,
             });
-            if value.as_ref().is_some_and(asks_for_protection) {
+            let requests: Vec<bool> = values.map(|value| asks_for_protection(&value)).collect();
+            // Entries of several files add up. For other keys the last file wins.
+            let is_merged = ["config_entries", "segments"].contains(key);
+            if requests.last() == Some(&true) || (is_merged && requests.contains(&true)) {
                 self.refuse(key, &format!("cannot be enforced by this version, remove it: {advice}"));
             }
         }
@@ -77,5 +80,9 @@ mod tests {
             assert!(refused.contains("cannot be enforced"), "{text}: {refused}");
             read(text.replace('@', off)).unwrap();
         }
+        let entry =
+            |kind| ConfigSource::Fragment(format!(r#"config_entries {{ bootstrap = [{{ Kind = "{kind}" }}] }}"#));
+        let files = vec![entry("service-intentions"), entry("proxy-defaults")];
+        assert!(Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() }).is_err());
     }
 }

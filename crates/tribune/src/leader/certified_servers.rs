@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
+use tribune_core::membership::Liveness;
 use tribune_core::{DatacenterName, LogThrottle, NAME_BYTES_MAX};
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _, collect_body};
@@ -143,7 +144,9 @@ impl CertifiedServers {
         let takes_part = |id: &str| cluster.servers.iter().any(|it| it.server.id == id);
         // Those who have failed are left to the autopilot.
         let servers = members.iter().filter(|member| {
-            member.status == MemberStatus::Alive && membership::is_server(member) && !takes_part(&member.id)
+            membership::member_liveness(member.status, false) == Liveness::Alive
+                && membership::is_server(member)
+                && !takes_part(&member.id)
         });
         let addresses = servers.map(|member| (member.id.clone(), call_address(member)));
         addresses.filter(|(id, address)| certified.get(id) != Some(address)).collect()

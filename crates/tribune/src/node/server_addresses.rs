@@ -70,7 +70,7 @@ impl ServerAddresses {
                 // The view shows this server as it is now, whatever its entry says, so that is written once per term.
                 let current = match server.id == own.id {
                     true => Some(own.clone()).filter(|_| own_entry_term != Some(cluster.term)),
-                    false => self.verified_info(&server.id).filter(|current| current != server),
+                    false => self.verified_info(server).filter(|current| current != server),
                 };
                 let Some(current) = current else { continue };
                 match replica.admin().add_learner(current.clone()).await {
@@ -86,12 +86,12 @@ impl ServerAddresses {
         }
     }
 
-    /// Returns the member with this id at whose address the last call was answered.
-    fn verified_info(&self, id: &str) -> Option<ServerInfo> {
-        let answered = self.calls.lock().get(id).filter(|history| history.failed == 0)?.answered?;
+    /// Returns a server's current name and address, if the last call to it was answered.
+    fn verified_info(&self, server: &ServerInfo) -> Option<ServerInfo> {
+        let answered = self.calls.lock().get(&server.id).filter(|history| history.failed == 0)?.answered?;
         let members = self.pool.members();
-        let alive = members.iter().filter(|member| member.id == id && member.status == MemberStatus::Alive);
-        alive.filter_map(membership::server_info).find(|server| server.address == answered)
+        let alive = members.iter().filter(|member| member.id == server.id && member.status == MemberStatus::Alive);
+        choose_member(server, answered, alive.filter_map(membership::server_info).collect())
     }
 
     /// Records whether a server was reached at this address.
@@ -103,5 +103,27 @@ impl ServerAddresses {
         } else {
             history.failed += 1;
         }
+    }
+}
+
+/// Returns which of the living members with a server's id is that server. Anybody can advertise its id and address under
+/// another name, so it is renamed only if no member has its old name.
+fn choose_member(server: &ServerInfo, answered: SocketAddr, claimants: Vec<ServerInfo>) -> Option<ServerInfo> {
+    let keeps_name = claimants.iter().any(|claimant| claimant.name == server.name);
+    claimants.into_iter().find(|claimant| claimant.address == answered && (claimant.name == server.name || !keeps_name))
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::NodeName;
+
+    use super::*;
+
+    #[test]
+    fn a_living_server_is_not_renamed_by_a_member_with_its_id_and_address() {
+        let address = "10.0.0.2:8300".parse().unwrap();
+        let named = |name| ServerInfo { id: "id".to_owned(), name: NodeName::new(name).unwrap(), address };
+        assert_eq!(choose_member(&named("s2"), address, vec![named("aaa"), named("s2")]), Some(named("s2")));
+        assert_eq!(choose_member(&named("s2"), address, vec![named("renamed")]), Some(named("renamed")));
     }
 }
