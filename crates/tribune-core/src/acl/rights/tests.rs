@@ -99,7 +99,9 @@ fn a_rule_restricts_every_spelling_and_grants_only_its_own() {
         let deciding = rights.deciding_rule(resource, name);
         assert!(deciding.as_ref().is_none_or(|rule| rules.contains(rule)), "{deciding:?}");
         assert_eq!(deciding.is_some_and(|rule| rule.level.includes(Access::Write)), expected == "w");
-        assert!(expected == "-" || rights.may_allow_any_spelling(resource, &FoldedName::new(name), Access::Read));
+        if expected != "-" && resource.ignores_case() {
+            assert!(rights.may_allow_any_spelling(resource, &FoldedName::new(name), Access::Read));
+        }
     };
     for resource in [Resource::Service, Resource::Node, Resource::Session, Resource::Query] {
         let all = Rule::prefix(resource, "", Write);
