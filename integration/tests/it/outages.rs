@@ -29,9 +29,9 @@ type Operation<'a> = Box<dyn Fn(usize) -> Result<()> + Sync + 'a>;
 
 /// Starts datacenters with TLS and default-deny ACLs. Requests without a token use the management token.
 pub(crate) fn start_secured(members: Vec<Member>, performance: &Value) -> Federation {
-    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT});
+    let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "replication": MANAGEMENT});
     let acl = json!({"enabled": true, "default_policy": "deny", "token_ttl": "1s", "tokens": tokens});
-    let configuration = json!({"acl": acl, "performance": performance});
+    let configuration = json!({"primary_datacenter": "dc1", "acl": acl, "performance": performance});
     let settings = FederationSettings { linked: false, configuration, ..FederationSettings::linked(members) };
     Federation::start_with(settings).unwrap()
 }

@@ -199,7 +199,7 @@ async fn a_client_agent_has_its_servers_execute_and_follows_what_they_find() {
         let finding = peek(&slices, "dc1-agents", "Q").unwrap();
         assert_eq!(place(&finding), (dc(expected.0), expected.1));
         let query = finding.query.unwrap();
-        assert_eq!((query.name.as_str(), query.token.as_str()), ("q", ""), "its token stays with the servers");
+        assert_eq!((query.name.as_str(), query.token.as_str()), ("", ""), "its definition stays with the servers");
     };
     it.shelves[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
