@@ -2,11 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tribune_core::acl::TokenSecret;
-use tribune_core::{Authority, AuthorizeError, CheckDefinition, CheckId, CheckSpec, HealthStatus};
+use tribune_core::{
+    AgentCommand, Authority, AuthorizeError, CheckDefinition, CheckId, CheckSpec, HealthStatus, Node, NodeName,
+    Registration,
+};
 use tribune_local::{Config, FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation, SyncAuthorizer, SyncToken};
 
 use crate::datacenter::{Datacenter, node};
@@ -132,6 +136,41 @@ async fn an_alias_reads_other_nodes_with_the_token_it_came_with() {
     bearer(&agent, "a").register_check(check("alias", alias)).await.unwrap();
     eventually(&agent, "alias", |_, output| output.contains("could not be found")).await;
     assert_eq!(*catalog.readers.lock().unwrap(), BTreeSet::from(["a".to_owned()]));
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
+    struct Revocable(AtomicBool);
+
+    #[async_trait]
+    impl SyncAuthorizer for Revocable {
+        fn reader(&self) -> Authority {
+            Authority::Unrestricted
+        }
+
+        async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError> {
+            if self.0.load(Ordering::Relaxed) { Err(AuthorizeError::UnknownToken) } else { Tokens.writer(token).await }
+        }
+    }
+
+    let (catalog, tokens) = (Datacenter::new(), Arc::new(Revocable(AtomicBool::new(false))));
+    let started =
+        LocalAgent::start_with_authorizer(memory(), (catalog.clone(), tokens.clone()), || 1, Default::default());
+    let (agent, running) = started.await.unwrap();
+    let alias = CheckDefinition { alias_node: "n2".into(), ..CheckDefinition::default() };
+    bearer(&agent, "a").register_check(check("alias", alias)).await.unwrap();
+    eventually(&agent, "alias", |_, output| output.contains("could not be found")).await;
+    // The clock is paused, so the alias is waiting again after this.
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    tokens.0.store(true, Ordering::Relaxed);
+    let other = Node::new(NodeName::new("n2").unwrap(), "10.0.0.2");
+    catalog.apply(AgentCommand::Register(Box::new(Registration::new(other))));
+    eventually(&agent, "alias", |status, output| {
+        assert_eq!(status, HealthStatus::Critical, "{output}");
+        output.contains("ACL not found")
+    })
+    .await;
     running.stop().await;
 }
 

@@ -132,22 +132,3 @@ fn a_lagging_follower_does_not_serve_a_deleted_token() {
     }
     assert_eq!(leader.get("/v1/kv/taken").unwrap().status, 404);
 }
-
-#[test]
-fn an_alias_check_shows_nothing_that_was_written_after_its_token_was_deleted() {
-    let node = TestNode::start_with(NodeSettings::with_access_control()).unwrap();
-    let set_output = |output: &str| {
-        let check = json!({"CheckID": "c", "Name": "c", "Status": "warning", "Output": output});
-        node.put("/v1/catalog/register", &json!({"Node": "other", "Address": "10.0.0.1", "Check": check})).unwrap();
-    };
-    set_output("before");
-    let (path, secret) = create_manager(&node, false);
-    let alias = Request::new("PUT", "/v1/agent/check/register").body(r#"{"Name": "alias", "AliasNode": "other"}"#);
-    assert_eq!(alias.header("X-Consul-Token", &secret).send(node.http()).unwrap().status, 200);
-    let output = || node.json("/v1/agent/checks").unwrap()["alias"]["Output"].to_string();
-    eventually("the alias follows the node", LIMIT, || Ok(output().contains("before"))).unwrap();
-    delete(&node, &path);
-    set_output("after");
-    eventually("the alias changes", LIMIT, || Ok(!output().contains("before"))).unwrap();
-    assert!(output().contains("ACL not found"), "{}", output());
-}
