@@ -7,12 +7,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
+use tribune_core::state::TokenReference;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FeatureLevel, FoldedName, Index,
     ReadConsistency, Registration, State, Timestamp, Topic,
 };
 
 use super::Replica;
+use super::propose::revoked_error;
 use crate::error::Error;
 
 /// It holds the whole state, whatever the topic. Who may see what of it is decided where it is looked at.
@@ -85,11 +87,16 @@ impl Replica {
     /// Proposes a degradation. While some servers are too old for that command, an ordinary registration takes its place,
     /// which is not checked again when it is applied.
     async fn degrade(&self, agent: &Authority, failing: Box<Registration>) -> Result<CommandOutcome, Error> {
-        match self.propose(agent, Command::Degrade(failing.clone())).await {
-            Err(_)
+        let degradation = Command::Degrade(failing.clone());
+        match self.propose(agent, degradation.clone()).await {
+            // A leader that cannot decode the command is reported as no leader.
+            Err(Error::NotUnderstood { .. } | Error::NoLeader(_))
                 if self.state().feature_level() < FeatureLevel::DEGRADATIONS
                     && may_degrade(&self.state(), agent, &failing) =>
             {
+                if let Some(caller) = TokenReference::of(agent) {
+                    self.state().permit_again(&caller, &degradation).map_err(revoked_error)?;
+                }
                 self.propose(&Authority::Unrestricted, Command::Register(failing)).await
             }
             outcome => outcome,

@@ -353,7 +353,7 @@ fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> R
     Ok(Some(state.preview(command)).filter(|outcome| !outcome.is_change()))
 }
 
-fn revoked_error(revoked: TokenRevoked) -> Error {
+pub(super) fn revoked_error(revoked: TokenRevoked) -> Error {
     match revoked {
         TokenRevoked::Deleted => Error::TokenDeleted,
         TokenRevoked::Denied(denied) => Error::Denied(denied),

@@ -3,10 +3,14 @@
 use std::sync::Arc;
 
 use tribune_core::HealthStatus::{self, Critical, Passing, Warning};
-use tribune_core::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::acl::{
+    AccessLevel, AclChange, AclId, AclObject, AclPolicy, AclToken, DefaultPolicy, Grants, Resource, Rights, Rule,
+    TokenSecret,
+};
+use tribune_core::state::AccessScope;
 use tribune_core::{
-    AgentCommand, Authority, Catalog, Check, CheckId, Command, CommandOutcome, CommonFeatureLevel, FeatureLevel,
-    Registration, TokenAuthority,
+    AgentCommand, Authority, Catalog, Check, CheckId, Command, CommandOutcome, CommonFeatureLevel, DatacenterName,
+    FeatureLevel, Registration, Timestamp, TokenAuthority,
 };
 use tribune_raft::ReplicaStorage;
 
@@ -40,6 +44,54 @@ fn a_degradation_is_decided_when_it_is_applied() {
     let critical = Registration { service: Some(instance("web")), ..registration(check("alive", Critical)) };
     state.apply(tribune_core::Index(1), &critical.into());
     assert_eq!(state.preview(&late), CommandOutcome::Unchanged, "the check got worse meanwhile");
+}
+
+/// Stores the token `secret` with a policy of these rules.
+fn put_token(rules: &[Rule]) -> Command {
+    let id = AclId::new("00000001-0000-4000-8000-000000000000").unwrap();
+    let policy = AclPolicy {
+        id: id.clone(),
+        name: "agent".into(),
+        description: String::new(),
+        text: String::new(),
+        rules: rules.into(),
+        datacenters: Vec::new(),
+    };
+    let token = AclToken {
+        accessor: id.clone(),
+        secret: TokenSecret::new("secret").into(),
+        description: String::new(),
+        roles: Vec::new(),
+        grants: Grants { policies: vec![id], ..Grants::default() },
+        is_local: false,
+        auth_method: None,
+        created: Timestamp(0),
+        expires: None,
+    };
+    let put = vec![AclObject::Policy(policy), AclObject::Token(token)];
+    Command::Acl(Box::new(AclChange::Copy { put, removed: Vec::new() }))
+}
+
+#[tokio::test]
+async fn a_token_that_has_lost_node_write_cannot_degrade_a_check_during_an_upgrade() {
+    let replica = start(&ReplicaStorage::Memory).await;
+    let level = CommonFeatureLevel::of([("n1".into(), FeatureLevel::DATACENTER_LINKS)]);
+    replica.set_common_features(replica.cluster().term, level);
+    let passing = Registration { service: Some(instance("web")), ..registration(check("alive", Passing)) };
+    propose(&replica, passing.into()).await;
+    propose(&replica, put_token(&[Rule::exact(Resource::Node, "node-1", AccessLevel::Write)])).await;
+    let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
+    let token = replica.state().authorize(&TokenSecret::new("secret"), &scope, Timestamp(0)).unwrap();
+    let agent = Authority::Token(Arc::new(token));
+    let degrade = |status| {
+        Catalog::propose(&replica, AgentCommand::Register(registration(check("alive", status)).into()), &agent)
+    };
+    degrade(Warning).await.unwrap();
+
+    propose(&replica, put_token(&[])).await;
+    let error = degrade(Critical).await.unwrap_err();
+    assert!(error.reason().contains("Permission denied"), "{error:?}");
+    replica.shutdown().await;
 }
 
 async fn check_degradations(level: FeatureLevel) {
