@@ -145,6 +145,11 @@ impl ServiceQuery {
 }
 
 impl PreparedQueryDefinition {
+    /// Whether it has neither a name nor a template. No `query` rule applies to such a query, and its id is its secret.
+    pub fn is_unnamed(&self) -> bool {
+        self.name.is_empty() && self.template.is_none()
+    }
+
     /// How much text it holds, in bytes.
     pub fn text_bytes(&self) -> usize {
         let service = &self.service;

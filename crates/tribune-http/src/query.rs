@@ -75,7 +75,7 @@ fn shown_tokens(read: &DatacenterRead, query: &mut CacheableQuery) -> bool {
 
 /// Refuses whoever may not read a query. Without a name it is known only to those who have its id.
 fn require_read(caller: &Authority, query: &PreparedQueryDefinition) -> Result<(), Error> {
-    if query.name.is_empty() && query.template.is_none() {
+    if query.is_unnamed() {
         return Ok(());
     }
     Ok(caller.require(Resource::Query, &query.name, Access::Read)?)
@@ -116,7 +116,7 @@ async fn put_query(
     let query = Box::new(query);
     query.validate().map_err(|refusal| ApiError::from(CommandRefusal::Query(refusal)))?;
     let command = Command::PutQuery { query: query.clone(), is_new };
-    let session = SessionId::new(&query.session).ok().filter(|_| query.name.is_empty() && query.template.is_none());
+    let session = SessionId::new(&query.session).ok().filter(|_| query.is_unnamed());
     let Some(session) = session else { return context.apply(command).await };
     // A caller without the permission must not delay others.
     let state = context.dc.replica.confirmed_state().await?;

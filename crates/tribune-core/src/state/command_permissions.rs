@@ -284,7 +284,7 @@ impl CommandJudge<'_> {
 
     /// The id of a query without a name is its secret. A template counts by its prefix, which may be empty.
     fn write_query(&self, query: &PreparedQueryDefinition) -> Judgement {
-        if query.name.is_empty() && query.template.is_none() {
+        if query.is_unnamed() {
             return Ok(());
         }
         self.write(Resource::Query, &query.name)
@@ -292,7 +292,7 @@ impl CommandJudge<'_> {
 
     /// A query without a name needs no query rule, so it takes the right to write the session that it is bound to.
     fn bind_query(&self, query: &PreparedQueryDefinition) -> Judgement {
-        if !query.name.is_empty() || query.template.is_some() {
+        if !query.is_unnamed() {
             return Ok(());
         }
         let session = SessionId::new(&query.session).ok().and_then(|id| self.state.sessions.by_id.get(&id));
