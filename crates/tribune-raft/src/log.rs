@@ -44,7 +44,7 @@ pub(crate) use database::{LogDatabase, LogDatabaseError, LogOptions};
 use discarded::DiscardedCommands;
 pub(crate) use entry_sizes::EntrySizes;
 pub(crate) use growth::LogGrowth;
-pub(crate) use journal::FILE_NAME as JOURNAL_FILE;
+pub(crate) use journal::{FILE_NAME as JOURNAL_FILE, SALVAGED_EXTENSION};
 pub(crate) use status::LogStatus;
 pub(crate) use tail::LogTail;
 use writer::{LogWriteJob, LogWriter};

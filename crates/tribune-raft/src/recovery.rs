@@ -57,7 +57,7 @@ pub fn recover_membership(
     let membership = build_membership(servers)?;
     let opened = match RaftDataDirectory::open(directory, LogOptions::new(own)) {
         Err(ReplicaStartError::DamagedJournal { path, .. }) if salvages_journal => {
-            let copy = path.with_added_extension("damaged");
+            let copy = path.with_added_extension(crate::log::SALVAGED_EXTENSION);
             std::fs::copy(&path, &copy).map_err(|error| io_error("write", &copy, error))?;
             RaftDataDirectory::open(directory, LogOptions { salvages_journal, ..LogOptions::new(own) })
         }

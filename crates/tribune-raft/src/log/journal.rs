@@ -32,6 +32,9 @@ use sector::{PAYLOAD_BYTES, RecordId, SECTOR_BYTES, Sector};
 /// The name of the file, next to that of the tables.
 pub(crate) const FILE_NAME: &str = "log.journal";
 
+/// The extension of the copy that `-salvage-journal` keeps of a damaged journal.
+pub(crate) const SALVAGED_EXTENSION: &str = "damaged";
+
 /// Length of the file in bytes, for about two thousand registrations. Writers wait while the tables commit them.
 pub(super) const JOURNAL_BYTES: usize = 512 << 10;
 

@@ -75,7 +75,8 @@ impl LogDatabase {
             None => File::create(path.with_file_name(crate::log::JOURNAL_FILE))?.sync_all()?,
         }
         // The copy that a salvage has left behind holds old entries too.
-        let salvaged = path.with_file_name(crate::log::JOURNAL_FILE).with_added_extension("damaged");
+        let salvaged =
+            path.with_file_name(crate::log::JOURNAL_FILE).with_added_extension(crate::log::SALVAGED_EXTENSION);
         if salvaged.exists() {
             std::fs::remove_file(salvaged)?;
         }
