@@ -58,7 +58,10 @@ impl ForwardError {
     /// The token that is stored in a prepared query no longer exists. Callers drop what they have cached for the query,
     /// as they do if their own token is unknown.
     pub(crate) fn unknown_query_token() -> Self {
-        let text = format!("the token of the prepared query is invalid: {}", AuthorizeError::UnknownToken);
+        let text = format!(
+            "the token of the prepared query is invalid, update the query with another Token: {}",
+            AuthorizeError::UnknownToken
+        );
         Self::refused(StatusCode::FORBIDDEN, text)
     }
 

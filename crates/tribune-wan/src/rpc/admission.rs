@@ -40,7 +40,7 @@ impl RpcService {
             return Ok(Ok(by_name.clone()));
         }
         let reason = match self.authorizer.authorize(&forwarded.token()).await {
-            // The anonymous token has no accessor here, so its permissions admit nobody.
+            // The anonymous token has no accessor here, so it cannot admit a datacenter.
             Ok(Authority::Token(token)) if token.accessor.is_some() => {
                 if token.rights.allows(Resource::Acl, "", Access::Read) {
                     return Ok(Ok(DatacenterAdmission { datacenter: from.clone(), token: token.accessor.clone() }));
@@ -88,7 +88,11 @@ impl RpcService {
         let hides_some = matches!(&caller, Authority::Token(token) if token.rights.rules().any(is_hiding));
         match !hides_some && caller.allows(Resource::Service, "", Access::Read) {
             true => Ok(caller),
-            false => Err(forbidden("the caller may not see all services".to_owned())),
+            false => Err(forbidden(
+                "the token lacks permission 'service:read' on some services: grant it on all services, or run \
+                 `tribune acl datacenter admit` for the calling datacenter in the primary"
+                    .to_owned(),
+            )),
         }
     }
 

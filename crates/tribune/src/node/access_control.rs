@@ -58,9 +58,7 @@ impl RunningNode {
                 sees_something = !is_blind;
             }
             if is_known && resolved == Err(AuthorizeError::UnknownToken) {
-                warn!(
-                    "DNS has a token that nobody knows and answers no question about the catalog: set acl.tokens.dns"
-                );
+                warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
             }
             is_known = resolved != Err(AuthorizeError::UnknownToken);
             match (&resolved, &self.parts.role) {

@@ -109,7 +109,7 @@ impl CertificateRenewal {
             // The same reason again says nothing new.
             let why = format!("{error:#}");
             if why != reported && pause >= REPORTED_FROM {
-                warn!(purpose, %why, "no server has given this agent a certificate yet (auto_encrypt); asking again");
+                warn!(purpose, %why, "failed to obtain an auto_encrypt certificate; retrying");
                 reported = why;
             }
             let _elapsed = timeout(pause, token_changes.changed()).await;
