@@ -82,8 +82,8 @@ impl WatchedTopics {
         self.visible_topics(view).fold(Index(0), |latest, topic| latest.max(view.state().index_of(topic)))
     }
 
-    /// Returns when the caller's rights last changed, or zero for a single key. That is returned whole or denied, and
-    /// clients rely on its index being its `ModifyIndex`.
+    /// Returns when the caller's rights last changed, or zero for a single key. A key is returned whole or denied,
+    /// so its index stays its `ModifyIndex`.
     pub fn rights_index(&self, view: View<'_>) -> Index {
         if matches!(self.subject, Topic::Key(_)) { Index(0) } else { view.authority().rights_index(view.state()) }
     }

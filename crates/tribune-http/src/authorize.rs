@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::http_service::HttpService;
 use crate::route_access::RouteAccess;
 
-/// What somebody is told who shows a token before the first one was made.
+/// The error for a request that carries a token before ACLs are bootstrapped.
 const NOT_BOOTSTRAPPED: &str =
     "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
 
@@ -73,13 +73,13 @@ pub(crate) async fn authorize_again(
     Ok(authority)
 }
 
-/// The token that a request shows, or that of whoever shows none.
+/// Returns the token of a request, or the anonymous token if it has none.
 pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecret, ApiError> {
     let query = match uri.query().filter(|query| query.contains('=')) {
         Some(query) => QueryParameters::parse(query)?,
         None => QueryParameters::default(),
     };
-    // What is no text is no token either, and is refused as one that nobody knows.
+    // A header that is not valid text is rejected as an unknown token.
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("invalid"));
     let token = headers::find_token(&query, text(headers::TOKEN), text(AUTHORIZATION.as_str()));
     Ok(token.map_or(TokenSecret::ANONYMOUS, TokenSecret::new))

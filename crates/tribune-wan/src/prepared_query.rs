@@ -162,7 +162,8 @@ impl PreparedQueryExecutor {
             let (topics, context) = (query_topics(local.query.as_deref()), context_topics(local.query.as_deref()));
             let version = result_version(&local, remote.as_ref(), &topics, &context);
             if known.is_none_or(|known| version.is_newer_than(known, has_waited)) || Instant::now() >= until {
-                // Other datacenters may have taken a while.
+                // Reject a token that was deleted during the failover. Other changes need no new result: the state was
+                // read with the rights it had then, and the next request sees the newer index.
                 authorizer.renew(&caller).await?;
                 return Ok(build_response(remote.unwrap_or(local), version, &request.origin));
             }

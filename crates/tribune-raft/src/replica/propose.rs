@@ -182,7 +182,7 @@ impl Replica {
     }
 
     /// Writes to this server's log, if it leads, and in `term` if one is given. Waits for a majority no longer than
-    /// `patience`. What only the leader of another term may say is refused here and not by the state: servers of older
+    /// `timeout`. What only the leader of another term may say is refused here and not by the state: servers of older
     /// versions would apply it.
     async fn propose_locally(&self, proposal: LogProposal, term: Option<u64>, timeout: Duration) -> ProposeAttempt {
         let permit = match self.check_running().and_then(|()| self.acquire_permit(&proposal)) {
