@@ -6,7 +6,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
-use tribune_tls::{AnyServerVerifier, TrustedCertificates};
+use tribune_trust::{AnyServerVerifier, TrustedCertificates};
 
 use crate::config::ClientTls;
 use crate::error::Error;

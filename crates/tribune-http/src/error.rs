@@ -10,7 +10,7 @@ use tribune_api::error::{NO_CLUSTER_LEADER, NOT_READY};
 use tribune_core::acl::PermissionDenied;
 
 use crate::agent_operations::OperationError;
-use crate::operator::forwarded_response;
+use crate::forwarding::forwarded_response;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]

@@ -11,7 +11,7 @@ use tribune_core::Authority;
 
 use crate::error::Error;
 use crate::http_service::HttpService;
-use crate::rendering_pool::RenderingClient;
+use crate::read::rendering_pool::RenderingClient;
 
 /// The state of a router. Handlers get it as [`Authorized`] only, so that none can forget whose request it answers.
 pub(crate) struct Guarded<T: ?Sized>(Arc<T>);

@@ -22,12 +22,12 @@ use tribune_api::{ApiError, OriginAgent, headers};
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
 
-use crate::body_limit::{BodyLimit, drain_refused_body};
 use crate::error::{Error, error_response};
 use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
-use crate::path::{NormalizedPath, encode_path, normalize_path};
-use crate::plan_cache::PlanCache;
-use crate::rendering_pool::{RenderingClient, RenderingPool};
+use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
+use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
+use crate::read::plan_cache::PlanCache;
+use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
 
 /// What holds for requests that no rule is about.

@@ -14,62 +14,19 @@
 //!                                                └─▶ LocalAgent, AgentOperations, ServerOperations
 //! ```
 
-mod authorize;
-mod body_limit;
-mod limits;
-mod path;
-mod route_access;
-mod route_layer;
-mod route_metrics;
-
 mod error;
+mod limits;
 mod response;
 
+mod agent_operations;
 mod extract;
-mod http_service;
-
-mod fair_queue;
-mod rendering_pool;
-
-mod cacheable_query;
-mod read_options;
-mod response_cache;
-mod summary_cache;
-
-mod datacenter;
-mod datacenter_read;
-mod plan_cache;
-mod read_plan;
-mod reading_client;
-mod selection;
+mod forwarding;
 mod server_context;
 
-mod ca_roots;
-mod catalog;
-mod clients;
-mod health;
-mod kv;
-mod mesh;
-mod session;
-mod status;
-mod summary;
-mod txn;
-
-mod acl;
-
-mod agent_operations;
-
-mod agent;
-
-mod operator;
-
-mod coordinate;
-mod event;
-mod history;
-mod query;
-mod snapshot;
-
-mod unsupported;
+mod http_service;
+mod middleware;
+mod read;
+mod routes;
 
 use std::sync::Arc;
 
@@ -78,22 +35,27 @@ use tribune_core::Authorizer;
 use tribune_local::LocalAgent;
 use tribune_raft::Replica;
 
-pub use agent::AgentApiConfig;
 pub use agent_operations::{AgentOperations, OperationError, parse_log_level};
-pub use ca_roots::{AGENT_CA_PENDING, AgentCaWatch};
-pub use datacenter::DatacenterApiConfig;
 pub use error::LeaderlessResponse;
-pub use event::{ReceivedEvents, UserEvents};
+pub use forwarding::ForwardedCall;
 pub use http_service::HttpService;
 pub use limits::{CONFIGURED_BYTES_MAX, RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
-pub use operator::{ForwardedCall, KeyringCommand, ServerOperations};
-pub use route_metrics::ForwardedRequestMetrics;
+pub use middleware::metrics::ForwardedRequestMetrics;
+pub use read::blocking::DatacenterApiConfig;
+pub use routes::agent::AgentApiConfig;
+pub use routes::ca_roots::{AGENT_CA_PENDING, AgentCaWatch};
+pub use routes::event::{ReceivedEvents, UserEvents};
+pub use routes::operator::{KeyringCommand, ServerOperations};
 
-use agent::AgentContext;
-use datacenter::DatacenterContext;
 use extract::Guarded;
-use read_options::WaitJitter;
-use route_layer::guard_routes;
+use middleware::route_layer::guard_routes;
+use read::blocking::DatacenterContext;
+use read::options::WaitJitter;
+use routes::agent::AgentContext;
+use routes::{
+    acl, agent, catalog, clients, coordinate, event, health, history, kv, mesh, operator, query, session, snapshot,
+    status, summary, txn, unsupported,
+};
 use server_context::ServerContext;
 
 /// The API of this node: everything below `/v1/agent/`.

@@ -7,11 +7,11 @@ use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
 use tribune_core::{Authority, Command, CommandOutcome, FeatureLevel, State};
 
-use crate::datacenter::DatacenterContext;
 use crate::error::Error;
 use crate::extract::Authorized;
-use crate::operator::ServerOperations;
+use crate::read::blocking::DatacenterContext;
 use crate::response::JsonBody;
+use crate::routes::operator::ServerOperations;
 
 /// The state of all routes that concern the datacenter.
 pub(crate) struct ServerContext {

@@ -16,15 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::call::{IoStream, TwoWayTransport, run_reverse_connection};
-use crate::certificate_verifier::ClientAuth;
-use crate::certificates::{TlsCredentials, TlsError};
 use crate::client_stream::ClientStream;
 use crate::connection_activity::{ConnectionActivity, ConnectionTimeout};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::connection_service::{ClearText, ClientAddress, ConnectionService, RequestHandler, SharedHandler};
-use crate::handshake::{self, AcceptorTls, HandshakeError};
 use crate::http_server::HttpServer;
-use crate::identity::{PeerIdentity, PeerRole};
 use crate::limits::AcceptorLimits;
 use crate::listener::{AcceptedStream, Listener};
 use crate::long_poll::LongPollPredicate;
@@ -33,6 +29,10 @@ use crate::outgoing_body::{wait_for_stall, with_stall_detection};
 use crate::refusal;
 use crate::refusal_log::RefusalLog;
 use crate::request_body::RequestBody;
+use crate::tls::certificates::{TlsCredentials, TlsError};
+use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
+use crate::tls::identity::{PeerIdentity, PeerRole};
+use crate::tls::verifier::ClientAuth;
 
 /// How long no connection is accepted when the system has no more file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -16,11 +16,11 @@ use hyper::body::{Body, Incoming};
 use tower::Service;
 
 use crate::connection_activity::ConnectionActivity;
-use crate::identity::PeerIdentity;
 use crate::memory::MemoryShare;
 use crate::outgoing_body::OutgoingBody;
 use crate::request_body::RequestBody;
 use crate::request_counter::CountedRequest;
+use crate::tls::identity::PeerIdentity;
 
 /// What a request that waits costs beside its header, roughly.
 const REQUEST_BYTES: usize = 2048;

@@ -4,14 +4,9 @@
 //! their requests to a service. A client beyond a limit gets an HTTP error. With [`TlsCredentials`] it performs the handshake
 //! first and every request says who sent it ([`PeerIdentity`]). A [`NodeClient`] calls one node, a [`Balancer`] one of
 //! several; both tell a request that was certainly not processed from one that may have been. Only this crate knows what
-//! a certificate is; [`authority`] makes them.
+//! a certificate is; [`ca`] makes them.
 
-mod agent_ca;
-mod certificate_verifier;
-mod certificates;
-mod datacenter_rules;
-mod identity;
-mod issued_certificate;
+mod tls;
 
 mod connection_limiter;
 mod limits;
@@ -20,7 +15,6 @@ mod memory;
 mod client_stream;
 mod connection_activity;
 mod connection_service;
-mod handshake;
 mod http_server;
 mod listener;
 mod long_poll;
@@ -34,31 +28,30 @@ mod socket;
 
 mod collector;
 mod peer_refusals;
-mod tls_error;
 
 mod call;
 
 mod acceptor;
-pub mod authority;
 
 pub use acceptor::{Acceptor, SecuredStream, StreamHandler};
-pub use agent_ca::{AgentCa, CertificateNamePolicy};
 pub use call::{
     ANSWER_BYTES_MAX, BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery,
     EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport,
     RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, add_no_leader_hint, is_leaderless, mark_leaderless,
     remote_body, without_leaderless_mark,
 };
-pub use certificate_verifier::ClientAuth;
-pub use certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
 pub use collector::{CollectError, collect_body};
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};
-pub use datacenter_rules::{DatacenterRules, HostRole};
-pub use identity::{PeerIdentity, PeerRole};
-pub use issued_certificate::{AgentKey, ISSUED_DAYS};
 pub use limits::AcceptorLimits;
 pub use listener::Listener;
 pub use long_poll::LongPollPredicate;
 pub use peer_refusals::PeerRefusals;
 pub use request_body::{RequestBody, UPLOAD_BYTES_MIN};
+pub use tls::agent_ca::{AgentCa, CertificateNamePolicy};
+pub use tls::ca;
+pub use tls::certificates::{TlsCredentials, TlsError, TlsFiles, TlsVersion};
+pub use tls::datacenter_rules::{DatacenterRules, HostRole};
+pub use tls::identity::{PeerIdentity, PeerRole};
+pub use tls::issued_certificate::{AgentKey, ISSUED_DAYS};
+pub use tls::verifier::ClientAuth;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::warn;
 use tribune_core::{CallError, LogThrottle};
 
-use crate::tls_error::REFUSED_BY_PEER;
+use crate::tls::error::REFUSED_BY_PEER;
 
 /// Most nodes remembered; a client agent calls a few servers, a server those of all datacenters.
 const PEERS_MAX: usize = 256;

@@ -7,20 +7,21 @@ use std::path::{Path, PathBuf};
 use tribune_integration::Scenario;
 
 /// Which of our crates each crate may use; what is not listed may use none.
-const EDGES: [(&str, &[&str]); 13] = [
+const EDGES: [(&str, &[&str]); 14] = [
     ("api", &["core"]),
-    ("net", &["core", "tls"]),
-    ("jwt", &["core", "tls"]),
+    ("net", &["core", "trust"]),
+    ("auth", &["core", "trust"]),
     ("history", &["core"]),
     ("raft", &["core", "history"]),
     ("gossip", &["core"]),
-    ("local", &["core", "tls"]),
-    ("http", &["core", "api", "net", "jwt", "history", "raft", "local"]),
+    ("local", &["core", "trust"]),
+    ("http", &["core", "api", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core"]),
-    ("wan", &["core", "api", "net"]),
-    ("client", &["core", "api", "tls"]),
+    ("remote", &["core", "api", "net"]),
+    ("client", &["core", "api", "trust"]),
     ("ui", &["api"]),
-    ("tribune", &["core", "api", "net", "raft", "gossip", "local", "http", "dns", "wan", "client", "ui"]),
+    ("agent", &["core", "api", "net", "raft", "gossip", "local", "http", "dns", "remote", "client", "ui"]),
+    ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// Names that say nothing about what lives there.
 const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];

@@ -20,9 +20,9 @@ use super::http_connection::{KeepAlive, SendError};
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseTunnel;
 use super::transport::{NodeTransport, post_request, read_answer};
-use crate::certificates::TlsCredentials;
-use crate::handshake::ALPN_REVERSE;
 use crate::peer_refusals::PeerRefusals;
+use crate::tls::certificates::TlsCredentials;
+use crate::tls::handshake::ALPN_REVERSE;
 
 /// How often a request is sent that was certainly not processed: once, and again on fresh connections.
 const SEND_ATTEMPTS_MAX: usize = 3;

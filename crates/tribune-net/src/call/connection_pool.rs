@@ -26,8 +26,8 @@ use super::connector::{HttpVersion, NodeConnector};
 use super::discovery::NodeEndpoint;
 use super::http_connection::{HttpConnection, RequestPermit, SendError};
 use super::remote_body::RemoteBody;
-use crate::certificates::CertificateMaterial;
-use crate::handshake;
+use crate::tls::certificates::CertificateMaterial;
+use crate::tls::handshake;
 
 /// For how long a failed attempt answers for the next one too, so that a crowd of callers is one attempt.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);

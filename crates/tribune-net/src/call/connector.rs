@@ -10,11 +10,12 @@ use tribune_core::CallError;
 use super::client::NodeClientConfig;
 use super::discovery::NodeEndpoint;
 use super::http_connection::{self, ConnectionDriver, HttpConnection, KeepAlive, RequestOrigin};
-use crate::certificates::{CertificateMaterial, TlsCredentials};
-use crate::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
-use crate::identity::{self, PeerIdentity, PeerRole};
 use crate::peer_refusals::PeerRefusals;
-use crate::{socket, tls_error};
+use crate::socket;
+use crate::tls;
+use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
+use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
+use crate::tls::identity::{self, PeerIdentity, PeerRole};
 
 /// How long sent bytes may be unacknowledged before the connection counts as dead.
 const UNACKNOWLEDGED_MAX: std::time::Duration = std::time::Duration::from_secs(8);
@@ -91,7 +92,7 @@ impl NodeConnector {
     pub(crate) async fn open_stream(&self, to: &NodeEndpoint, alpn: &[u8]) -> Result<OpenedStream, CallError> {
         let Some(tls) = &self.tls else { return self.open_plain(to, alpn).await };
         match self.open_tls(tls, to, alpn).await {
-            Err(error) if tls.is_optional && tls_error::is_without_tls(&error) => self.open_plain(to, alpn).await,
+            Err(error) if tls.is_optional && tls::error::is_without_tls(&error) => self.open_plain(to, alpn).await,
             opened => opened,
         }
     }

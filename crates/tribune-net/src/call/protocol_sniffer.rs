@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tribune_core::CallError;
 
-use crate::tls_error;
+use crate::tls;
 
 /// Which protocol the other side speaks, by the first frame it sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +59,8 @@ impl<T> ProtocolSniffer<T> {
     }
 
     fn note_error(&mut self, error: &io::Error) {
-        if self.head.len() < PREFACE_BYTES && tls_error::tls_error(error).is_some() {
-            self.protocol.send_replace(PeerProtocol::Refused(tls_error::handshake_error(error)));
+        if self.head.len() < PREFACE_BYTES && tls::error::tls_error(error).is_some() {
+            self.protocol.send_replace(PeerProtocol::Refused(tls::error::handshake_error(error)));
         }
     }
 }

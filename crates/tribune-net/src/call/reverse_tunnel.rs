@@ -24,9 +24,9 @@ use super::transport::TwoWayTransport;
 use crate::connection_activity::ConnectionActivity;
 use crate::connection_service::{ClientAddress, ConnectionService, RequestHandler, SharedHandler};
 use crate::http_server::http2_builder;
-use crate::identity::{self, PeerIdentity};
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
+use crate::tls::identity::{self, PeerIdentity};
 
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
 const NEVER_IDLE: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -16,7 +16,7 @@ use super::discovery::NodeEndpoint;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseConnection;
 use crate::collector::collect_body;
-use crate::identity::PeerRole;
+use crate::tls::identity::PeerRole;
 
 /// Longest answer to a posted message, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;

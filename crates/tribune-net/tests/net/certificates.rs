@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rcgen::{BasicConstraints, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType};
 use tribune_core::CallError;
-use tribune_net::authority::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{ClientAuth, NodeClient, TlsCredentials};
 
 use crate::node::{Node, ask};
@@ -73,8 +73,8 @@ fn world() -> World {
 
 fn made_by_the_program(ca: &CertificateAndKey, second: &CertificateAndKey) -> Vec<Case> {
     let stranger = pki::ca();
-    let confined = authority::create_ca(&CaRequest { name_constraints: Some(Vec::new()), ..CaRequest::default() });
-    let of_node = authority::issue_certificate(
+    let confined = ca::create_ca(&CaRequest { name_constraints: Some(Vec::new()), ..CaRequest::default() });
+    let of_node = ca::issue_certificate(
         ca,
         &CertificateRequest {
             node: Some("alpha".to_owned()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tribune_core::CallError;
-use tribune_net::authority::CertificateHolder;
+use tribune_net::ca::CertificateHolder;
 use tribune_net::{AgentKey, ClientAuth, DatacenterRules, NodeClient, PeerRefusals, PeerRole, TlsCredentials};
 
 use crate::node::{Node, ask, eventually};
@@ -13,7 +13,7 @@ fn rules() -> DatacenterRules {
     DatacenterRules { datacenter: dc("dc1"), issues_certificates: false, awaits_certificate: false, host_role: None }
 }
 
-fn issuing_server(ca: &tribune_net::authority::CertificateAndKey) -> TlsCredentials {
+fn issuing_server(ca: &tribune_net::ca::CertificateAndKey) -> TlsCredentials {
     let server = pki::server(ca, "dc1");
     server.set_rules(DatacenterRules { issues_certificates: true, ..rules() });
     server
@@ -238,7 +238,7 @@ async fn a_refusal_is_forgotten_when_the_connection_is_there() {
 async fn all_nodes_may_share_one_certificate_that_is_its_own_ca() {
     let of_host =
         |names: &[&str]| Odd { params: ca_params("shared") }.with(|it| it.subject_alt_names = dns_names(names));
-    let tls = |own: &tribune_net::authority::CertificateAndKey| {
+    let tls = |own: &tribune_net::ca::CertificateAndKey| {
         let tls = pki::from_pem(&own.certificate, Some(own)).unwrap();
         tls.set_rules(DatacenterRules { host_role: Some(Arc::new(|_: &[String]| None)), ..rules() });
         tls

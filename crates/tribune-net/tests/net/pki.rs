@@ -7,7 +7,7 @@ use rcgen::{
     GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 use tribune_core::DatacenterName;
-use tribune_net::authority::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{TlsCredentials, TlsError, TlsFiles};
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -18,12 +18,12 @@ pub(crate) fn dc(name: &str) -> DatacenterName {
 
 /// The CA of a federation, as the program makes it.
 pub(crate) fn ca() -> CertificateAndKey {
-    authority::create_ca(&CaRequest::default()).unwrap()
+    ca::create_ca(&CaRequest::default()).unwrap()
 }
 
 /// A certificate as the program makes it.
 pub(crate) fn issued(ca: &CertificateAndKey, holder: CertificateHolder, datacenter: &str) -> CertificateAndKey {
-    authority::issue_certificate(ca, &CertificateRequest::new(holder, dc(datacenter), "consul")).unwrap()
+    ca::issue_certificate(ca, &CertificateRequest::new(holder, dc(datacenter), "consul")).unwrap()
 }
 
 pub(crate) fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {

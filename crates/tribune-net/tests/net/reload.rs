@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tribune_core::CallError;
-use tribune_net::authority::{CertificateAndKey, CertificateHolder};
+use tribune_net::ca::{CertificateAndKey, CertificateHolder};
 use tribune_net::{ClientAuth, NodeClient, NodeClientConfig, TlsCredentials, TlsFiles};
 
 use crate::node::{Node, ask, eventually};

@@ -7,7 +7,7 @@ use http::Response;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tribune_core::CallError;
-use tribune_net::authority::{CertificateAndKey, CertificateHolder};
+use tribune_net::ca::{CertificateAndKey, CertificateHolder};
 use tribune_net::{
     ClientAuth, NodeClient, NodeEndpoint, NodeTransport, RemoteBody, TlsCredentials, TwoWayTransport, collect_body,
 };

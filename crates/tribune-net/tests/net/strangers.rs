@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 use tribune_core::CallError;
-use tribune_net::authority::CertificateAndKey;
+use tribune_net::ca::CertificateAndKey;
 use tribune_net::{
     Acceptor, AcceptorLimits, ClientAuth, NodeClient, NodeClientConfig, NodeEndpoint, TlsCredentials, TlsFiles,
     TlsVersion,
@@ -134,7 +134,7 @@ async fn those_who_stall_in_a_handshake_leave_room_for_others() {
 async fn versions_of_tls_are_kept_to() {
     let ca = pki::ca();
     let folder = tempfile::tempdir().unwrap();
-    let own = pki::issued(&ca, tribune_net::authority::CertificateHolder::Server, "dc1");
+    let own = pki::issued(&ca, tribune_net::ca::CertificateHolder::Server, "dc1");
     let put = |name: &str, text: &str| {
         let path = folder.path().join(name);
         std::fs::write(&path, text).unwrap();

@@ -1,6 +1,5 @@
 //! `tribune agent`: runs a node until a signal, its API or a failure ends it.
 
-mod banner;
 mod flags;
 mod notify;
 
@@ -12,16 +11,16 @@ use anyhow::{Context, anyhow};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
+use tribune_agent::config::ConfigSources;
+use tribune_agent::data_dir::create_directory;
+use tribune_agent::logging::{LogHandle, LoggingThread};
+use tribune_agent::runtimes::Runtimes;
+use tribune_agent::settings::Settings;
+use tribune_agent::telemetry;
+use tribune_agent::{Daemon, DaemonExit};
 
 use super::output::CommandResult;
-use crate::config::ConfigSources;
-use crate::daemon::{Daemon, DaemonExit};
-use crate::data_dir::create_directory;
-use crate::logging::{LogHandle, LoggingThread};
-use crate::runtimes::Runtimes;
-use crate::settings::Settings;
 use crate::signals::HandledSignals;
-use crate::telemetry;
 
 pub(super) use flags::AgentArguments;
 
@@ -109,7 +108,7 @@ fn run_daemon(
                 return Err(anyhow!("==> {error}"));
             }
         };
-        thread.print_banner(&banner::text(&settings, &daemon));
+        thread.print_banner(&tribune_agent::startup_banner(&settings, &daemon));
         info!("agent running: it serves HTTP and DNS");
         notify_systemd("READY=1");
         Ok(run_until_shutdown(daemon, &settings, &mut signals).await)

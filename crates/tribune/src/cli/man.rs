@@ -7,9 +7,9 @@ use anyhow::Context;
 use clap::Command;
 use clap_mangen::Man;
 use jiff::Timestamp;
+use tribune_agent::version;
 
 use super::output::{CommandResult, succeed_with};
-use crate::version;
 
 /// Prints the manual page of the program, or writes those of all commands into a folder, as tribune.1, tribune-kv.1 and
 /// so on.

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use regex::Regex;
+use tribune_agent::node::{ALONE_TAG, REFUSED_TAG};
 use tribune_client::agent::{self, MemberBody};
 use tribune_gossip::MemberStatus;
 
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, align_columns, row, succeed_with};
-use crate::node::{ALONE_TAG, REFUSED_TAG};
 
 /// Nobody matched.
 const NO_MATCH: u8 = 2;

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use tribune_agent::config::{ConfigEnvironment, ConfigSource, ConfigSources};
+use tribune_agent::settings::Settings;
 use tribune_api::hcl::ConfigFormat;
 
 use super::flag::config_format_parser;
 use super::output::{CommandResult, align_columns, print, succeed_with};
-use crate::config::{ConfigEnvironment, ConfigSource, ConfigSources};
-use crate::settings::Settings;
 
 /// Checks configuration files and folders as the agent would read them.
 #[derive(Debug, clap::Args)]

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
 use futures::StreamExt;
+use tribune_agent::watch::{RawQuery, WatchFormat, WatchSubject};
 use tribune_client::Client;
 use tribune_core::parse_bool;
 
 use self::handler::ChildCommand;
 use super::connection::{ScopeArguments, block_on};
 use super::output::{CommandResult, indent_json, request_failed, succeed_with};
-use crate::watch::{RawQuery, WatchFormat, WatchSubject};
 
 /// How the error begins when the agent does not answer.
 const QUERY_FAILED: &str = "Error querying Consul agent";

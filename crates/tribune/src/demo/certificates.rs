@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use tribune_core::DatacenterName;
-use tribune_net::authority::{self, CaRequest, CertificateHolder, CertificateRequest};
+use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 use super::plan::{DemoPlan, PlannedNode};
 
@@ -19,7 +19,7 @@ const DAYS: u32 = 90;
 /// `folder`.
 pub(super) fn create(plan: &DemoPlan, folder: &Path) -> anyhow::Result<()> {
     let name = Some("Tribune demo CA".to_owned());
-    let ca = authority::create_ca(&CaRequest { days: DAYS, common_name: name, ..CaRequest::default() })?;
+    let ca = ca::create_ca(&CaRequest { days: DAYS, common_name: name, ..CaRequest::default() })?;
     write_secret(&folder.join("ca.pem"), &ca.certificate)?;
     for PlannedNode { name, datacenter, .. } in &plan.nodes {
         let request = CertificateRequest {
@@ -27,7 +27,7 @@ pub(super) fn create(plan: &DemoPlan, folder: &Path) -> anyhow::Result<()> {
             node: Some(name.clone()),
             ..CertificateRequest::new(CertificateHolder::Server, DatacenterName::new(*datacenter)?, "consul")
         };
-        let pem = authority::issue_certificate(&ca, &request)?;
+        let pem = ca::issue_certificate(&ca, &request)?;
         write_secret(&folder.join(format!("{name}.pem")), &pem.certificate)?;
         write_secret(&folder.join(format!("{name}-key.pem")), &pem.key)?;
     }

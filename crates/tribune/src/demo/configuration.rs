@@ -65,12 +65,12 @@ fn service_definition(instance: &PlannedInstance) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use tribune_agent::config::{ConfigSource, ConfigSources};
+    use tribune_agent::settings::Settings;
     use tribune_api::hcl::ConfigFormat;
 
     use super::*;
-    use crate::config::{ConfigSource, ConfigSources};
     use crate::demo::plan::tests::plan;
-    use crate::settings::Settings;
 
     fn configuration(name: &str) -> Value {
         let plan = plan(3);
@@ -96,9 +96,8 @@ mod tests {
     fn agents_can_read_it() {
         let files = vec![ConfigSource::Fragment(configuration("dc2-1").to_string())];
         let sources = ConfigSources { files, format: Some(ConfigFormat::Json), ..ConfigSources::default() };
-        let mut config = sources.read();
-        let settings = Settings::resolve(&mut config);
-        assert_eq!(config.check_keys().unwrap(), []);
+        let (settings, warnings) = Settings::read_keys_only(&sources).unwrap();
+        assert_eq!(warnings, []);
         assert_eq!(settings.identity.name.as_str(), "dc2-1");
         assert_eq!(settings.network.wan.unwrap().port(), 8302);
         assert_eq!(settings.network.advertise_wan.to_string(), "127.0.12.1");

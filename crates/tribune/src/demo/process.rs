@@ -39,7 +39,7 @@ impl AgentProcess {
     pub(super) fn start(&mut self) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
-        for variable in crate::config::ConfigEnvironment::VARIABLES {
+        for variable in tribune_agent::config::ConfigEnvironment::VARIABLES {
             command.env_remove(variable);
         }
         let child = command

@@ -7,11 +7,11 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
-use tribune::Daemon;
-use tribune::config::{ConfigSource, ConfigSources};
-use tribune::logging::LogHandle;
-use tribune::settings::Settings;
-use tribune_net::authority::{self, CaRequest, CertificateHolder, CertificateRequest};
+use tribune_agent::Daemon;
+use tribune_agent::config::{ConfigSource, ConfigSources};
+use tribune_agent::logging::LogHandle;
+use tribune_agent::settings::Settings;
+use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 /// How long a busy machine may take for what takes milliseconds.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -228,9 +228,9 @@ fn joining_in_vain_names_the_address_once() {
 #[test]
 fn a_server_of_consul_is_recognised_when_datacenters_join() {
     let folder = tempfile::tempdir().unwrap();
-    let ca = authority::create_ca(&CaRequest::default()).unwrap();
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let dc1 = tribune_core::DatacenterName::new("dc1").unwrap();
-    let own = authority::issue_certificate(&ca, &CertificateRequest::new(CertificateHolder::Server, dc1, "consul"));
+    let own = ca::issue_certificate(&ca, &CertificateRequest::new(CertificateHolder::Server, dc1, "consul"));
     let own = own.unwrap();
     let files = [("ca_file", &ca.certificate), ("cert_file", &own.certificate), ("key_file", &own.key)];
     let keys = files.map(|(key, text)| format!("{key} = {:?}", write(folder.path(), key, text)));

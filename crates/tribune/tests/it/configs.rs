@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use tribune::config::{ConfigSource, ConfigSources};
-use tribune::settings::Settings;
+use tribune_agent::config::{ConfigSource, ConfigSources};
+use tribune_agent::settings::Settings;
 use tribune_core::DatacenterName;
-use tribune_net::authority::{self, CaRequest, CertificateHolder, CertificateRequest};
+use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 fn read(names: &[&str]) -> Settings {
     let folder = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../configs"));
@@ -59,9 +59,9 @@ fn two_datacenters_know_each_other() {
 
 /// Makes a certificate and names its files.
 fn certificates(folder: &Path, holder: CertificateHolder, datacenter: &str) -> String {
-    let ca = authority::create_ca(&CaRequest::default()).unwrap();
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let datacenter = DatacenterName::new(datacenter).unwrap();
-    let pem = authority::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap();
+    let pem = ca::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap();
     let file = |name: &str, text: &str| {
         let path = folder.join(name);
         std::fs::write(&path, text).unwrap();

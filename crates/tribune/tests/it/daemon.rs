@@ -9,11 +9,11 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::{Builder, Handle};
-use tribune::Daemon;
-use tribune::config::{ConfigSource, ConfigSources};
-use tribune::logging::LogHandle;
-use tribune::settings::Settings;
-use tribune_net::authority::{self, CaRequest, CertificateHolder, CertificateRequest};
+use tribune_agent::Daemon;
+use tribune_agent::config::{ConfigSource, ConfigSources};
+use tribune_agent::logging::LogHandle;
+use tribune_agent::settings::Settings;
+use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 pub(crate) async fn start(data_dir: &Path, more: &str) -> anyhow::Result<Daemon> {
     start_from(vec![ConfigSource::Fragment(text(data_dir, more))]).await
@@ -58,7 +58,7 @@ pub(crate) async fn put(address: SocketAddr, path: &str, body: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_keeps_its_services_and_its_id() {
     let folder = tempfile::tempdir().unwrap();
-    tribune::telemetry::metrics();
+    tribune_agent::telemetry::metrics();
     let daemon = start(folder.path(), "telemetry { prometheus_retention_time = \"60s\" }").await.unwrap();
     let id = daemon.node_id().to_owned();
     let body = "{\"Name\":\"web\",\"Port\":80}";
@@ -133,10 +133,10 @@ async fn register(agent: &Daemon, server: &Daemon, name: &str) {
 /// The folder with the certificates, a server, and a client agent that knows its CA.
 async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
     let folder = tempfile::tempdir().unwrap();
-    let ca = authority::create_ca(&CaRequest::default()).unwrap();
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let issue = |holder, datacenter: &str| {
         let datacenter = tribune_core::DatacenterName::new(datacenter).unwrap();
-        authority::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap()
+        ca::issue_certificate(&ca, &CertificateRequest::new(holder, datacenter, "consul")).unwrap()
     };
     let (own, elsewhere) = (issue(CertificateHolder::Server, "dc1"), issue(CertificateHolder::Client, "dc2"));
     for (name, text) in [
@@ -173,10 +173,10 @@ async fn a_dropped_ca_costs_agents_no_server() {
     let (folder, server, agent) =
         start_pair("verify_incoming = true auto_encrypt { allow_tls = true }", "auto_encrypt { tls = true }").await;
     register(&agent, &server, "before").await;
-    let ca = authority::create_ca(&CaRequest::default()).unwrap();
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
     let datacenter = tribune_core::DatacenterName::new("dc1").unwrap();
     let request = CertificateRequest::new(CertificateHolder::Server, datacenter, "consul");
-    let own = authority::issue_certificate(&ca, &request).unwrap();
+    let own = ca::issue_certificate(&ca, &request).unwrap();
     for (name, text) in [("ca.pem", &ca.certificate), ("cert.pem", &own.certificate), ("key.pem", &own.key)] {
         std::fs::write(folder.path().join(name), text).unwrap();
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tribune::config::ConfigSource;
+use tribune_agent::config::ConfigSource;
 
 use crate::daemon::{json, put, start, start_from, text};
 

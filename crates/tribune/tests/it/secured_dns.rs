@@ -16,7 +16,7 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tribune::config::ConfigSource;
+use tribune_agent::config::ConfigSource;
 
 use crate::daemon::{start_from, text};
 

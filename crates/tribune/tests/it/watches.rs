@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
-use tribune::config::ConfigSource;
+use tribune_agent::config::ConfigSource;
 
 use crate::daemon::{put, start, start_from, text};
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use tribune_agent::config::{ConfigEnvironment, ConfigSource, ConfigSources, ConfiguredPort};
 use tribune_api::hcl::{ConfigFormat, ConfigNode, ConfigValue, SourceLocation};
 
 use crate::cli::flag::config_format_parser;
-use crate::config::{ConfigEnvironment, ConfigSource, ConfigSources, ConfiguredPort};
 
 /// Runs an agent: a server with catalog, health checks, HTTP API and DNS.
 #[derive(Debug)]
@@ -229,12 +229,10 @@ impl ConfigFlag {
 #[cfg(test)]
 mod tests {
     use clap::{Args as _, FromArgMatches as _};
+    use tribune_agent::settings::Settings;
 
     use super::*;
     use crate::cli::flag::with_go_rules;
-    use crate::config::TextMap;
-    use crate::settings::Settings;
-
     fn sources(words: &str) -> ConfigSources {
         let command = with_go_rules(AgentArguments::augment_args(Command::new("agent")));
         let matches = command.try_get_matches_from(words.split(' ')).unwrap();
@@ -249,9 +247,8 @@ mod tests {
                 Number | Port => "=3",
                 Text | Texts | Pair => "=10s",
             };
-            let mut config = sources(&format!("agent --{}{value}", flag.name)).read();
-            Settings::resolve(&mut config);
-            assert!(config.check_keys().is_ok(), "{} sets {}", flag.name, flag.key);
+            let read = Settings::read_keys_only(&sources(&format!("agent --{}{value}", flag.name)));
+            assert!(read.is_ok(), "{} sets {}", flag.name, flag.key);
         }
     }
 
@@ -259,24 +256,20 @@ mod tests {
     fn flags_become_keys() {
         let line =
             "agent --dev --http-port -1 --node-meta rack:a:1 --node-meta zone:b --recursor 1.1.1.1 --server=false";
-        let mut config = sources(line).read();
-        assert!(config.is_dev);
-        let meta = config.get("node_meta", TextMap::new(), "");
-        assert_eq!((meta["rack"].as_str(), meta["zone"].as_str()), ("a:1", "b"));
-        assert_eq!(config.get("recursors", Vec::<String>::new(), ""), ["1.1.1.1"]);
-        assert_eq!(config.get("server", None, ""), Some(false));
-        assert_eq!(config.get("bootstrap", None::<bool>, ""), None);
         let (settings, _) = Settings::read(&sources(line)).unwrap();
+        assert!(settings.is_dev && !settings.cluster.is_server());
+        let meta = &settings.identity.meta;
+        assert_eq!((meta["rack"].as_str(), meta["zone"].as_str()), ("a:1", "b"));
+        assert_eq!(settings.dns.recursors, ["1.1.1.1:53".parse().unwrap()]);
         assert_eq!(settings.network.http, []);
     }
 
     #[test]
     fn of_a_flag_given_twice_the_last_counts() {
         let line = "agent --client 127.0.0.1 --http-port 1 --recursor 1.1.1.1 --client 0.0.0.0 --http-port 2 --recursor 9.9.9.9";
-        let mut config = sources(line).read();
-        assert_eq!(config.get("ports.http", 0_u64, ""), 2);
-        assert_eq!(config.get("client_addr", String::new(), ""), "0.0.0.0");
-        assert_eq!(config.get("recursors", Vec::<String>::new(), ""), ["1.1.1.1", "9.9.9.9"]);
+        let (settings, _) = Settings::read_keys_only(&sources(line)).unwrap();
+        assert_eq!(settings.network.http, ["0.0.0.0:2".parse().unwrap()]);
+        assert_eq!(settings.dns.recursors, ["1.1.1.1:53", "9.9.9.9:53"].map(|address| address.parse().unwrap()));
     }
 
     #[test]

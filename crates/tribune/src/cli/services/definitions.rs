@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
+use tribune_agent::config::{ConfigSource, ConfigSources};
+use tribune_agent::settings;
 use tribune_api::agent::{DefinitionOrigin, ServiceDefinition};
-
-use crate::config::{ConfigSource, ConfigSources};
-use crate::settings;
 
 /// The services that `files` define. Whatever else a configuration may hold is passed over.
 pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<ServiceDefinition>> {

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
+use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::health::{self, HealthCheck};
@@ -17,7 +18,6 @@ use tribune_core::membership::KEPT_OUTPUT;
 use tribune_gossip::MemberStatus;
 
 use crate::cli::output::{error_text, request_failed};
-use crate::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 
 /// How long one answer may take. What takes longer is as good as down for whoever depends on it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

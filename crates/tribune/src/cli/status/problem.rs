@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 use serde::Serialize;
+use tribune_agent::membership::AWAITS_LOG;
 
 use super::cluster_status::{AclCopy, ClusterStatus, DatacenterStatus, ServerStatus};
-use crate::membership::AWAITS_LOG;
 
 /// A certificate that ends sooner wants a new one.
 const CERTIFICATE_DAYS_MIN: i64 = 14;

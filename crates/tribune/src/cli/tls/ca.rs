@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
-use tribune_net::authority::{self, CaRequest};
+use tribune_agent::settings::naming;
+use tribune_net::ca::{self, CaRequest};
 
 use super::files::KeyPairFiles;
 use crate::cli::output::{CommandResult, succeed_with};
-use crate::settings::naming;
 
 /// Makes the CA.
 #[derive(Debug, clap::Subcommand)]
@@ -54,7 +54,7 @@ pub(super) fn create(arguments: &CaCreateArguments) -> CommandResult {
         }
     }
     let additional = arguments.additional_name_constraint.clone();
-    let pem = authority::create_ca(&CaRequest {
+    let pem = ca::create_ca(&CaRequest {
         days: arguments.days,
         domain,
         common_name: arguments.common_name.clone(),

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use anyhow::{anyhow, bail};
-use tribune_net::authority::{self, CertificateHolder, CertificateRequest};
+use tribune_agent::settings::naming;
+use tribune_net::ca::{self, CertificateHolder, CertificateRequest};
 
 use super::files::KeyPairFiles;
 use crate::cli::output::{CommandResult, succeed_with};
-use crate::settings::naming;
 
 const SERVER_WARNING: &str = "==> WARNING: whoever has this certificate and its key can be a server of the datacenter\n    and read and change everything in it. Copy them to servers only, and guard them like\n    the key of the CA.";
 
@@ -74,7 +74,7 @@ pub(super) fn create(arguments: &CertCreateArguments) -> CommandResult {
     };
     let authority = ca.read()?;
     let pair = KeyPairFiles::first_free(&format!("{}-{}-{domain}", datacenter.as_str(), holder.as_str()))?;
-    let pem = authority::issue_certificate(
+    let pem = ca::issue_certificate(
         &authority,
         &CertificateRequest {
             days: arguments.days,

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::Context;
-use tribune_net::authority::CertificateAndKey;
+use tribune_net::ca::CertificateAndKey;
 
 /// Only the owner reads keys; everyone may read certificates.
 const KEY_MODE: u32 = 0o600;

@@ -5,9 +5,8 @@ use std::process::Stdio;
 use anyhow::{anyhow, bail};
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
+use tribune_agent::shell;
 use tribune_core::Index;
-
-use crate::shell;
 
 /// A program and its arguments.
 #[derive(Debug, PartialEq, Eq)]

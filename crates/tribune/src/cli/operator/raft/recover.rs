@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
+use tribune_agent::data_dir::{DataDir, RAFT_FOLDER};
 use tribune_core::NodeName;
 use tribune_raft::ServerInfo;
 
 use crate::cli::output::{CommandResult, succeed_with};
-use crate::data_dir::{DataDir, RAFT_FOLDER};
 
 /// Makes the servers that are left the datacenter, after more than half of them are lost for good. Stop the servers
 /// that are left, run it on each with the same list, and start them again.

@@ -1,0 +1,415 @@
+//! What the files and flags say: Consul's keys, in HCL or JSON.
+//!
+//! A key stands in one place, the one where it gets its meaning ([`crate::settings`]). There it is read over its default,
+//! with a sentence for users:
+//!
+//! ```text
+//! config.read("raft_trailing_logs", &mut raft.trailing_logs, "log entries kept behind a snapshot");
+//! ```
+//!
+//! The type of the value says what may be written. A key that nobody reads is unknown, unless `inert` lists it.
+
+mod check;
+mod definition;
+mod environment;
+mod inert;
+mod port;
+mod sources;
+mod unenforced;
+mod value;
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use tribune_api::hcl::{ConfigNode, ConfigValue};
+
+pub use environment::ConfigEnvironment;
+pub use sources::{ConfigSource, ConfigSources};
+pub use tribune_api::hcl::Diagnostic;
+
+pub(crate) use definition::DefinitionKind;
+pub use port::ConfiguredPort;
+pub(crate) use value::{ConfigType, SecretText, TextMap};
+
+use inert::{INERT_KEYS, TypeCheck};
+use sources::ParsedSource;
+use value::{check_type, whole_number};
+
+/// Port numbers; -1 and 0 turn an interface off.
+const PORTS: RangeInclusive<i64> = -1..=65_535;
+
+/// A configuration is invalid; each diagnostic is one mistake.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+pub struct ConfigError(pub Vec<Diagnostic>);
+
+/// Everything that was written, and what was found wrong with it. Of a key written several times the last value counts;
+/// lists are put one behind the other, and blocks are merged.
+pub(crate) struct Config {
+    /// Whether the defaults are those for trying things out: one server in memory on 127.0.0.1.
+    pub(crate) is_dev: bool,
+    /// Whether the files that it names are left alone.
+    pub(crate) text_only: bool,
+    refuses_faults: bool,
+    sources: Vec<ParsedSource>,
+    /// By path, such as `dns_config.soa.min_ttl`.
+    keys: BTreeMap<String, KnownKey>,
+    refusals: Vec<Diagnostic>,
+    warnings: Vec<Diagnostic>,
+    /// What is wrong with definitions of services and checks, and what becomes of each.
+    faults: Vec<(Diagnostic, &'static str)>,
+    /// What is not there because it is wrong.
+    left_out: Vec<Diagnostic>,
+}
+
+/// A key that may be written.
+struct KnownKey {
+    /// What it is for; empty for one that changes nothing.
+    about: &'static str,
+    default: String,
+    effect: KeyEffect,
+    check: KeyCheck,
+}
+
+/// Finds what does not fit in a value that is written at a path.
+type KeyCheck = Box<dyn Fn(&ConfigNode, &str) -> Vec<Diagnostic>>;
+
+/// What whoever writes a key has to be told.
+#[derive(Clone, Copy)]
+enum KeyEffect {
+    /// Nothing.
+    Silent,
+    /// This program always behaves as with `true`; the text says what happens instead of `false`.
+    AlwaysTrue(&'static str),
+    /// It is not acted on; the text says what that means, empty when nothing much.
+    Unsupported(&'static str),
+    /// It is an older spelling of this key.
+    Renamed(&'static str),
+    /// The same, in the words that Consul has for it.
+    Deprecated(&'static str),
+}
+
+impl KnownKey {
+    fn new(about: &'static str, default: String, check: impl Fn(&ConfigValue) -> Result<(), String> + 'static) -> Self {
+        let check = move |node: &ConfigNode, path: &str| {
+            let mistake = check(&node.value).err();
+            mistake.map(|expected| node.diagnostic(format!("{path} {expected}"))).into_iter().collect()
+        };
+        Self { about, default, effect: KeyEffect::Silent, check: Box::new(check) }
+    }
+
+    /// One that is not read.
+    fn inert(effect: KeyEffect, check: TypeCheck) -> Self {
+        Self { effect, ..Self::new("", String::new(), check) }
+    }
+}
+
+impl Config {
+    fn new(sources: Vec<ParsedSource>, is_dev: bool) -> Self {
+        let inert = INERT_KEYS.iter().flat_map(|&(effect, check, names)| {
+            names.split(' ').map(move |name| (name.to_owned(), KnownKey::inert(effect, check)))
+        });
+        Self {
+            is_dev,
+            text_only: false,
+            refuses_faults: false,
+            sources,
+            keys: inert.collect(),
+            refusals: Vec::new(),
+            warnings: Vec::new(),
+            faults: Vec::new(),
+            left_out: Vec::new(),
+        }
+    }
+
+    /// What is written for a key, or the `value` that is its default.
+    pub(crate) fn get<T: ConfigType>(&mut self, key: &str, mut value: T, about: &'static str) -> T {
+        self.read(key, &mut value, about);
+        value
+    }
+
+    /// Puts what is written for a key into `value`, which holds its default.
+    ///
+    /// A key is known only if it is read, so read it whatever others say.
+    pub(crate) fn read<T: ConfigType>(&mut self, key: &str, value: &mut T, about: &'static str) {
+        self.keys.insert(key.to_owned(), KnownKey::new(about, value.show(), check_type::<T>));
+        self.accept_all(key, value);
+    }
+
+    /// The same for a whole number within bounds.
+    pub(crate) fn read_within<T: TryFrom<i64> + ToString + Copy>(
+        &mut self,
+        key: &str,
+        bounds: RangeInclusive<i64>,
+        value: &mut T,
+        about: &'static str,
+    ) {
+        let default = value.to_string();
+        for node in self.find(key) {
+            let number = whole_number(&node.value, &bounds).ok().and_then(|number| T::try_from(number).ok());
+            *value = number.unwrap_or(*value);
+        }
+        let check = move |written: &ConfigValue| whole_number(written, &bounds).map(drop);
+        self.keys.insert(key.to_owned(), KnownKey::new(about, default, check));
+    }
+
+    /// What is written for a key that has no effect of its own.
+    pub(crate) fn peek<T: ConfigType>(&self, key: &str) -> Option<T> {
+        let mut value = None;
+        self.accept_all(key, &mut value);
+        value
+    }
+
+    /// The definitions of services or checks, each with fields that the API's decoder reads, and what cannot be understood.
+    pub(crate) fn read_definitions(&mut self, kind: DefinitionKind) -> (Vec<ConfigNode>, Vec<Diagnostic>) {
+        let about = "one definition or several, with the fields of the HTTP API";
+        for key in kind.keys() {
+            self.keys.insert(key.to_owned(), KnownKey::new(about, String::new(), |_| Ok(())));
+        }
+        let entries = self.sources.iter().flatten().filter_map(|source| source.value.block_entries()).flatten();
+        let written = entries.filter(|(name, _)| kind.keys().contains(&name.to_ascii_lowercase().as_str()));
+        let (mut definitions, mut mistakes) = (Vec::new(), Vec::new());
+        for (_, node) in written {
+            let (read, misunderstood) = definition::read(kind, node);
+            definitions.extend(read);
+            mistakes.extend(misunderstood);
+        }
+        (definitions, mistakes)
+    }
+
+    /// The blocks of a key that holds one or several.
+    pub(crate) fn read_blocks(&mut self, key: &str, about: &'static str) -> Vec<ConfigNode> {
+        let known = KnownKey::new(about, String::new(), |written| match written.block_entries() {
+            Some(_) => Ok(()),
+            None => Err(format!("must be a block {{ … }} or a list of them, not {}", written.kind_name())),
+        });
+        self.keys.insert(key.to_owned(), known);
+        let blocks = self.find(key).into_iter().flat_map(|node| match &node.value {
+            ConfigValue::List(items) => items.clone(),
+            _ => vec![node.clone()],
+        });
+        blocks.collect()
+    }
+
+    /// Takes an older spelling for the key that it stands for; `change` gives its value the form of that key.
+    pub(crate) fn rename(&mut self, old: &str, key: &'static str, change: fn(ConfigNode) -> ConfigNode) {
+        for at in (0..self.sources.len()).rev() {
+            let written = self.sources[at].iter().flat_map(|source| source.find(old)).cloned();
+            let moved: Vec<_> = written.map(|node| Ok(sources::nest_at_path(key, change(node)))).collect();
+            self.sources.splice(at + 1..at + 1, moved);
+        }
+        self.keys.insert(old.to_owned(), KnownKey::inert(KeyEffect::Renamed(key), |_| Ok(())));
+    }
+
+    /// Takes a deprecated key for the one that replaces it, which counts where both are written.
+    pub(crate) fn replace_deprecated(&mut self, old: &str, key: &'static str) {
+        for at in (0..self.sources.len()).rev() {
+            let written = self.sources[at].iter().flat_map(|source| source.find(old)).cloned();
+            let moved: Vec<_> = written.map(|node| Ok(sources::nest_at_path(key, node))).collect();
+            self.sources.splice(at..at, moved);
+        }
+        self.keys.insert(old.to_owned(), KnownKey::inert(KeyEffect::Deprecated(key), |_| Ok(())));
+    }
+
+    /// Whether anybody has written a key.
+    pub(crate) fn is_written(&self, key: &str) -> bool {
+        !self.find(key).is_empty()
+    }
+
+    fn accept_all<T: ConfigType>(&self, key: &str, value: &mut T) {
+        let written = self.find(key);
+        // An empty text puts the default back, whatever was written before.
+        let start = written.iter().rposition(|node| T::is_unset(&node.value)).map_or(0, |at| at + 1);
+        for node in &written[start..] {
+            // What does not fit is found by `check_keys`.
+            let _ = value.accept(&node.value);
+        }
+    }
+
+    /// Everything that is written for a key, the last value counts.
+    fn find(&self, key: &str) -> Vec<&ConfigNode> {
+        self.sources.iter().flatten().flat_map(|source| source.find(key)).collect()
+    }
+
+    /// All keys that are acted on, each with its default and what it is for.
+    pub(crate) fn describe_keys(&self) -> Vec<[String; 3]> {
+        let acted_on = self.keys.iter().filter(|(_, key)| !key.about.is_empty());
+        acted_on.map(|(name, key)| [name.clone(), key.default.clone(), key.about.to_owned()]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tribune_api::hcl::SourceLocation;
+
+    use super::*;
+    use crate::settings::Settings;
+
+    fn fragments(texts: &[&str]) -> ConfigSources {
+        let files = texts.iter().map(|text| ConfigSource::Fragment((*text).to_owned())).collect();
+        ConfigSources { files, ..ConfigSources::default() }
+    }
+
+    /// What is said about the keys themselves, whatever their values amount to.
+    fn check_keys(sources: &ConfigSources) -> Result<Vec<Diagnostic>, ConfigError> {
+        Ok(Settings::read_keys_only(sources)?.1)
+    }
+
+    fn read<T: ConfigType>(sources: &ConfigSources, key: &str) -> T {
+        sources.read().get(key, T::default(), "")
+    }
+
+    fn refuse(text: &str, expected: &str) {
+        let refused = check_keys(&fragments(&[text])).unwrap_err().to_string();
+        assert!(refused.contains(expected), "{text}: {refused}");
+    }
+
+    fn warn(text: &str, expected: &str) {
+        let warnings = check_keys(&fragments(&[text])).unwrap();
+        assert_eq!(warnings.iter().map(|it| it.text.as_str()).collect::<Vec<_>>(), [expected], "{text}");
+    }
+
+    #[test]
+    fn later_scalars_win_lists_append_blocks_merge() {
+        let first = "node_name = \"a\" recursors = [\"1.1.1.1\"] ports { http = 1 dns = 2 } node_meta { x = \"1\" }";
+        let second = "node_name = \"b\" recursors = [\"8.8.8.8\"] ports { http = 3 } node_meta { y = \"2\" }";
+        let mut sources = fragments(&[first, second]);
+        let value = ConfigValue::Number(9.into());
+        sources.flags.push(("ports.dns".to_owned(), ConfigNode { place: SourceLocation::of_flag("dns-port"), value }));
+        assert_eq!(read::<String>(&sources, "node_name"), "b");
+        assert_eq!(read::<Vec<String>>(&sources, "recursors"), ["1.1.1.1", "8.8.8.8"]);
+        assert_eq!(["ports.http", "ports.dns"].map(|key| read::<u64>(&sources, key)), [3, 9]);
+        assert_eq!(read::<TextMap>(&sources, "node_meta").len(), 2);
+        assert_eq!(check_keys(&sources).unwrap(), []);
+        assert_eq!(sources.read().place_of("ports.dns").to_string(), "-dns-port");
+        let emptied = fragments(&[first, "node_name = \"\""]);
+        assert_eq!(emptied.read().get("node_name", "default".to_owned(), ""), "default");
+    }
+
+    #[test]
+    fn keys_are_read_in_any_letter_case() {
+        let sources = fragments(&["Node_Name = \"a\" Ports { HTTP = 3 } Service { Name = \"web\" }"]);
+        assert_eq!((read::<String>(&sources, "node_name").as_str(), read::<u64>(&sources, "ports.http")), ("a", 3));
+        assert_eq!(sources.read().read_definitions(DefinitionKind::Service).0.len(), 1);
+        assert_eq!(check_keys(&sources).unwrap(), []);
+    }
+
+    #[test]
+    fn files_are_read_in_order_and_fragments_after_them() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("b.json"), r#"{"node_name": "from-b", "services": [{"name": "x"}]}"#).unwrap();
+        fs::write(folder.path().join("a.hcl"), "node_name = \"from-a\"\nservice { name = \"y\" }").unwrap();
+        fs::write(folder.path().join("notes.txt"), "not a configuration").unwrap();
+        let fragment = ConfigSource::Fragment("datacenter = \"dc9\"".to_owned());
+        let files = vec![fragment, ConfigSource::Path(folder.path().to_owned())];
+        let sources = ConfigSources { files, ..ConfigSources::default() };
+        assert_eq!(read::<String>(&sources, "node_name"), "from-b");
+        let (services, _) = sources.read().read_definitions(DefinitionKind::Service);
+        assert_eq!(services.len(), 2);
+        assert_eq!(services[0].to_json()["name"], "y");
+    }
+
+    #[test]
+    fn unknown_keys_are_refused_with_the_nearest_known_one() {
+        refuse("\n datacentre = \"x\"", "-hcl:2:2: unknown key \"datacentre\"; did you mean \"datacenter\"?");
+        refuse("ports { htpp = 1 }", "unknown key \"ports.htpp\"; did you mean \"http\"?");
+        refuse("enable_truncate = true", "it belongs into its section: \"dns_config.enable_truncate\"");
+        refuse("xyzzy = 1", "unknown key \"xyzzy\"; remove it");
+        refuse("dns_config { soa { min_tll = 1 } }", "did you mean \"min_ttl\"?");
+    }
+
+    #[test]
+    fn wrong_values_are_refused_with_what_is_expected() {
+        refuse("server = \"yes\"", "server must be true or false, without quotes, not the string \"yes\"");
+        refuse("ports { http = 70000 }", "ports.http must be a whole number from -1 to 65535, not 70000");
+        refuse("ports = 1", "ports must be a block { … }, not a number");
+        refuse("recursors = \"8.8.8.8\"", "recursors must be a list of strings");
+        refuse("max_query_time = \"10\"", "max_query_time must be a duration in quotes");
+        refuse("dns_config { service_ttl { web = 3 } }", "dns_config.service_ttl of \"web\" must be a duration");
+        refuse("node_meta { a = 1 }", "node_meta of \"a\" must be a string in quotes, not the number 1");
+        refuse("encrypt = 7 node_name = 3", "encrypt must be a string, not a number");
+        refuse("encrypt = 7 node_name = 3", "node_name must be a string in quotes, not the number 3");
+    }
+
+    #[test]
+    fn known_keys_without_effect_are_named_once() {
+        warn("auto_reload_config = true", "auto_reload_config is known but not acted on by this version");
+        warn("acl_token = \"x\"", "The 'acl_token' field is deprecated. Use the 'acl.tokens.default' field instead.");
+        warn(
+            "encrypt_verify_incoming = true encrypt_verify_outgoing = false",
+            "encrypt_verify_outgoing = false is not acted on by this version: an agent with `encrypt` refuses every \
+             gossip message in clear text and sends none; give the key to all agents of the datacenter at once",
+        );
+        warn("recursor = \"8.8.8.8\"", "recursor is an old spelling; write recursors");
+        let sources = fragments(&["node_name = \"a\" recursors = [\"1.1.1.1\"] recursor = \"8.8.8.8\""]);
+        let (settings, _) = Settings::read(&ConfigSources { is_dev: true, ..sources }).unwrap();
+        assert_eq!(settings.dns.recursors, ["1.1.1.1:53".parse().unwrap(), "8.8.8.8:53".parse().unwrap()]);
+        let none = check_keys(&fragments(&["acl { enabled = false } protocol = 3"]));
+        assert_eq!(none.unwrap(), []);
+    }
+
+    #[test]
+    fn files_that_cannot_be_read_are_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let check = |name: &str, bytes: &[u8], expected: &str| {
+            let path = folder.path().join(name);
+            fs::write(&path, bytes).unwrap();
+            let files = vec![ConfigSource::Path(path)];
+            let refused = check_keys(&ConfigSources { files, ..ConfigSources::default() });
+            let refused = refused.unwrap_err().to_string();
+            assert!(refused.contains(expected), "{refused}");
+        };
+        check("a.conf", b"", "the name must end in .hcl or .json");
+        check("a.hcl", b"\xff\xfe", "is not UTF-8 text");
+        check("a.json", b"{\"server\": tru}", "a.json:1:15: this is not JSON");
+        let files = vec![ConfigSource::Path("/nowhere/a.hcl".into())];
+        let refused = check_keys(&ConfigSources { files, ..ConfigSources::default() });
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("/nowhere/a.hcl: cannot be read"), "{refused}");
+    }
+
+    /// A key that is read only sometimes would be unknown at other times.
+    #[test]
+    fn the_same_keys_are_known_whatever_is_written() {
+        let known = |text: &str, is_dev| {
+            let mut config = ConfigSources { is_dev, ..fragments(&[text]) }.read();
+            Settings::resolve(&mut config);
+            config.keys.into_keys().collect::<Vec<_>>()
+        };
+        let all = known("", false);
+        let everything_on = "server = true bootstrap_expect = 3 ports { https = 1 } verify_incoming = true";
+        for text in ["", "server = true", everything_on, "ports { http = -1 dns = -1 serf_wan = -1 }"] {
+            assert_eq!((known(text, false), known(text, true)), (all.clone(), all.clone()), "{text}");
+        }
+    }
+
+    /// Those that are listed as inert are read by nobody, and older spellings lead to keys that are.
+    #[test]
+    fn a_key_is_known_for_one_reason() {
+        let names: Vec<&str> = INERT_KEYS.iter().flat_map(|(_, _, names)| names.split(' ')).collect();
+        assert_eq!(Config::new(Vec::new(), false).keys.len(), names.len(), "a key is listed twice");
+        let mut config = ConfigSources::default().read();
+        Settings::resolve(&mut config);
+        let is_read = |name: &str| !config.keys[name].about.is_empty();
+        assert_eq!(names.into_iter().find(|name| is_read(name)), None);
+        for (name, key) in &config.keys {
+            let new = match key.effect {
+                KeyEffect::Renamed(new) | KeyEffect::Deprecated(new) => Some(new),
+                _ => None,
+            };
+            assert!(new.is_none_or(is_read), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_key_says_what_it_is_for() {
+        let keys = Settings::describe_keys();
+        let described = |name: &str| keys.iter().find(|[key, ..]| key == name).map(|[_, default, _]| default.as_str());
+        assert_eq!(described("dns_config.recursor_timeout"), Some("2s"));
+        assert_eq!(described("raft_trailing_logs"), Some("10240"));
+        assert_eq!(described("ui_config.content_path"), Some("/ui/"));
+        assert_eq!(described("ui"), None);
+    }
+}

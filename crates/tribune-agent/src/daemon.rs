@@ -1,0 +1,519 @@
+//! A running node: everything assembled, and the order in which it comes up and goes down.
+//!
+//! ```text
+//!   data directory ─▶ sockets ─▶ LAN pool ─▶ replica, WAN pool │ uplink ─▶ local agent ─▶ ports, DNS, HTTP   (start)
+//!   HTTP and DNS stop taking ─▶ local agent ─▶ WAN pool ─▶ tasks, replica ─▶ LAN pool ─▶ data directory      (stop)
+//! ```
+//!
+//! A server holds the catalog (a replica) and may be a gateway to other datacenters; a client agent has an uplink to
+//! its servers instead. Everything else is alike.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::FutureExt;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use tribune_api::query_parameters::is_likely_blocking;
+use tribune_core::RemoteLookup;
+use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
+use tribune_gossip::GossipPool;
+use tribune_http::UserEvents as _;
+use tribune_net::{Acceptor, ConnectionLimiter, Listener};
+use tribune_remote::{PreparedQueryExecutor, RpcService};
+
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::config;
+use crate::coordinate_updater::CoordinateUpdater;
+use crate::data_dir::DataDir;
+use crate::joining::PoolJoiner;
+use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
+use crate::logging::LogHandle;
+use crate::membership;
+use crate::node::{
+    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NodeSecurity, RunningNode, RunningParts, RunningRole, StartContext,
+    TokenAuthorities, UnixSocketFile, bind_all, serve_dns_over_https, serve_dns_over_tls, share_open_files,
+    start_lan_pool,
+};
+use crate::settings::Settings;
+use crate::telemetry::{self, MetricsSender};
+use crate::watch::ConfiguredWatches;
+
+/// How long a stop waits for something without saying so.
+const SILENT_WAIT: Duration = Duration::from_secs(1);
+
+/// Why a node stops by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DaemonExit {
+    /// Somebody asked for it through the API.
+    Leave,
+    /// A part of it broke.
+    Failure(String),
+}
+
+/// A running node. Dropping it ends everything at once; [`Daemon::stop`] ends it in order.
+pub struct Daemon {
+    pub(crate) node: Arc<RunningNode>,
+    running_agent: tribune_local::LocalAgentTasks,
+    pools: Vec<(GossipPool, tribune_gossip::GossipTasks)>,
+    tasks: JoinSet<&'static str>,
+    stop_serving: CancellationToken,
+    stop_leading: CancellationToken,
+    join_tasks: JoinSet<Result<(), String>>,
+    /// Where HTTP is served.
+    pub http_addresses: Vec<SocketAddr>,
+    /// Where HTTPS is served.
+    pub https_addresses: Vec<SocketAddr>,
+    /// Where DNS is served.
+    pub dns_addresses: Vec<SocketAddr>,
+    /// Where DNS over TLS is served.
+    pub dns_tls_addresses: Vec<SocketAddr>,
+    /// Where DNS over HTTPS is served.
+    pub dns_https_addresses: Vec<SocketAddr>,
+    /// Removed when the daemon has stopped.
+    _socket_files: Vec<UnixSocketFile>,
+    data_dir: Option<DataDir>,
+    request_runtime: Handle,
+}
+
+impl Daemon {
+    /// Brings a node up; it serves when this returns. After an error all that was opened is closed again. With
+    /// `sources` the configuration can be read again later.
+    ///
+    /// What clients ask runs on `requests`. What keeps the datacenter together runs on the runtime this is called on,
+    /// and goes on however busy the other one is.
+    pub async fn start(
+        settings: Settings,
+        log: LogHandle,
+        sources: Option<config::ConfigSources>,
+        request_runtime: Handle,
+    ) -> anyhow::Result<Self> {
+        let drawn_id = uuid::Uuid::new_v4().to_string();
+        let open = |path| DataDir::open(path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
+        let data_dir = settings.data_dir.as_deref().map(open).transpose()?;
+        let stored_id = data_dir.as_ref().map(|it| it.node_id().to_owned());
+        let node_id = stored_id.or_else(|| settings.identity.id.clone()).unwrap_or(drawn_id);
+        let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
+        let security = NodeSecurity::load(&settings)?;
+        let (mut bound, gossip) = bind_all(&settings, security.wan_tls().is_some(), &request_runtime)?;
+        let record = membership::own_node_record(&settings, &node_id);
+        let context = StartContext {
+            settings: &settings,
+            id: &node_id,
+            advertised: &bound.advertised,
+            data_dir: data_dir.as_ref(),
+            probe_credentials: &security.probe_credentials,
+            request_runtime: &request_runtime,
+        };
+        let lan = start_lan_pool(&context, &security, gossip).await?;
+        security.set_datacenter_rules(&settings, &lan.0);
+        security.warn_of_open_ports(&settings, lan.0.is_encrypted());
+        let (role, wan_pool) = RunningRole::start(&context, &lan.0, &security).await?;
+        let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), &role, &settings));
+        let started = context.start_local_agent((&role, &lan.0), authorities.clone(), record.clone()).await;
+        let (local_agent, running_agent) = match started {
+            Ok(started) => started,
+            Err(error) => {
+                role.shutdown().await;
+                return Err(error);
+            }
+        };
+        let parts = RunningParts {
+            role,
+            lan_pool: lan.0.clone(),
+            served: bound.served_addresses(),
+            advertised: bound.advertised,
+            local_agent,
+            log,
+            dns_config: initial_dns_config(&settings),
+            frontend: HttpFrontend::new(tokens.clone()),
+            watches: ConfiguredWatches::new(settings.watches.clone()),
+            security,
+            authorizer: authorities.authorizer.clone(),
+            authorities,
+            tokens,
+            sources,
+        };
+        let node = RunningNode::new(settings, record, parts);
+        node.update_frontend();
+        let served = node.parts.served.clone();
+        let mut daemon = Self {
+            node,
+            running_agent,
+            pools: wan_pool.into_iter().chain([lan]).collect(),
+            tasks: JoinSet::new(),
+            stop_serving: CancellationToken::new(),
+            stop_leading: CancellationToken::new(),
+            join_tasks: JoinSet::new(),
+            http_addresses: served.http,
+            https_addresses: served.https,
+            dns_addresses: served.dns,
+            dns_tls_addresses: bound.dns_tls.iter().filter_map(|it| it.local_addr().ok()).collect(),
+            dns_https_addresses: bound.dns_https.iter().filter_map(|it| it.local_addr().ok()).collect(),
+            _socket_files: std::mem::take(&mut bound.socket_files),
+            data_dir,
+            request_runtime,
+        };
+        daemon.start_tasks(bound)?;
+        Ok(daemon)
+    }
+
+    /// Starts everything that goes on until the node stops.
+    fn start_tasks(&mut self, bound: BoundSockets) -> anyhow::Result<()> {
+        self.start_listeners(bound)?;
+        self.join_pools();
+        self.start_certificate_renewal();
+        self.start_server_verification();
+        self.start_metrics();
+        self.follow_events();
+        self.follow_recursors();
+        self.start_coordinate_updates();
+        self.start_watches();
+        self.follow_access_control();
+        Ok(())
+    }
+
+    /// The node's UUID.
+    pub fn node_id(&self) -> &str {
+        &self.node.record.id
+    }
+
+    /// Reads the configuration again and applies what can change while the node runs.
+    pub async fn reload(&self) -> anyhow::Result<()> {
+        self.node.reload().await
+    }
+
+    /// Waits until the node has to stop: it was asked to leave, or a part of it failed.
+    pub async fn wait_for_exit(&mut self) -> DaemonExit {
+        loop {
+            tokio::select! {
+                () = self.node.leave_requested.cancelled() => return DaemonExit::Leave,
+                Some(ended) = self.tasks.join_next() => return DaemonExit::Failure(match ended {
+                    Ok(part) => self.node.consensus_failure().unwrap_or_else(|| format!("{part} ended by itself")),
+                    Err(error) => format!("a part of the program broke: {error}"),
+                }),
+                Some(joined) = self.join_tasks.join_next() => if let Ok(Err(why)) = joined {
+                    return DaemonExit::Failure(why);
+                },
+                Some(why) = self.running_agent.wait_for_failure() => return DaemonExit::Failure(why),
+            }
+        }
+    }
+
+    /// Takes the node down in order, having left its datacenter first if it `leaves`. Requests that are being
+    /// answered get their answer, parked ones their end.
+    pub async fn stop(mut self, leaves: bool) {
+        self.join_tasks.shutdown().await;
+        if leaves {
+            self.leave_datacenter().await;
+        }
+        self.stop_serving.cancel();
+        self.node.parts.log.end_monitors();
+        self.node.received_events().close();
+        self.running_agent.stop().await;
+        // The leader's tasks end only now, together with the replica.
+        self.stop_leading.cancel();
+        self.node.parts.role.shutdown().await;
+        self.node.has_left.send_replace(Some(leaves));
+        wait_for_tasks(self.tasks).await;
+        for (_, running) in self.pools {
+            running.stop().await;
+        }
+        drop(self.data_dir);
+        info!("all parts of the agent have stopped");
+    }
+
+    /// Leaves both pools, that of other datacenters first, while this node can still answer them. A server without a
+    /// place in the Raft configuration serves no more, for most requests would only wait.
+    async fn leave_datacenter(&self) {
+        let lan = &self.node.parts.lan_pool;
+        match &self.node.parts.role {
+            RunningRole::Server(server, federation) => {
+                if let Some(federation) = federation {
+                    federation.pool.leave().await;
+                }
+                let retire = async {
+                    server.leave_consensus().await;
+                    self.stop_serving.cancel();
+                };
+                // Gossip says so at the same time: a leader adds servers that are members and are not leaving.
+                tokio::join!(retire, lan.leave());
+            }
+            RunningRole::Client(_) => lan.leave().await,
+        }
+    }
+
+    fn start_listeners(&mut self, bound: BoundSockets) -> anyhow::Result<()> {
+        let settings = self.node.settings.load_full();
+        let security = self.node.parts.security.clone();
+        let limits = share_open_files(&settings.client_limits, CLIENT_SIXTEENTHS);
+        let admission = ConnectionLimiter::new(&limits);
+        let acceptor = |listener: Listener| {
+            Acceptor::new(listener, limits.clone()).with_limiter(&admission).with_long_polls(is_likely_blocking)
+        };
+        let frontend = self.node.parts.frontend.clone();
+        let plain = bound.http.into_iter().map(|listener| {
+            let is_unix = matches!(listener, Listener::Unix(_));
+            let frontend = frontend.clone();
+            (acceptor(listener), if is_unix { frontend.over_unix_socket() } else { frontend })
+        });
+        let secured = bound.https.into_iter().map(acceptor);
+        let secured = secured.map(|acceptor| security.https_acceptor(acceptor)).collect::<Result<Vec<_>, _>>()?;
+        let secured = secured.into_iter().map(|acceptor| (acceptor, frontend.clone().over_tls()));
+        for (acceptor, frontend) in plain.chain(secured) {
+            let stop = self.stop_serving.clone();
+            let serving = async move {
+                acceptor.serve(frontend.into_service(), stop.cancelled_owned()).await;
+                "the HTTP server"
+            };
+            self.tasks.spawn_on(serving, &self.request_runtime);
+        }
+        let secured_dns = |listener| security.dns_acceptor(acceptor(listener));
+        let over_tls = bound.dns_tls.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
+        let over_https = bound.dns_https.into_iter().map(secured_dns).collect::<Result<Vec<_>, _>>()?;
+        self.serve_nodes(&settings, &security, bound.rpc, bound.wan)?;
+        self.serve_dns(bound.dns, over_tls, over_https)
+    }
+
+    /// Takes calls of other nodes, if this is a server.
+    fn serve_nodes(
+        &mut self,
+        settings: &Settings,
+        security: &NodeSecurity,
+        rpc: Option<tokio::net::TcpListener>,
+        wan: Option<tokio::net::TcpListener>,
+    ) -> anyhow::Result<()> {
+        let RunningRole::Server(server, federation) = self.node.parts.role.clone() else { return Ok(()) };
+        let forwarder = federation.as_ref().map(|federation| federation.forwarder.clone());
+        let (authorizer, catalog) = (self.node.parts.authorizer.clone(), Arc::new(server.replica.clone()));
+        if authorizer.default_policy().is_some() {
+            let copies_primary = settings.primary_datacenter != settings.datacenter;
+            let initial_management = settings.acl.initial_management.clone();
+            let primary = (!copies_primary).then(|| settings.datacenter.clone());
+            let config = AclDutiesConfig { copies_primary, primary, initial_management };
+            let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
+            self.tasks.spawn(async move {
+                duties.run(stop).await;
+                "what a leader does for access control"
+            });
+        }
+        let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
+            .with_primary(settings.primary_datacenter.clone())
+            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
+        if let Some(federation) = &federation {
+            federation.watch_links(server.replica.clone(), &mut self.tasks, self.stop_leading.clone());
+            rpc_service = rpc_service.with_query_executor(federation.query_executor.clone());
+            if rpc_service.has_access_control() {
+                let (replica, tokens) = (server.replica.clone(), self.node.parts.tokens.clone());
+                let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());
+                federation.replicate_acl(replica, token, &mut self.tasks, self.stop_leading.clone());
+            }
+        }
+        let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
+        if let Some(listener) = rpc {
+            let (http, rpc_service) = ((settings, frontend.clone()), rpc_service.clone());
+            let issuer = crate::node::CertificateIssuer::of(&self.node);
+            server.serve_rpc((listener, security), http, rpc_service, issuer, &mut self.tasks, stop.clone())?;
+        }
+        if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {
+            let http = (settings, frontend);
+            federation.serve_datacenters((listener, tls), http, rpc_service, &mut self.tasks, stop)?;
+        }
+        let record = self.node.record.clone();
+        server.spawn_tasks(settings, record, &mut self.tasks, self.stop_leading.clone());
+        Ok(())
+    }
+
+    fn serve_dns(
+        &mut self,
+        sockets: Vec<DnsSockets>,
+        over_tls: Vec<Acceptor>,
+        over_https: Vec<Acceptor>,
+    ) -> anyhow::Result<()> {
+        let role = &self.node.parts.role;
+        let remote: Arc<dyn RemoteLookup> = match role {
+            RunningRole::Server(_, Some(federation)) => Arc::new(federation.query_executor.clone()),
+            RunningRole::Server(_, None) => {
+                Arc::new(PreparedQueryExecutor::new(self.node.settings.load().datacenter.clone(), role.catalog()))
+            }
+            RunningRole::Client(uplink) => Arc::new(uplink.catalog_cache()),
+        };
+        let has_whole_catalog = matches!(role, RunningRole::Server(..));
+        let sources = DnsSources { catalog: role.catalog(), has_whole_catalog, remote };
+        let server = DnsServer::new(&sockets, sources, self.node.parts.dns_config.clone())?;
+        for acceptor in over_tls {
+            let serving = serve_dns_over_tls(acceptor, server.clone(), self.stop_serving.clone());
+            self.tasks.spawn_on(serving.map(|()| "the DNS server over TLS"), &self.request_runtime);
+        }
+        for acceptor in over_https {
+            let serving = serve_dns_over_https(acceptor, server.clone(), self.stop_serving.clone());
+            self.tasks.spawn_on(serving.map(|()| "the DNS server over HTTPS"), &self.request_runtime);
+        }
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let stop = self.stop_serving.clone();
+        let serving = async move {
+            if let Err(error) = server.serve(sockets, stop).await {
+                warn!(%error, "the dns server cannot go on");
+            }
+            "the DNS server"
+        };
+        self.tasks.spawn_on(serving, &self.request_runtime);
+        Ok(())
+    }
+
+    /// Joins those that the configuration names.
+    fn join_pools(&mut self) {
+        let cluster = &self.node.settings.load().cluster;
+        let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
+        let lan = PoolJoiner { pool, joining, port: self.node.gossip_port(false), pool_name: "LAN", lan_pool: None };
+        self.join_tasks.spawn(lan.run(self.stop_serving.clone()));
+        if let RunningRole::Server(_, Some(federation)) = &self.node.parts.role {
+            let (pool, joining) = (federation.pool.clone(), cluster.wan.clone());
+            let lan_pool = Some(self.node.parts.lan_pool.clone());
+            let wan = PoolJoiner { pool, joining, port: self.node.gossip_port(true), pool_name: "WAN", lan_pool };
+            self.join_tasks.spawn(wan.run(self.stop_serving.clone()));
+        }
+    }
+
+    /// Has servers give this agent a certificate, where it is to have one of theirs.
+    fn start_certificate_renewal(&mut self) {
+        let (security, settings) = (&self.node.parts.security, self.node.settings.load());
+        let tokens = self.node.parts.tokens.clone();
+        let Some(renewal) = security.certificate_renewal(&settings, &self.node.parts.lan_pool, tokens) else { return };
+        let stop = self.stop_serving.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(renewal.run()).await;
+            stop.cancelled().await;
+            "the renewal of the certificate"
+        });
+    }
+
+    /// Has a client agent verify the certificates of its servers.
+    fn start_server_verification(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
+            return;
+        }
+        self.tasks.spawn(async move {
+            let (security, datacenter) = (&node.parts.security, node.settings.load().datacenter.clone());
+            stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
+            "the verification of servers"
+        });
+    }
+
+    /// Keeps up with tokens and with what they are worth.
+    fn follow_access_control(&mut self) {
+        let node = self.node.clone();
+        let (is_server, enabled) = {
+            let settings = node.settings.load();
+            (settings.cluster.is_server(), settings.acl.enabled)
+        };
+        let stop = self.stop_serving.clone();
+        self.tasks.spawn(async move {
+            let of_dns = async {
+                if enabled {
+                    node.follow_dns_authority().await
+                }
+            };
+            let of_servers = async {
+                if is_server {
+                    node.watch_access_control().await
+                }
+            };
+            let following = async { tokio::join!(of_dns, of_servers, node.follow_tokens()) };
+            stop.run_until_cancelled(following).await;
+            stop.cancelled().await;
+            "access control"
+        });
+    }
+
+    fn follow_events(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(node.follow_events()).await;
+            stop.cancelled().await;
+            "the user events"
+        });
+    }
+
+    fn follow_recursors(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(node.follow_recursors()).await;
+            stop.cancelled().await;
+            "the look-up of recursors"
+        });
+    }
+
+    /// Keeps this node's coordinate in the catalog up to date, from the round trips to the other members.
+    fn start_coordinate_updates(&mut self) {
+        if !self.node.settings.load().cluster.measures_distances {
+            return;
+        }
+        let name = self.node.settings.load().identity.name.clone();
+        let updater = CoordinateUpdater::new(self.node.parts.role.catalog(), self.node.parts.authorities.clone(), name);
+        let (lan, stop) = (self.node.parts.lan_pool.clone(), self.stop_serving.clone());
+        self.tasks.spawn(async move {
+            updater.run(move || membership::measured_round_trips(&lan), stop).await;
+            "the coordinate updater"
+        });
+    }
+
+    /// Runs what the configuration wants run when the registry changes.
+    fn start_watches(&mut self) {
+        let (watches, agent) = (self.node.parts.watches.clone(), self.node.parts.frontend.clone().into_agent());
+        let (trust, stop) = (self.node.parts.security.probe_credentials.clone(), self.stop_serving.clone());
+        let watching = async move {
+            watches.run(agent, trust, stop).await;
+            "the watches"
+        };
+        self.tasks.spawn_on(watching, &self.request_runtime);
+    }
+
+    /// Ends an interval of the metrics every ten seconds.
+    fn start_metrics(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let runtimes = [Handle::current(), self.request_runtime.clone()];
+        self.tasks.spawn(async move {
+            let mut sender = MetricsSender::default();
+            let first = Instant::now() + telemetry::INTERVAL;
+            let mut ticks = tokio::time::interval_at(first, telemetry::INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+                node.record_gauges();
+                // Tasks are what goroutines are to Go.
+                let tasks: usize = runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
+                metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
+                let metrics = telemetry::metrics();
+                metrics.close_interval(SystemTime::now());
+                let settings = node.settings.load().telemetry.clone();
+                stop.run_until_cancelled(sender.send_interval(metrics, &settings)).await;
+            }
+            "the telemetry"
+        });
+    }
+}
+
+/// With access control DNS knows nothing of the catalog until its token was looked up.
+fn initial_dns_config(settings: &Settings) -> LiveDnsConfig {
+    let config = LiveDnsConfig::new(settings.dns.clone());
+    if settings.acl.enabled {
+        config.authorize(None);
+    }
+    config
+}
+
+/// Waits until the listeners have answered what they were asked, and says so when that takes long.
+async fn wait_for_tasks(mut tasks: JoinSet<&'static str>) {
+    let mut all_ended = std::pin::pin!(async { while tasks.join_next().await.is_some() {} });
+    if timeout(SILENT_WAIT, &mut all_ended).await.is_err() {
+        info!("waiting a few seconds for clients that are still being answered");
+        all_ended.await;
+    }
+}

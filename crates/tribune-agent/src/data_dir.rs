@@ -1,0 +1,334 @@
+//! The data directory: used by one process at a time, marked with its datacenter, with the node's id in it.
+//!
+//! ```text
+//!   tribune.json   the marker: format and datacenter
+//!   lock           locked while an agent runs
+//!   node-id        the node's UUID
+//!   raft/          log, vote, snapshots        (tribune-raft)
+//!   local/         the agent's own services    (tribune-local)
+//! ```
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use nix::fcntl::{Flock, FlockArg};
+use serde::{Deserialize, Serialize};
+use tribune_core::DatacenterName;
+
+/// The form of data directories that this version reads and writes.
+const OPEN_MODE: u32 = 0o666;
+const FORMAT: u32 = 1;
+
+/// The subdirectory that holds the Raft log and snapshots.
+pub const RAFT_FOLDER: &str = "raft";
+
+/// The datacenter that an example names.
+const EXAMPLE_DATACENTER: &str = "dc1";
+
+const MARKER_FILE: &str = "tribune.json";
+const LOCK_FILE: &str = "lock";
+const NODE_ID_FILE: &str = "node-id";
+
+/// Files and folders that only Tribune keeps in its data directory.
+const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
+
+/// Files and folders that Consul keeps in its data directory.
+const CONSUL_FILES: [&str; 3] = ["raft/raft.db", "serf", "checkpoint-signature"];
+
+/// The marker file of a data directory.
+#[derive(Debug, Serialize, Deserialize)]
+struct DataDirMarker {
+    format: u32,
+    datacenter: String,
+}
+
+impl DataDirMarker {
+    /// The content of the marker for a directory of this datacenter.
+    fn json_for(datacenter: &str) -> String {
+        serde_json::json!(Self { format: FORMAT, datacenter: datacenter.to_owned() }).to_string()
+    }
+}
+
+/// A data directory that this process has to itself as long as the value lives.
+#[derive(Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    node_id: String,
+    _lock: Flock<File>,
+}
+
+impl DataDir {
+    /// Opens and locks the directory, which is created when it does not exist. `wanted_id` is the id that the
+    /// configuration gives the node; `drawn_id` becomes its id when there is neither that nor one in the directory.
+    /// After an error nothing in it was changed.
+    pub(crate) fn open(
+        path: &Path,
+        datacenter: &DatacenterName,
+        wanted_id: Option<&str>,
+        drawn_id: &str,
+    ) -> anyhow::Result<Self> {
+        create_directory(path)?;
+        let lock = lock_directory(path)?;
+        check_marker(path, datacenter)?;
+        let node_id = load_node_id(path, wanted_id, drawn_id)?;
+        Ok(Self { path: path.to_owned(), node_id, _lock: lock })
+    }
+
+    /// Opens a directory that an agent has used before, and returns its datacenter with it.
+    pub fn open_existing(path: &Path) -> anyhow::Result<(Self, String)> {
+        let readable = "name the data_dir of a server that has run, as a user who may read it";
+        let marker = read_marker(path, EXAMPLE_DATACENTER, readable)?;
+        let marker =
+            marker.with_context(|| format!("data_dir {}: no agent has used it; {readable}", path.display()))?;
+        let datacenter = DatacenterName::new(marker.datacenter.as_str())
+            .map_err(|error| damaged_file(&path.join(MARKER_FILE), error))?;
+        let id = path.join(NODE_ID_FILE);
+        let kept = fs::read_to_string(&id).map_err(|source| io_error("read", &id, source, readable))?;
+        Ok((Self::open(path, &datacenter, None, kept.trim())?, marker.datacenter))
+    }
+
+    /// The node's UUID.
+    pub fn node_id(&self) -> &str {
+        &self.node_id
+    }
+
+    /// A folder in it, created when it does not exist.
+    pub fn create_folder(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let folder = self.path.join(name);
+        let usable = "check that the user may write there";
+        create_directory(&folder)?;
+        // What is in there holds secrets, whoever may read the directory around it.
+        fs::set_permissions(&folder, Permissions::from_mode(0o700))
+            .map_err(|source| io_error("keep it to this user", &folder, source, usable))?;
+        Ok(folder)
+    }
+}
+
+/// Creates the directory if it does not exist, for this user only; one that exists keeps its permissions.
+pub fn create_directory(path: &Path) -> anyhow::Result<()> {
+    let usable = "check that the path is right and the user may write there";
+    create_durably(path).map_err(|source| io_error("create it", path, source, usable))
+}
+
+/// Creates a directory with its missing ancestors, and fsyncs the parent of each. Otherwise a power failure could remove a
+/// new directory together with the files that were synced inside it.
+fn create_durably(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
+    let file = path.join(LOCK_FILE);
+    let usable = "check that the user may write there and the file system is not read-only";
+    let open = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
+    let open = open.map_err(|source| io_error("write", &file, source, usable))?;
+    Flock::lock(open, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+        nix::errno::Errno::EWOULDBLOCK => anyhow!(
+            "data_dir {}: another agent is running in it; stop that one, or give this one its own data_dir",
+            path.display()
+        ),
+        other => io_error("lock", &file, other.into(), "use a file system with locks, such as a local disk"),
+    })
+}
+
+/// Refuses a directory that is not ours; marks one that is empty.
+fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
+    let shown = path.display();
+    let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user may read it")? else {
+        ensure!(
+            !CONSUL_FILES.iter().any(|name| path.join(name).exists()),
+            "data_dir {shown}: holds data of Consul, which cannot be read; leave it as it is, give this agent a data_dir \
+             of its own and register the services there"
+        );
+        return write_atomically(&path.join(MARKER_FILE), &DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
+    };
+    let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
+    ensure!(
+        format == FORMAT,
+        "data_dir {shown}: is of format {format} according to {MARKER_FILE}, this version knows {FORMAT}; run the version that wrote it"
+    );
+    ensure!(
+        found == expected,
+        "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is of \
+         {expected:?}; set datacenter = {found:?}, or give this one its own data_dir"
+    );
+    Ok(())
+}
+
+/// The marker, if an agent of Tribune has used the directory. `datacenter` is the one whose data it probably is.
+fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow::Result<Option<DataDirMarker>> {
+    let file = path.join(MARKER_FILE);
+    let problem = match fs::read_to_string(&file) {
+        Ok(text) => match serde_json::from_str(&text) {
+            Ok(marker) => return Ok(Some(marker)),
+            Err(error) => format!("is damaged ({error})"),
+        },
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("read", &file, error, readable)),
+        Err(_) if TRIBUNE_FILES.iter().any(|name| path.join(name).exists()) => "is missing".to_owned(),
+        Err(_) => return Ok(None),
+    };
+    bail!(
+        "data_dir {}: the file tribune.json, which says whose data this is, {problem}; the data itself is kept. If it is \
+         that of datacenter {datacenter}, go on with it after: echo '{}' > {file:?}",
+        path.display(),
+        DataDirMarker::json_for(datacenter)
+    )
+}
+
+fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Result<String> {
+    let file = path.join(NODE_ID_FILE);
+    let kept = match fs::read_to_string(&file) {
+        Ok(text) => text.trim().to_lowercase(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let id = wanted.unwrap_or(drawn).to_owned();
+            write_atomically(&file, &id, OPEN_MODE)?;
+            return Ok(id);
+        }
+        Err(error) => return Err(io_error("read", &file, error, "check that the user may read it")),
+    };
+    if uuid::Uuid::parse_str(&kept).is_err() {
+        return Err(damaged_file(&file, format!("{kept:?} is not a UUID")));
+    }
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != kept) {
+        bail!(
+            "data_dir {}: belongs to node {kept}, but node_id is {wanted}; remove node_id, or give this node its own \
+             data_dir",
+            path.display()
+        );
+    }
+    Ok(kept)
+}
+
+/// Writes a whole small file or leaves the old one: through a temporary file that is renamed. `mode` is that of a new
+/// file, less what the process may not give.
+pub(crate) fn write_atomically(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let draft = file.with_extension("new");
+    let write = || -> io::Result<()> {
+        let mut open = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&draft)?;
+        open.write_all(text.as_bytes())?;
+        open.sync_all()?;
+        fs::rename(&draft, file)?;
+        File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
+    };
+    write().map_err(|source| io_error("write", file, source, "check that the disk has space and is not read-only"))
+}
+
+fn io_error(doing: &str, path: &Path, source: io::Error, advice: &str) -> anyhow::Error {
+    anyhow!("data_dir {}: cannot {doing}: {source}; {advice}", path.display())
+}
+
+fn damaged_file(file: &Path, detail: impl std::fmt::Display) -> anyhow::Error {
+    anyhow!(
+        "data_dir: {} is damaged: {detail}; restore this file, the data beside it is kept. The id of a server also \
+         stands in raft/identity",
+        file.display()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    const ID: &str = "6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f";
+    const OTHER: &str = "00000000-0b1e-4c5d-8f7a-9e0b1c2d3e4f";
+
+    fn dc(name: &str) -> DatacenterName {
+        DatacenterName::new(name).unwrap()
+    }
+
+    #[test]
+    fn the_node_keeps_its_id() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
+        assert_eq!(first.node_id(), ID);
+        drop(first);
+        let second = DataDir::open(folder.path(), &dc("dc1"), None, OTHER).unwrap();
+        assert_eq!(second.node_id(), ID);
+        drop(second);
+        let error = DataDir::open(folder.path(), &dc("dc1"), Some(OTHER), OTHER).unwrap_err();
+        assert!(error.to_string().contains("remove node_id"), "{error}");
+    }
+
+    #[test]
+    fn a_new_directory_is_for_this_user_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
+        let _taken = DataDir::open(&path, &dc("dc1"), None, ID).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn folders_in_it_are_closed_to_others_whoever_made_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
+        let open = folder.path().join("open");
+        fs::create_dir(&open).unwrap();
+        fs::set_permissions(&open, Permissions::from_mode(0o755)).unwrap();
+        for name in ["open", "new"] {
+            let path = data_dir.create_folder(name).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700, "{name}");
+        }
+    }
+
+    #[test]
+    fn one_process_at_a_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let _first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
+        let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
+        assert!(error.to_string().contains("another agent is running in it"), "{error}");
+    }
+
+    #[test]
+    fn what_is_not_ours_is_left_alone() {
+        let check = |name: &str, text: &str, expected: &str| {
+            let folder = tempfile::tempdir().unwrap();
+            let file = folder.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(&file, text).unwrap();
+            let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+            assert_eq!(fs::read_to_string(&file).unwrap(), text);
+        };
+        check("tribune.json", "{\"format\":1,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");
+        check("tribune.json", "{\"format\":9,\"datacenter\":\"dc1\"}", "is of format 9");
+        check("tribune.json", "{\"form", "is damaged");
+        check("raft/raft.db", "bolt", "holds data of Consul");
+        check("node-id", "not an id", "is not a UUID");
+    }
+
+    #[test]
+    fn data_without_its_mark_is_kept_and_the_advice_brings_it_back() {
+        for damage in [None, Some("{\"form")] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join("it's data");
+            drop(DataDir::open(&path, &dc("dc7"), None, ID).unwrap().create_folder(RAFT_FOLDER).unwrap());
+            fs::write(path.join("raft/log.redb"), "precious").unwrap();
+            fs::create_dir_all(path.join("serf")).unwrap();
+            match damage {
+                None => fs::remove_file(path.join(MARKER_FILE)).unwrap(),
+                Some(text) => fs::write(path.join(MARKER_FILE), text).unwrap(),
+            }
+            let error = DataDir::open(&path, &dc("dc7"), None, OTHER).unwrap_err().to_string();
+            assert!(!error.contains("empty") && !error.contains("Consul"), "{error}");
+            let (_, command) = error.split_once("after: ").unwrap();
+            assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success());
+            assert_eq!(DataDir::open(&path, &dc("dc7"), None, OTHER).unwrap().node_id(), ID);
+            assert_eq!(fs::read_to_string(path.join("raft/log.redb")).unwrap(), "precious");
+        }
+    }
+
+    #[test]
+    fn a_path_that_cannot_be_a_directory_is_an_error() {
+        let error = DataDir::open(Path::new("/proc/none"), &dc("dc1"), None, ID).unwrap_err().to_string();
+        assert!(error.contains("/proc/none") && error.contains("check that the path is right"), "{error}");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(DataDir::open(file.path(), &dc("dc1"), None, ID).is_err());
+    }
+}

@@ -1,0 +1,303 @@
+//! Two datacenters of one server each, whose gateway is reached through memory.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::UNIX_EPOCH;
+
+use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tower::ServiceExt as _;
+use tribune_core::acl::{
+    ANONYMOUS_TOKEN, Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission,
+    DefaultPolicy, GLOBAL_MANAGEMENT, Grants, Resource, Rule,
+};
+use tribune_core::state::AccessScope;
+use tribune_core::{AuthorizeError, Authorizer as _, CommonFeatureLevel, FeatureLevel, NodeName, Timestamp};
+use tribune_net::{
+    DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
+};
+use tribune_raft::{Config, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+use tribune_remote::{Gateway, RpcService};
+
+use super::*;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// A change counts everywhere within a second or two; the rest is for a busy machine.
+const COPIED_WITHIN: Duration = Duration::from_secs(10);
+
+fn dc(name: &str) -> DatacenterName {
+    DatacenterName::new(name).unwrap()
+}
+
+fn id(number: u32) -> AclId {
+    AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
+}
+
+fn policy(id: AclId, name: &str, rules: Vec<Rule>) -> AclObject {
+    let (description, text, datacenters) = Default::default();
+    AclObject::Policy(AclPolicy { id, name: name.into(), description, text, rules, datacenters })
+}
+
+fn token(number: u32, secret: &str, policy: &AclId) -> AclToken {
+    AclToken {
+        accessor: id(number),
+        secret: TokenSecret::new(secret).into(),
+        description: String::new(),
+        roles: Vec::new(),
+        grants: Grants { policies: vec![policy.clone()], ..Grants::default() },
+        is_local: false,
+        auth_method: None,
+        created: Timestamp(0),
+        expires: None,
+    }
+}
+
+/// The way to the gateway of the primary datacenter.
+struct Link {
+    gateway: Mutex<Option<Router>>,
+    is_cut: AtomicBool,
+}
+
+#[async_trait]
+impl NodeTransport for Link {
+    async fn send(
+        &self,
+        _: &NodeEndpoint,
+        mut request: Request<Bytes>,
+        _: Instant,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let gateway = self.gateway.lock().clone().filter(|_| !self.is_cut.load(Ordering::Relaxed));
+        let gateway = gateway.ok_or_else(|| CallError::NotSent("the link is cut".to_owned()))?;
+        let peer = PeerIdentity { role: PeerRole::Server, datacenter: dc("dc2"), expires: UNIX_EPOCH };
+        request.extensions_mut().insert(peer);
+        let Ok(response) = gateway.oneshot(request.map(Body::from)).await;
+        Ok(response.map(remote_body))
+    }
+}
+
+struct BothKnown;
+
+impl EndpointDiscovery for BothKnown {
+    fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
+        let endpoint = NodeEndpoint { address: ([10, 0, 0, 1], 8302).into(), datacenter: datacenter.clone() };
+        vec![DiscoveredEndpoint { name: format!("server.{datacenter}"), endpoint, round_trip: None }]
+    }
+
+    fn datacenters(&self) -> Vec<DatacenterName> {
+        vec![dc("dc1"), dc("dc2")]
+    }
+}
+
+/// A datacenter of one server, which leads it.
+struct Datacenter {
+    replica: Replica,
+    authorizer: Arc<ReplicaAuthorizer>,
+    forwarder: Forwarder,
+    link: Arc<Link>,
+}
+
+impl Datacenter {
+    async fn start(name: &str, level: FeatureLevel) -> Self {
+        let info = ServerInfo {
+            id: name.to_owned(),
+            name: NodeName::new("server").unwrap(),
+            address: ([127, 0, 0, 1], 1).into(),
+        };
+        let config = Config { bootstrap: true, ..Config::new(ReplicaStorage::Memory, info) };
+        let replica = Replica::start(config).await.unwrap();
+        let mut leadership = replica.watch_leadership();
+        loop {
+            if let RaftRole::Leader { term } = leadership.next_role().await.unwrap() {
+                let features = CommonFeatureLevel { level, held_back_by: vec!["old".into()] };
+                replica.set_common_features(term, features);
+                break;
+            }
+        }
+        let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
+        let authorizer = Arc::new(ReplicaAuthorizer::new(replica.clone(), scope));
+        let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });
+        let own = (dc(name), Arc::new(replica.clone()) as Arc<_>);
+        let forwarder = Forwarder::new(own, link.clone(), Arc::new(BothKnown), Default::default());
+        Self { replica, authorizer, forwarder, link }
+    }
+
+    async fn change(&self, put: Vec<AclObject>, removed: Vec<AclKey>) {
+        let change = Command::Acl(Box::new(AclChange::Copy { put, removed }));
+        let outcome = self.replica.propose(&Authority::unrestricted(), change).await.unwrap();
+        assert!(outcome.is_change(), "{outcome:?}");
+    }
+
+    async fn may_read_keys(&self, secret: &str) -> Result<bool, AuthorizeError> {
+        let caller = self.authorizer.authorize(&TokenSecret::new(secret)).await?;
+        Ok(caller.allows(Resource::Key, "a", Access::Read))
+    }
+
+    fn accessors(&self) -> BTreeSet<AclId> {
+        let state = self.replica.state();
+        let accessor = |object: &AclObject| match object {
+            AclObject::Token(token) => Some(token.accessor.clone()),
+            _ => None,
+        };
+        state.acl().objects().filter_map(|object| accessor(&object.value)).collect()
+    }
+}
+
+/// The primary datacenter with its built-in policy, and another one that copies from it.
+struct Federation {
+    primary: Datacenter,
+    copy: Datacenter,
+    status: SharedReplicationStatus,
+    token: Arc<Mutex<Option<TokenSecret>>>,
+    stop: CancellationToken,
+}
+
+impl Federation {
+    /// `level` is what all servers of the secondary understand.
+    async fn start(level: FeatureLevel) -> Self {
+        let primary = Datacenter::start("dc1", FeatureLevel::CURRENT).await;
+        let copy = Datacenter::start("dc2", level).await;
+        primary.change(vec![policy(GLOBAL_MANAGEMENT, "global-management", Vec::new())], Vec::new()).await;
+        let catalog = Arc::new(primary.replica.clone());
+        let rpc = RpcService::new(primary.authorizer.clone(), dc("dc1"), catalog, None)
+            .with_admission_writer(Arc::new(ReplicaAdmissionWriter(primary.replica.clone())));
+        let gateway = Gateway::router(dc("dc1"), Router::new(), rpc, primary.forwarder.clone());
+        *copy.link.gateway.lock() = Some(gateway);
+        let (token, stop) = (Arc::<Mutex<Option<TokenSecret>>>::default(), CancellationToken::new());
+        Self { primary, copy, status: SharedReplicationStatus::new(dc("dc1")), token, stop }
+    }
+
+    async fn admit_by_name(&self) {
+        let admission = DatacenterAdmission { datacenter: dc("dc2"), token: None };
+        let writer = ReplicaAdmissionWriter(self.primary.replica.clone());
+        writer.write_admission(AclChange::Admit { primary: dc("dc1"), admission }).await.unwrap();
+    }
+
+    async fn wait_for_error(&self, text: &str) {
+        eventually(text, async || self.status.load().current_error().is_some_and(|error| error.contains(text))).await;
+    }
+
+    fn replicate(&self) -> tokio::task::JoinHandle<()> {
+        let token = self.token.clone();
+        let replicator = AclReplicator {
+            replica: self.copy.replica.clone(),
+            forwarder: self.copy.forwarder.clone(),
+            primary: dc("dc1"),
+            token: Arc::new(move || token.lock().clone()),
+            status: self.status.clone(),
+        };
+        tokio::spawn(replicator.run(self.stop.clone()))
+    }
+
+    async fn stop(self, replicating: tokio::task::JoinHandle<()>) {
+        self.stop.cancel();
+        replicating.await.unwrap();
+        self.primary.replica.shutdown().await;
+        self.copy.replica.shutdown().await;
+    }
+}
+
+async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let begun = Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < PATIENCE, "never: {what}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn reads_keys() -> Vec<Rule> {
+    vec![Rule::prefix(Resource::Key, "", AccessLevel::Read)]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_changes_in_the_primary_datacenter_counts_in_the_others_also_while_the_link_is_cut() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    let Federation { primary, copy, status, .. } = &federation;
+    let own = AclToken { is_local: true, ..token(8, "own", &id(1)) };
+    copy.change(vec![AclObject::Token(own), AclObject::Token(token(9, "stale", &id(1)))], Vec::new()).await;
+    let tokens = [token(2, "two", &id(1)), token(3, "three", &id(1))].map(AclObject::Token);
+    primary.change([policy(id(1), "reader", reads_keys())].into_iter().chain(tokens).collect(), Vec::new()).await;
+    let replicating = federation.replicate();
+    eventually("all are copied", async || copy.accessors() == BTreeSet::from([id(2), id(3), id(8)])).await;
+    assert_eq!(copy.may_read_keys("two").await, Ok(true));
+
+    let begun = Instant::now();
+    primary.change(vec![policy(id(1), "reader", Vec::new())], vec![AclKey::Token(id(3))]).await;
+    eventually("a removed token is unknown", async || copy.may_read_keys("three").await.is_err()).await;
+    eventually("new rules count", async || copy.may_read_keys("two").await == Ok(false)).await;
+    assert!(begun.elapsed() < COPIED_WITHIN, "{:?}", begun.elapsed());
+    eventually("it is known that all is well", async || status.load().last_success.is_some()).await;
+    assert_eq!(status.load().current_error(), None);
+
+    copy.link.is_cut.store(true, Ordering::Relaxed);
+    primary.change(vec![AclObject::Token(token(4, "four", &id(1)))], Vec::new()).await;
+    eventually("the failure is told", async || status.load().current_error().is_some()).await;
+    assert_eq!(copy.may_read_keys("two").await, Ok(false), "a known token goes on working");
+    let begun = Instant::now();
+    assert_eq!(copy.may_read_keys("four").await, Err(AuthorizeError::UnknownToken));
+    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+    copy.link.is_cut.store(false, Ordering::Relaxed);
+    eventually("what was missed is copied", async || copy.may_read_keys("four").await.is_ok()).await;
+    eventually("all is well again", async || status.load().current_error().is_none()).await;
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replication_needs_a_token_that_may_read_acls_and_ends_with_it() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    let Federation { primary, copy, token: shown, .. } = &federation;
+    let may_read = policy(id(1), "acl-reader", vec![Rule::exact(Resource::Acl, "", AccessLevel::Read)]);
+    let anonymous = AclToken { accessor: ANONYMOUS_TOKEN, ..token(0, "anonymous", &id(1)) };
+    let tokens = [anonymous, token(3, "reader", &id(1)), token(4, "weak", &id(2))].map(AclObject::Token);
+    primary.change([may_read].into_iter().chain(tokens).collect(), Vec::new()).await;
+    let replicating = federation.replicate();
+    federation.wait_for_error("has no replication token").await;
+    *shown.lock() = Some(TokenSecret::new("weak"));
+    federation.wait_for_error("lacks permission 'acl:read'").await;
+    assert_eq!(copy.replica.state().acl().objects().count(), 0);
+
+    *shown.lock() = Some(TokenSecret::new("reader"));
+    eventually("the admission is replicated", async || copy.replica.state().acl().admission(&dc("dc2")).is_some())
+        .await;
+    assert_eq!(copy.accessors().len(), 3);
+    assert!(!copy.replica.state().acl().objects().any(|object| object.value.has_global_secret()));
+
+    primary.change(vec![AclObject::Token(token(5, "late", &id(1)))], vec![AclKey::Token(id(3))]).await;
+    federation.wait_for_error("its replication token is unknown").await;
+    assert!(!copy.accessors().contains(&id(5)), "a call that waits is authorized again");
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_admitted_caller_that_claims_an_older_version_gets_nothing() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    let digests = AclDigests::default();
+    let question = AclCopyRequest { known: Index(0), first: 0, digests, wait_ms: 0, accepts_hashes: false };
+    let refused = federation.copy.forwarder.fetch_acl_update(&dc("dc1"), &question, &Authority::Unrestricted).await;
+    assert!(refused.unwrap_err().reason().contains("upgrade the servers of dc2"));
+    let replicating = federation.replicate();
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partly_upgraded_secondary_follows_revocations() {
+    let federation = Federation::start(FeatureLevel::DATACENTER_LINKS).await;
+    federation.admit_by_name().await;
+    let Federation { primary, copy, .. } = &federation;
+    let reader = || policy(id(1), "reader", reads_keys());
+    let held = [token(2, "narrowed", &id(1)), token(3, "deleted", &id(1)), token(4, "replaced", &id(1))];
+    copy.change([reader()].into_iter().chain(held.map(AclObject::Token)).collect(), Vec::new()).await;
+    let current = [token(2, "narrowed", &id(9)), token(4, "new", &id(1))];
+    primary.change([reader()].into_iter().chain(current.map(AclObject::Token)).collect(), Vec::new()).await;
+    let replicating = federation.replicate();
+    federation.wait_for_error("until these servers are upgraded: old").await;
+    assert_eq!(copy.accessors(), BTreeSet::from([id(2)]));
+    assert_eq!(copy.may_read_keys("narrowed").await, Ok(false));
+    federation.stop(replicating).await;
+}

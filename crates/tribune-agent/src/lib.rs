@@ -1,0 +1,33 @@
+//! The agent: configuration, assembly of a server or client agent, listeners, leader duties and shutdown.
+//!
+//! ```text
+//!   ConfigSources ─▶ Config ─▶ Settings ─▶ Daemon
+//!   files and flags  merged    validated   runs until a signal, the API or a failure stops it
+//! ```
+//!
+//! The command line is in the `tribune` crate. No library crate below this one binds a socket or reads configuration.
+
+pub mod config;
+pub mod settings;
+
+mod banner;
+mod daemon;
+pub mod data_dir;
+pub mod node;
+pub mod runtimes;
+
+mod agent_tokens;
+mod bootstrap;
+mod coordinate_updater;
+mod joining;
+mod leader;
+pub mod membership;
+pub mod shell;
+pub mod watch;
+
+pub mod logging;
+pub mod telemetry;
+pub mod version;
+
+pub use banner::startup_banner;
+pub use daemon::{Daemon, DaemonExit};

@@ -1,0 +1,197 @@
+//! One log event as a line, for people or for machines, in the formats that tools for Consul's logs read.
+
+use std::fmt::{self, Write as _};
+
+use jiff::Zoned;
+use serde_json::Value;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level};
+
+/// Most bytes of a message or field.
+const VALUE_BYTES_MAX: usize = 1024;
+
+/// How a line is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    /// `2021-03-01T10:00:00.123Z [INFO]  agent.server: message: key=value`
+    Text,
+    /// One JSON object.
+    Json,
+}
+
+/// Message and fields of an event, without time, level and module.
+#[derive(Debug, Default)]
+pub(super) struct LogRecord {
+    message: String,
+    /// Texts are strings, all else is what JSON has for it.
+    fields: Vec<(&'static str, Value)>,
+}
+
+impl LogRecord {
+    pub(super) fn from_event(event: &Event<'_>) -> Self {
+        let mut words = Self::default();
+        event.record(&mut words);
+        words
+    }
+
+    /// Adds how many lines like this one were left out before it.
+    pub(super) fn add_left_out(&mut self, lines: u64) {
+        if lines > 0 {
+            self.fields.push(("left_out", lines.into()));
+        }
+    }
+
+    fn add_field(&mut self, field: &Field, word: Value) {
+        match (field.name(), word) {
+            ("message", Value::String(text)) => self.message = text,
+            ("message", value) => self.message = value.to_string(),
+            (name, word) => self.fields.push((name, word)),
+        }
+    }
+
+    /// The line, with its line break.
+    pub(super) fn format_line(&self, form: LogFormat, now: &Zoned, level: Level, target: &str) -> String {
+        match form {
+            LogFormat::Text => self.format_text(now, level, target),
+            LogFormat::Json => self.format_json(now, level, target),
+        }
+    }
+
+    fn format_text(&self, now: &Zoned, level: Level, target: &str) -> String {
+        let level = format!("[{level}]");
+        let mut line =
+            format!("{} {level:<7} {}: {}", format_time(now), module_name(target), escape_control(&self.message));
+        for (at, (name, word)) in self.fields.iter().enumerate() {
+            line.push_str(if at == 0 { ": " } else { " " });
+            let shown = match word {
+                Value::String(text) => quoted_if_needed(text),
+                value => value.to_string(),
+            };
+            let _ = write!(line, "{name}={shown}");
+        }
+        line.push('\n');
+        line
+    }
+
+    fn format_json(&self, now: &Zoned, level: Level, target: &str) -> String {
+        let mut object = serde_json::Map::new();
+        object.insert("@level".into(), level.as_str().to_lowercase().into());
+        object.insert("@message".into(), self.message.clone().into());
+        object.insert("@module".into(), module_name(target).into());
+        object.insert("@timestamp".into(), now.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string().into());
+        for (name, word) in &self.fields {
+            object.insert((*name).into(), word.clone());
+        }
+        format!("{}\n", Value::Object(object))
+    }
+}
+
+impl Visit for LogRecord {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.add_field(field, truncate_text(&format!("{value:?}")).into());
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add_field(field, truncate_text(value).into());
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add_field(field, value.into());
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add_field(field, value.into());
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        self.add_field(field, value.into());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add_field(field, value.into());
+    }
+}
+
+/// The beginning of a text: much of what is logged is what clients have sent, and must not fill the disk.
+fn truncate_text(text: &str) -> String {
+    match text.len() {
+        ..=VALUE_BYTES_MAX => text.to_owned(),
+        length => format!("{}… ({length} bytes)", &text[..text.floor_char_boundary(VALUE_BYTES_MAX)]),
+    }
+}
+
+/// The module name that operators of Consul search for, from the Rust module that logs.
+pub(super) fn module_name(target: &str) -> &str {
+    const NAMES: &[(&str, &str)] = &[
+        ("tribune_http", "agent.http"),
+        ("tribune_dns", "agent.dns"),
+        ("tribune_raft", "agent.server.raft"),
+        ("openraft", "agent.server.raft"),
+        ("tribune_local::sync", "agent.anti_entropy"),
+        ("tribune_local", "agent"),
+        ("tribune_remote", "agent.server.wan"),
+        ("tribune_gossip", "agent.gossip"),
+        ("tribune_net", "agent.net"),
+        ("tribune_agent::leader", "agent.leader"),
+        ("tribune_agent", "agent"),
+        ("tribune", "agent"),
+    ];
+    let is_inside =
+        |name: &str| target.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
+    NAMES.iter().find(|(prefix, _)| is_inside(prefix)).map_or(target, |(_, name)| name)
+}
+
+fn format_time(now: &Zoned) -> String {
+    let time = now.strftime("%Y-%m-%dT%H:%M:%S%.3f");
+    if now.offset().is_zero() { format!("{time}Z") } else { format!("{time}{}", now.strftime("%z")) }
+}
+
+/// What a client sent must not be able to forge a log line.
+fn escape_control(text: &str) -> String {
+    if text.contains(char::is_control) { text.escape_debug().to_string() } else { text.to_owned() }
+}
+
+fn quoted_if_needed(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control() || "=\"".contains(c));
+    if is_plain { text.to_owned() } else { format!("{text:?}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words() -> LogRecord {
+        LogRecord {
+            message: "member\njoined".to_owned(),
+            fields: vec![("node", "a b".into()), ("dc", "dc1".into()), ("count", 3.into())],
+        }
+    }
+
+    fn noon() -> Zoned {
+        "2021-03-01T12:00:00.123+00:00[UTC]".parse().unwrap()
+    }
+
+    #[test]
+    fn text_lines_have_the_form_of_hclog() {
+        assert_eq!(
+            words().format_line(LogFormat::Text, &noon(), Level::INFO, "tribune_dns::handler"),
+            "2021-03-01T12:00:00.123Z [INFO]  agent.dns: member\\njoined: node=\"a b\" dc=dc1 count=3\n"
+        );
+        let abroad: Zoned = "2021-03-01T12:00:00.123+02:00[+02:00]".parse().unwrap();
+        assert!(
+            words().format_text(&abroad, Level::ERROR, "x").starts_with("2021-03-01T12:00:00.123+0200 [ERROR] x: ")
+        );
+    }
+
+    #[test]
+    fn json_lines_have_the_keys_of_hclog() {
+        let line = words().format_line(LogFormat::Json, &noon(), Level::WARN, "tribune_agent::leader");
+        let object: Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(object["@level"], "warn");
+        assert_eq!(object["@module"], "agent.leader");
+        assert_eq!(object["@message"], "member\njoined");
+        assert_eq!(object["count"], 3);
+        assert_eq!(object["@timestamp"], "2021-03-01T12:00:00.123000+00:00");
+    }
+}

@@ -1,0 +1,235 @@
+//! Members of the gossip pools: the tags that describe them, and their conversion for the catalog, Raft and the API.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use smol_str::SmolStr;
+use tribune_api::agent::MemberBody as Listed;
+use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration};
+use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap};
+use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
+use tribune_net::PeerRole;
+use tribune_raft::ServerInfo;
+
+use crate::coordinate_updater::PeerRoundTrip;
+use crate::settings::{BootstrapMode, NodeRole, Settings};
+use crate::version;
+
+/// The value of the tag `role` for servers and client agents.
+const SERVER_ROLE: &str = "consul";
+const CLIENT_ROLE: &str = "node";
+
+/// The tag that says where other datacenters reach a server.
+const WAN_ADDRESS_TAG: &str = "wan_address";
+
+/// The tag of a server that cannot vote because it is recovering its Raft log. The value says what it waits for.
+pub const RECOVERY_TAG: &str = "raft_recovery";
+/// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
+pub const AWAITS_LOG: &str = "log";
+/// The value of [`RECOVERY_TAG`] while the server waits for the other voters to confirm that the log is current.
+pub(crate) const AWAITS_VOTERS: &str = "voters";
+
+/// The tag that says when a member's certificate ends, in seconds since 1970.
+pub const CERTIFICATE_END_TAG: &str = "tls_ends";
+
+/// The tag that says whether a member has access control: `1` or `0`.
+pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
+
+/// The tags that say which Tribune a member runs, and which commands it understands.
+const RELEASE: &str = "tribune";
+const FEATURE_LEVEL: &str = "feature_level";
+
+/// The tags that decide whether and where a member is called as a server, and what part it has in Raft.
+pub(crate) const ROLE_TAGS: &[&str] = &["role", "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
+
+/// The addresses at which others reach this node, with the ports that the system chose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AdvertisedAddresses {
+    /// Calls of the datacenter's other nodes; `None` on client agents.
+    pub(crate) rpc: Option<SocketAddr>,
+    /// Gossip in the datacenter.
+    pub(crate) lan: SocketAddr,
+    /// Calls of other datacenters.
+    pub(crate) wan: Option<SocketAddr>,
+}
+
+pub(crate) fn own_node_record(settings: &Settings, id: &str) -> Node {
+    let mut meta = settings.identity.meta.clone();
+    // Clients filter by it; the whole datacenter is one segment.
+    meta.insert(AGENT_META_KEY.to_owned(), String::new());
+    Node {
+        name: settings.identity.name.clone(),
+        id: id.into(),
+        address: settings.network.advertise.to_string().into(),
+        tagged_addresses: to_small_map(&settings.network.tagged_addresses),
+        meta: to_small_map(&meta),
+    }
+}
+
+/// The tags of this node in the pools.
+pub(crate) fn gossip_tags(
+    settings: &Settings,
+    id: &str,
+    advertised: &AdvertisedAddresses,
+    uses_tls: bool,
+) -> BTreeMap<String, String> {
+    let mut tags = BTreeMap::new();
+    let mut put = |key: &str, value: String| {
+        tags.insert(key.to_owned(), value);
+    };
+    put(ACCESS_CONTROL_TAG, u8::from(settings.acl.enabled).to_string());
+    put("build", version::CONSUL.to_owned());
+    put(RELEASE, version::TRIBUNE.to_owned());
+    put("dc", settings.datacenter.to_string());
+    put("id", id.to_owned());
+    put("segment", String::new());
+    put("vsn", "2".to_owned());
+    put("vsn_max", "3".to_owned());
+    put("vsn_min", "2".to_owned());
+    let NodeRole::Server { bootstrap: founding, votes } = settings.cluster.role else {
+        put("role", CLIENT_ROLE.to_owned());
+        return tags;
+    };
+    put("role", SERVER_ROLE.to_owned());
+    put("raft_vsn", "3".to_owned());
+    put(FEATURE_LEVEL, FeatureLevel::CURRENT.to_string());
+    put("port", advertised.rpc.map_or(0, |rpc| rpc.port()).to_string());
+    if let Some(wan) = advertised.wan {
+        put("wan_join_port", wan.port().to_string());
+        put(WAN_ADDRESS_TAG, wan.to_string());
+    }
+    if uses_tls {
+        put("use_tls", "1".to_owned());
+    }
+    if !votes {
+        put("read_replica", "1".to_owned());
+        put("nonvoter", "1".to_owned());
+    }
+    match founding {
+        BootstrapMode::Single if !settings.is_dev => put("bootstrap", "1".to_owned()),
+        BootstrapMode::Expect(count) => put("expect", count.to_string()),
+        BootstrapMode::Single | BootstrapMode::JoinExisting => {}
+    }
+    tags
+}
+
+/// Whether a member is a server of its datacenter.
+pub(crate) fn is_server(member: &Gossiped) -> bool {
+    member.tags.get("role").is_some_and(|role| role == SERVER_ROLE)
+}
+
+/// What the member is whose name or address is one of these, as certificates bear them; a server if any of them is one.
+pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<PeerRole> {
+    let is_named = |member: &&Gossiped| {
+        let (node, address) = (member.name.to_lowercase(), member.address.ip().to_string());
+        // The name of a node is often the first part of that of its host.
+        let bears = |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
+        member.status != MemberStatus::Left && names.iter().any(bears)
+    };
+    let role = |member: &Gossiped| if is_server(member) { PeerRole::Server } else { PeerRole::Client };
+    members.iter().filter(is_named).map(role).min()
+}
+
+/// Whether a server is to have a vote.
+pub(crate) fn is_voter(member: &Gossiped) -> bool {
+    !member.tags.contains_key("read_replica")
+}
+
+/// Which version a member runs; builds that do not say so yet name the Consul they stand for.
+pub(crate) fn release(member: &Gossiped) -> &str {
+    member.tags.get(RELEASE).or_else(|| member.tags.get("build")).map_or("", String::as_str)
+}
+
+/// Which commands a server understands.
+pub(crate) fn feature_level(member: &Gossiped) -> FeatureLevel {
+    FeatureLevel::announced(member.tags.get(FEATURE_LEVEL).map(String::as_str))
+}
+
+/// The address at which a server takes calls of other nodes.
+pub(crate) fn rpc_address(member: &Gossiped) -> Option<SocketAddr> {
+    let port: u16 = member.tags.get("port")?.parse().ok()?;
+    (port != 0).then(|| SocketAddr::new(member.address.ip(), port))
+}
+
+/// Where other datacenters reach a server, if it takes their calls.
+pub(crate) fn wan_address(member: &Gossiped) -> Option<SocketAddr> {
+    member.tags.get(WAN_ADDRESS_TAG)?.parse().ok()
+}
+
+/// The round trips that were measured to living members.
+pub(crate) fn measured_round_trips(pool: &GossipPool) -> Vec<PeerRoundTrip> {
+    let members = pool.members();
+    let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+    alive.filter_map(|member| Some((member.name.clone(), member.round_trip?))).collect()
+}
+
+/// A server as Raft knows it.
+pub(crate) fn server_info(member: &Gossiped) -> Option<ServerInfo> {
+    let name = NodeName::new(member.name.as_str()).ok()?;
+    Some(ServerInfo { id: member.id.clone(), name, address: rpc_address(member)? })
+}
+
+/// A member as the leader reconciles it with the catalog.
+pub(crate) fn catalog_member(member: &Gossiped, own: &Node) -> Result<Member, InvalidName> {
+    let node = if member.id == own.id.as_str() { own.clone() } else { node_record(member)? };
+    Ok(Member {
+        node,
+        liveness: member_liveness(member.status, true),
+        server: is_server(member).then(|| server_registration(member)),
+    })
+}
+
+/// Whether a member counts as failed.
+pub(crate) fn member_liveness(status: MemberStatus, is_confirmed: bool) -> Liveness {
+    match status {
+        MemberStatus::Alive | MemberStatus::Leaving => Liveness::Alive,
+        MemberStatus::Failed if is_confirmed => Liveness::Failed,
+        MemberStatus::Failed => Liveness::Unconfirmed,
+        MemberStatus::Left => Liveness::Left,
+    }
+}
+
+/// The record of another node as far as its tags tell; the rest it registers itself.
+fn node_record(member: &Gossiped) -> Result<Node, InvalidName> {
+    Ok(Node {
+        id: member.id.as_str().into(),
+        ..Node::new(NodeName::new(member.name.as_str())?, member.address.ip().to_string())
+    })
+}
+
+fn server_registration(member: &Gossiped) -> ServerRegistration {
+    let version = member.tags.get("build").map_or(version::CONSUL, String::as_str);
+    let replica = if is_voter(member) { "false" } else { "true" };
+    let meta = [
+        ("non_voter", replica),
+        ("raft_version", "3"),
+        ("serf_protocol_current", "2"),
+        ("serf_protocol_max", "5"),
+        ("serf_protocol_min", "1"),
+        ("version", version),
+    ];
+    let meta = meta.iter().map(|(key, value)| (SmolStr::new(key), SmolStr::new(value))).collect();
+    let port = rpc_address(member).map_or(0, |address| address.port());
+    ServerRegistration { port, meta }
+}
+
+/// A member as the API lists it.
+pub(crate) fn api_member(member: &Gossiped) -> Listed {
+    Listed {
+        name: member.name.clone(),
+        addr: member.address.ip().to_string(),
+        port: member.address.port(),
+        tags: BTreeMap::clone(&member.tags),
+        status: member.status as u8,
+        protocol_min: 1,
+        protocol_max: 5,
+        protocol_cur: 2,
+        delegate_min: 2,
+        delegate_max: 5,
+        delegate_cur: 4,
+    }
+}
+
+fn to_small_map(map: &BTreeMap<String, String>) -> SmallMap {
+    map.iter().map(|(key, value)| (SmolStr::new(key), SmolStr::new(value))).collect()
+}

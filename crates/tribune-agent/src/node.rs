@@ -1,0 +1,402 @@
+//! A running node, and what its HTTP API needs of the process: its state, its configuration, joining and leaving.
+
+mod access_control;
+mod agent_authorizer;
+mod agent_ca_store;
+mod agent_certificate;
+mod agent_self;
+mod certificate_issuer;
+mod client_agent;
+mod cluster_affinity;
+mod connection_limits;
+mod cross_site;
+mod events;
+mod federation;
+mod gossip_pools;
+mod http_frontend;
+mod keyring_servers;
+mod machine;
+mod operator;
+mod raft_transport;
+mod recursors;
+mod reload;
+mod request_token;
+mod reverse_tunnels;
+mod role;
+mod rpc_server;
+mod secured_dns;
+mod security;
+mod server_addresses;
+mod server_agent;
+mod sockets;
+mod start;
+mod token_authority;
+mod unix_socket;
+mod verified_servers;
+mod wan_service;
+mod web_interface;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+use arc_swap::ArcSwap;
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::Level;
+use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
+use tribune_core::Authorizer;
+use tribune_core::acl::TokenSecret;
+use tribune_dns::LiveDnsConfig;
+use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_http::{
+    AgentApiConfig, AgentOperations, DatacenterApiConfig, ForwardedRequestMetrics, HttpService, OperationError,
+    ReceivedEvents, ServerOperations as _,
+};
+use tribune_local::LocalAgent;
+use tribune_remote::DcLayer;
+
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::config::ConfigSources;
+use crate::joining;
+use crate::leader::record_replication_gauges;
+use crate::logging::{LogFormat, LogHandle};
+use crate::membership::AdvertisedAddresses;
+use crate::settings::Settings;
+use crate::watch::ConfiguredWatches;
+use crate::{membership, telemetry, version};
+
+pub(crate) use certificate_issuer::CertificateIssuer;
+pub(crate) use connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
+pub(crate) use federation::Federation;
+pub(crate) use gossip_pools::start_lan_pool;
+pub(crate) use http_frontend::HttpFrontend;
+pub(crate) use role::RunningRole;
+pub(crate) use secured_dns::{serve_dns_over_https, serve_dns_over_tls};
+pub(crate) use security::NodeSecurity;
+pub(crate) use sockets::{BoundSockets, ServedAddresses, bind_all};
+pub(crate) use start::StartContext;
+pub(crate) use token_authority::TokenAuthorities;
+pub(crate) use unix_socket::UnixSocketFile;
+
+use agent_authorizer::AgentAuthorizer;
+use cross_site::CrossSiteGuard;
+use http_frontend::{Backend, HttpAccessRules};
+use operator::host_error;
+use web_interface::WebInterface;
+
+/// The running parts of a node that its API and its tasks use.
+pub(crate) struct RunningParts {
+    pub(crate) role: RunningRole,
+    /// The members of its datacenter.
+    pub(crate) lan_pool: GossipPool,
+    pub(crate) advertised: AdvertisedAddresses,
+    pub(crate) served: ServedAddresses,
+    pub(crate) local_agent: LocalAgent,
+    pub(crate) log: LogHandle,
+    pub(crate) dns_config: LiveDnsConfig,
+    pub(crate) frontend: HttpFrontend,
+    pub(crate) watches: ConfiguredWatches,
+    pub(crate) security: NodeSecurity,
+    /// Who may do what.
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// What its own tokens are worth.
+    pub(crate) authorities: Arc<TokenAuthorities>,
+    /// The tokens that this agent uses itself.
+    pub(crate) tokens: Arc<AgentTokenStore>,
+    /// Where the configuration is read from; `None` when there is nothing to read again.
+    pub(crate) sources: Option<ConfigSources>,
+}
+
+/// In the tags of members as this node lists them: why it has no connection to them.
+pub const REFUSED_TAG: &str = "refused";
+
+/// In the tags of a server that is in no federation, when those of all datacenters are listed.
+pub const ALONE_TAG: &str = "alone";
+
+/// The error of a server that cannot join other datacenters.
+const NO_FEDERATION: &str = "this server takes no part in a federation: it needs a certificate. Make a CA once (`tribune tls ca \
+                      create`), a certificate per server (`tribune tls cert create -server -dc=<datacenter>`), set \
+                      ca_file, cert_file and key_file, and start it again";
+
+/// A running node, shared by its API and its tasks.
+pub(crate) struct RunningNode {
+    weak_self: Weak<RunningNode>,
+    pub(crate) settings: ArcSwap<Settings>,
+    pub(crate) record: tribune_core::Node,
+    pub(crate) parts: RunningParts,
+    /// Lets one reload run at a time.
+    pub(crate) reload_permit: Semaphore,
+    /// Notified after a reload: other recursors may be named.
+    dns_changed: Notify,
+    /// Cancelled when somebody asks the node to leave.
+    pub(crate) leave_requested: CancellationToken,
+    /// Set when this node has stopped and saved its data: whether it left its datacenter first.
+    pub(crate) has_left: watch::Sender<Option<bool>>,
+    /// User events that have arrived and concern this node.
+    received_events: ReceivedEvents,
+    /// Ids of the pool's events that were already checked, whether they concern this node or not.
+    seen_event_ids: Mutex<BTreeSet<String>>,
+    /// Logins to the web interface, which is rebuilt on every reload.
+    ui_sessions: tribune_ui::LoginSessions,
+}
+
+impl RunningNode {
+    pub(crate) fn new(settings: Settings, record: tribune_core::Node, parts: RunningParts) -> Arc<Self> {
+        Arc::new_cyclic(|me| Self {
+            weak_self: me.clone(),
+            settings: ArcSwap::from_pointee(settings),
+            record,
+            parts,
+            reload_permit: Semaphore::new(1),
+            dns_changed: Notify::new(),
+            leave_requested: CancellationToken::new(),
+            has_left: watch::Sender::new(None),
+            received_events: ReceivedEvents::default(),
+            seen_event_ids: Mutex::default(),
+            ui_sessions: tribune_ui::LoginSessions::default(),
+        })
+    }
+
+    /// This node as the API lists it.
+    fn api_member(&self) -> MemberBody {
+        let members = self.parts.lan_pool.members();
+        let own = members.iter().find(|member| member.id == self.record.id.as_str());
+        own.map(membership::api_member).unwrap_or_default()
+    }
+
+    /// The members of a federation of which this node is no part: itself, if it is a server.
+    fn members_without_federation(&self) -> Vec<MemberBody> {
+        let RunningRole::Server(..) = &self.parts.role else { return Vec::new() };
+        let (mut own, settings) = (self.api_member(), self.settings.load());
+        own.name = format!("{}.{}", own.name, settings.datacenter);
+        own.port = settings.network.wan.map_or(0, |wan| wan.port());
+        own.tags.insert(ALONE_TAG.to_owned(), "1".to_owned());
+        vec![own]
+    }
+
+    /// Why Raft has stopped on this server, if it has.
+    pub(crate) fn consensus_failure(&self) -> Option<String> {
+        match &self.parts.role {
+            RunningRole::Server(server, _) => server.replica.cluster().stopped,
+            RunningRole::Client(_) => None,
+        }
+    }
+
+    /// The port to join at addresses that name none: this node's own, for all nodes of a set-up use the same.
+    pub(crate) fn gossip_port(&self, wan: bool) -> u16 {
+        let advertised = &self.parts.advertised;
+        advertised.wan.filter(|_| wan).unwrap_or(advertised.lan).port()
+    }
+
+    /// The pool of this datacenter, or that of all servers.
+    fn gossip_pool(&self, wan: bool) -> Result<&GossipPool, OperationError> {
+        match &self.parts.role {
+            _ if !wan => Ok(&self.parts.lan_pool),
+            RunningRole::Server(_, Some(federation)) => Ok(&federation.pool),
+            RunningRole::Server(_, None) => Err(host_error(NO_FEDERATION)),
+            RunningRole::Client(_) => Err(host_error("agent: Must be a server to join WAN cluster")),
+        }
+    }
+
+    /// Builds the HTTP service from the settings, and has the front end use it from now on.
+    pub(crate) fn update_frontend(&self) {
+        let Some(me) = self.weak_self.upgrade() else { return };
+        let settings = self.settings.load();
+        let seed = rand::random();
+        let primary_datacenter = settings.primary_datacenter.clone();
+        let acl_resolved_by = settings.identity.name.to_string();
+        let config = DatacenterApiConfig { seed, primary_datacenter, acl_resolved_by, ..settings.api.clone() };
+        let node = AgentApiConfig { name: settings.identity.name.clone(), waits: config.waits, seed };
+        let authorizer = &self.parts.authorizer;
+        let (tokens, name) = (self.parts.tokens.clone(), &settings.identity.name);
+        let renewal = self.parts.security.certificate_renewal(&settings, &self.parts.lan_pool, tokens.clone());
+        let agent_authorizer: Arc<dyn Authorizer> =
+            Arc::new(AgentAuthorizer::new(authorizer.clone(), tokens, name).with_renewal(renewal));
+        let local_agent = self.parts.local_agent.clone();
+        let router = tribune_http::agent_router(local_agent, me.clone(), agent_authorizer.clone(), node)
+            .merge(tribune_http::event_router(me.clone()));
+        let http_service = |routes| {
+            let service = HttpService::new(routes, Arc::new(settings.origin()), settings.http.response_headers.clone());
+            Arc::new(service.with_access_control(authorizer.clone(), agent_authorizer.clone()))
+        };
+        let backend = match &self.parts.role {
+            RunningRole::Server(server, federation) => {
+                let of_datacenter =
+                    tribune_http::datacenter_router(server.replica.clone(), me, authorizer.clone(), config);
+                let remotes = federation.as_ref().map(|it| (it.forwarder.clone(), it.summaries.clone()));
+                let (forwarder, summaries) = remotes.unzip();
+                let layer = DcLayer::new(settings.datacenter.clone(), forwarder, summaries, authorizer.clone());
+                Backend::Server(layer, http_service(router.merge(of_datacenter)))
+            }
+            RunningRole::Client(uplink) => {
+                Backend::Client(uplink.clone(), http_service(router), ForwardedRequestMetrics::default())
+            }
+        };
+        let rules = HttpAccessRules {
+            blocked_prefixes: settings.http.block_endpoints.clone(),
+            write_networks: settings.http.allow_write_from.clone(),
+            cross_site_guard: CrossSiteGuard::new(&settings),
+        };
+        let (api, sessions) = (self.parts.frontend.clone().into_page_api(), self.ui_sessions.clone());
+        let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
+        self.parts.frontend.set_backend(rules, backend, ui);
+    }
+
+    /// Updates the gauges, which are read from the state rather than counted.
+    pub(crate) fn record_gauges(&self) {
+        let members = self.parts.lan_pool.members();
+        let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+        let (servers, clients): (Vec<_>, Vec<_>) = alive.partition(|member| membership::is_server(member));
+        metrics::gauge!("members.servers").set(servers.len() as f64);
+        metrics::gauge!("members.clients").set(clients.len() as f64);
+        if let Some(ends) = self.parts.security.certificate_expiry() {
+            let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
+            metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
+        }
+        let RunningRole::Server(server, federation) = &self.parts.role else { return };
+        for link in federation.as_deref().into_iter().flat_map(Federation::datacenter_links) {
+            let labels = [("datacenter", link.datacenter.to_string())];
+            metrics::gauge!("tribune.wan.gateways", &labels).set(link.gateways as f64);
+            metrics::gauge!("tribune.wan.gateways_up", &labels).set(link.gateways_up as f64);
+            let seconds = |time: Option<std::time::Duration>| time.map_or(f64::NAN, |time| time.as_secs_f64());
+            metrics::gauge!("tribune.wan.round_trip_seconds", &labels).set(seconds(link.round_trip));
+            let silent = link.last_answer.map(|last| last.elapsed());
+            metrics::gauge!("tribune.wan.silent_seconds", &labels).set(seconds(silent));
+        }
+        if let Some(status) = self.acl_replication().filter(|status| status.is_running) {
+            record_replication_gauges(&status);
+        }
+        let state = server.replica.state();
+        let everything = tribune_core::Authority::unrestricted();
+        let view = state.view(&everything);
+        metrics::gauge!("state.nodes").set(view.nodes().count() as f64);
+        metrics::gauge!("state.services").set(view.services().count() as f64);
+        let instances: usize = view.services().map(|service| service.instance_count()).sum();
+        metrics::gauge!("state.service_instances").set(instances as f64);
+        let cluster = server.replica.cluster();
+        metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);
+        metrics::gauge!("raft.applied_index").set(cluster.applied.0 as f64);
+        // Gauges that nobody writes for a while are shown no more.
+        metrics::gauge!("rpc.queries_blocking").increment(0.0);
+        if cluster.is_leader {
+            let timed = view.sessions().filter(|session| session.value.ttl.is_some()).count();
+            metrics::gauge!("session_ttl.active").set(timed as f64);
+        }
+        // Only the leader knows the health of the servers.
+        let (healthy, tolerance) = match server.health_report.load_full() {
+            Some(report) => (f64::from(u8::from(report.healthy)), report.failure_tolerance as f64),
+            None => (f64::NAN, f64::NAN),
+        };
+        metrics::gauge!("autopilot.healthy").set(healthy);
+        metrics::gauge!("autopilot.failure_tolerance").set(tolerance);
+    }
+}
+
+#[async_trait]
+impl AgentOperations for RunningNode {
+    fn agent_self(&self) -> AgentSelf {
+        agent_self::describe_agent(self)
+    }
+
+    fn list_members(&self, wan: bool) -> Vec<MemberBody> {
+        let Ok(pool) = self.gossip_pool(wan) else { return self.members_without_federation() };
+        let refusals = self.parts.security.refusals.current();
+        let to_api = |member| {
+            let mut shown = membership::api_member(member);
+            let addresses = [Some(member.address), membership::rpc_address(member)];
+            let refusal = addresses.iter().flatten().find_map(|address| refusals.get(address));
+            shown.tags.extend(refusal.map(|why| (REFUSED_TAG.to_owned(), why.clone())));
+            shown
+        };
+        pool.members().iter().map(to_api).collect()
+    }
+
+    fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
+        let RunningRole::Server(server, _) = &self.parts.role else { return None };
+        server.agent_ca.as_ref().map(|store| store.active())
+    }
+
+    fn version(&self) -> AgentVersion {
+        AgentVersion {
+            sha: version::REVISION.to_owned(),
+            human_version: version::CONSUL.to_owned(),
+            tribune: version::TRIBUNE.to_owned(),
+            ..AgentVersion::default()
+        }
+    }
+
+    fn machine_info(&self) -> BTreeMap<String, Value> {
+        machine::describe_machine(&self.settings.load())
+    }
+
+    fn metrics(&self) -> AgentMetrics {
+        telemetry::render_json(telemetry::metrics(), &self.settings.load().telemetry)
+    }
+
+    fn prometheus_metrics(&self) -> Option<String> {
+        telemetry::render_prometheus(telemetry::metrics(), &self.settings.load().telemetry)
+    }
+
+    fn stream_logs(&self, level: Level, json: bool) -> mpsc::Receiver<Bytes> {
+        let form = if json { LogFormat::Json } else { LogFormat::Text };
+        self.parts.log.monitor(level, form).unwrap_or_else(|error| {
+            let (only, receiver) = mpsc::channel(1);
+            // The channel is new and has room for this one line.
+            let _ = only.try_send(format!("{error}\n").into());
+            receiver
+        })
+    }
+
+    async fn reload_config(&self) -> Result<(), OperationError> {
+        RunningNode::reload(self).await.map_err(host_error)
+    }
+
+    fn default_token(&self) -> Option<TokenSecret> {
+        self.parts.tokens.load().get(AgentTokenPurpose::Default).cloned()
+    }
+
+    async fn set_token(&self, name: &str, secret: Option<TokenSecret>) -> Result<(), OperationError> {
+        let unknown = || OperationError::NotFound(format!("Token {name:?} is unknown"));
+        let (kind, tokens) = (AgentTokenPurpose::parse(name).ok_or_else(unknown)?, self.parts.tokens.clone());
+        let setting = tokio::task::spawn_blocking(move || tokens.set(kind, secret));
+        setting.await.map_err(host_error)?.map_err(host_error)
+    }
+
+    async fn join_pool(&self, address: &str, wan: bool) -> Result<(), OperationError> {
+        let pool = self.gossip_pool(wan)?;
+        let addresses = joining::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
+        let outcome = pool.join(&addresses).await;
+        if outcome.joined + outcome.own > 0 {
+            return Ok(());
+        }
+        let reasons = outcome.failures.iter().map(|(address, why)| format!("Failed to join {address}: {why}"));
+        Err(host_error(reasons.collect::<Vec<_>>().join("; ")))
+    }
+
+    async fn leave_pool(&self) -> Result<(), OperationError> {
+        let mut left = self.has_left.subscribe();
+        self.leave_requested.cancel();
+        // Whoever asked may take the machine away as soon as this is answered. The node's end has a limit.
+        match left.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(true)) => Ok(()),
+            _ => Err(host_error("the agent ended before it had left its datacenter")),
+        }
+    }
+
+    async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), OperationError> {
+        if node.eq_ignore_ascii_case(self.record.name.as_str()) {
+            // It is alive, and whoever is alive stays.
+            return Ok(());
+        }
+        let forced = self.gossip_pool(wan)?.force_leave(node, prune).await;
+        match forced {
+            true => Ok(()),
+            false => Err(host_error(format!("agent: No node found with name '{node}'"))),
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! What follows access control while a node runs: DNS answers on the authority of its token, registrations are written
+//! with the tokens in force, and servers say when they disagree on whether there is access control at all.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, interval_at, sleep};
+use tracing::{info, warn};
+use tribune_core::acl::{Access, DefaultPolicy, Resource, Rule};
+use tribune_core::{Authority, AuthorizeError, Catalog, Index, TokenSource, Topic};
+use tribune_remote::DownPolicy;
+
+use super::{RunningNode, RunningRole};
+use crate::agent_tokens::AgentTokenPurpose;
+use crate::membership::{self, ACCESS_CONTROL_TAG};
+
+/// How soon a token is looked at again that is unknown, or that no server could be asked about.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a round takes at least.
+const ROUND_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long one wait for a change of the ACLs lasts.
+const ACL_WAIT: Duration = Duration::from_secs(10);
+
+/// How often DNS judges anew what it has prepared: what it may see by the default policy alone is counted for an hour only
+/// (`tribune acl status`).
+const DNS_RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Whether no rule lets somebody see any node or service, where one is needed.
+fn sees_nothing(authority: &Authority) -> bool {
+    let Authority::Token(token) = authority else { return false };
+    let is_seen =
+        |rule: Rule| matches!(rule.resource, Resource::Node | Resource::Service) && rule.level.includes(Access::Read);
+    token.rights.default_policy() == DefaultPolicy::Deny && !token.rights.rules().any(is_seen)
+}
+
+impl RunningNode {
+    /// Has DNS answer on the authority of its token, whatever becomes of either.
+    pub(crate) async fn follow_dns_authority(&self) {
+        let mut tokens_changed = self.parts.tokens.subscribe();
+        let (mut is_known, mut sees_something) = (true, true);
+        let mut renewals = interval_at(Instant::now() + DNS_RENEWAL_INTERVAL, DNS_RENEWAL_INTERVAL);
+        loop {
+            tokens_changed.mark_unchanged();
+            let secret = self.parts.tokens.load().for_use(AgentTokenPurpose::Dns);
+            let resolved = self.parts.authorizer.authorize(&secret).await;
+            let usable = resolved.as_ref().ok().filter(|authority| !self.is_denied_by_down_policy(authority));
+            if let Some(authority) = usable {
+                let is_blind = sees_nothing(authority);
+                if is_blind && sees_something {
+                    warn!(
+                        "DNS may see no node and no service, and finds nothing: give this agent a token for it with tribune \
+                         acl setup, or set acl.tokens.dns"
+                    );
+                }
+                sees_something = !is_blind;
+            }
+            if is_known && resolved == Err(AuthorizeError::UnknownToken) {
+                warn!("the DNS token was not found, so catalog lookups fail: set acl.tokens.dns");
+            }
+            is_known = resolved != Err(AuthorizeError::UnknownToken);
+            match (&resolved, &self.parts.role) {
+                // What was known stays in force.
+                (Err(AuthorizeError::Call(_)), _) => {}
+                (_, RunningRole::Server(..)) => self.parts.dns_config.authorize(usable),
+                // The servers filter the slices by the token.
+                (_, RunningRole::Client(_)) => {
+                    self.parts.dns_config.authorize(usable.map(|_| Authority::Bearer(secret)).as_ref());
+                }
+            }
+            let changed = async {
+                match usable {
+                    Some(authority) => self.parts.authorizer.wait_for_change(authority).await,
+                    None => sleep(RETRY_PAUSE).await,
+                }
+            };
+            tokio::select! {
+                () = changed => {}
+                _ = renewals.tick() => self.parts.dns_config.renew(),
+                changed = tokens_changed.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Whether no server responds and `acl.down_policy` forbids answering from the cache.
+    fn is_denied_by_down_policy(&self, authority: &Authority) -> bool {
+        authority.source() == Some(&TokenSource::Configuration)
+            && self.settings.load().acl.down_policy == DownPolicy::Deny
+    }
+
+    fn acl_index(&self) -> Index {
+        match &self.parts.role {
+            RunningRole::Server(server, _) => server.replica.state().index_of(&Topic::Acl),
+            RunningRole::Client(_) => Index(0),
+        }
+    }
+
+    /// Waits until a token may be worth something else than it was.
+    fn until_acl_changes(&self, index: Index) -> BoxFuture<'static, ()> {
+        match &self.parts.role {
+            RunningRole::Server(server, _) => {
+                let replica = server.replica.clone();
+                Box::pin(async move {
+                    let (topic, wait) = (Topic::Acl, ACL_WAIT);
+                    let changed = Catalog::wait_for_change(&replica, &topic, index, wait, &Authority::Unrestricted);
+                    // A replica that is stopping says at once that nothing more will change.
+                    let (changed, ()) = tokio::join!(changed, sleep(ROUND_PAUSE));
+                    if changed.is_err() {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                })
+            }
+            RunningRole::Client(_) => Box::pin(sleep(self.settings.load().acl.token_ttl.max(RETRY_PAUSE))),
+        }
+    }
+
+    /// Writes the registrations of this node again when its tokens have changed, or what they are worth as far as that is
+    /// known here: some may have been refused.
+    pub(crate) async fn follow_tokens(&self) {
+        let mut tokens_changed = self.parts.tokens.subscribe();
+        loop {
+            let index = self.acl_index();
+            let worth_changed = async {
+                while self.acl_index() == index {
+                    self.until_acl_changes(index).await;
+                }
+            };
+            tokio::select! {
+                changed = tokens_changed.changed() => if changed.is_err() { return },
+                () = worth_changed => {}
+            }
+            if let Err(error) = self.parts.local_agent.sync_now().await {
+                info!(error = error.reason(), "the registrations could not be written with the new tokens yet");
+            }
+        }
+    }
+
+    /// Says which servers differ from this one in whether they have access control: what a client may do would depend
+    /// on whom it happens to ask.
+    pub(crate) async fn watch_access_control(&self) {
+        let (pool, enabled) = (&self.parts.lan_pool, self.settings.load().acl.enabled);
+        let own = u8::from(enabled).to_string();
+        let mut changes = pool.changes();
+        let mut told = BTreeSet::new();
+        loop {
+            changes.mark_unchanged();
+            let members = pool.members();
+            let others = members.iter().filter(|member| membership::is_server(member));
+            let differing = others.filter(|member| member.tags.get(ACCESS_CONTROL_TAG).is_some_and(|tag| *tag != own));
+            let differing: BTreeSet<String> = differing.map(|member| member.name.clone()).collect();
+            for server in differing.difference(&told) {
+                warn!(server, enabled, "a server differs in acl.enabled: set it to the same on all agents");
+            }
+            told = differing;
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tribune_core::TokenAuthority;
+    use tribune_core::acl::{AccessLevel, Rights, TokenSecret};
+
+    use super::*;
+
+    #[test]
+    fn who_needs_a_rule_and_has_none_sees_nothing() {
+        let check = |default, rules: &[Rule], expected| {
+            let (secret, rights) = (TokenSecret::ANONYMOUS, Arc::new(Rights::new(default, rules)));
+            let token = TokenAuthority::configured(secret, rights);
+            assert_eq!(sees_nothing(&Authority::Token(Arc::new(token))), expected, "{default:?} {rules:?}");
+        };
+        let rule = |resource, level| [Rule::prefix(resource, "", level)];
+        check(DefaultPolicy::Deny, &[], true);
+        check(DefaultPolicy::Allow, &[], false);
+        check(DefaultPolicy::Deny, &rule(Resource::Service, AccessLevel::Read), false);
+        check(DefaultPolicy::Deny, &rule(Resource::Node, AccessLevel::Deny), true);
+        check(DefaultPolicy::Deny, &rule(Resource::Key, AccessLevel::Write), true);
+        assert!(!sees_nothing(&Authority::Anonymous));
+    }
+}

@@ -1,0 +1,332 @@
+//! The front end of the HTTP API: applies the access rules of the configuration, then hands a request to the backend.
+//! Rules and backend are swapped as one when the configuration is read again.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::mem::take;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use arc_swap::ArcSwapOption;
+use axum::Router;
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::response::{IntoResponse, Redirect, Response};
+use bytes::Bytes;
+use http::{HeaderValue, Method, StatusCode};
+use ipnet::IpNet;
+use tower::Service;
+use tracing::debug;
+use tribune_api::headers;
+use tribune_api::query_parameters::routed_path;
+use tribune_client::InProcessAgent;
+use tribune_http::{ForwardedRequestMetrics, HttpService, LeaderlessResponse};
+use tribune_net::{ClientAddress, RequestBody, mark_leaderless};
+use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path};
+use tribune_ui::ReaderAddress;
+
+use super::cross_site::CrossSiteGuard;
+use super::request_token::{move_token_to_header, restore_in_redirect};
+use super::web_interface::WebInterface;
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+
+/// Endpoints of the agent itself.
+const AGENT_PREFIX: &str = "/v1/agent/";
+
+/// User events, which every agent sends and receives by itself in its own datacenter.
+const EVENT_PREFIX: &str = "/v1/event/";
+
+/// Only servers know the CA roots, so a client agent forwards the first path to the second.
+const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca/roots"];
+
+const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
+const ACCESS_RESTRICTED: &str = "Access is restricted";
+const NOT_FOR_NODES: &str = "an agent's own endpoints are not answered for other nodes: ask its HTTP port";
+const AGENT_STARTING: &str = "the agent is starting; ask again";
+
+/// Which requests are refused.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HttpAccessRules {
+    /// Path prefixes that are refused (`http_config.block_endpoints`).
+    pub(crate) blocked_prefixes: Vec<String>,
+    /// Networks from which writes are accepted; empty means all
+    /// (`http_config.allow_write_http_from`).
+    pub(crate) write_networks: Vec<IpNet>,
+    /// Keeps out web pages that are open on this host.
+    pub(crate) cross_site_guard: CrossSiteGuard,
+}
+
+/// The front end of one listener. Clones share rules and backend.
+#[derive(Clone)]
+pub(crate) struct HttpFrontend {
+    active: Arc<ArcSwapOption<ActiveBackend>>,
+    /// One of them is for requests that come without.
+    tokens: Arc<AgentTokenStore>,
+    listener: ListenerKind,
+}
+
+/// Which kind of listener a request came through.
+#[derive(Debug, Clone, Copy)]
+enum ListenerKind {
+    /// Clients, to whom the rules apply.
+    Http,
+    /// Clients over TLS, where no page can use a name of its own for this host.
+    Https,
+    /// Programs of this host that may open a file; web pages cannot.
+    UnixSocket,
+    /// Other nodes; an agent's own endpoints are not for them.
+    Nodes,
+}
+
+/// The rules, and what answers the requests that they let through.
+struct ActiveBackend {
+    rules: HttpAccessRules,
+    backend: Backend,
+    ui: Option<WebInterface>,
+}
+
+/// What answers the requests to a node.
+pub(crate) enum Backend {
+    /// A server knows its datacenter, and forwards requests for others.
+    Server(DcLayer, Arc<HttpService>),
+    /// A client agent knows itself, and has servers answer everything else.
+    Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
+}
+
+impl HttpFrontend {
+    /// One that refuses every request until [`HttpFrontend::set_backend`].
+    pub(crate) fn new(tokens: Arc<AgentTokenStore>) -> Self {
+        Self { active: Arc::new(ArcSwapOption::empty()), tokens, listener: ListenerKind::Http }
+    }
+
+    /// The same front end for clients that come over TLS.
+    pub(crate) fn over_tls(self) -> Self {
+        Self { listener: ListenerKind::Https, ..self }
+    }
+
+    /// The same front end for clients that come through a Unix socket.
+    pub(crate) fn over_unix_socket(self) -> Self {
+        Self { listener: ListenerKind::UnixSocket, ..self }
+    }
+
+    /// The same front end for other nodes.
+    pub(crate) fn for_nodes(self) -> Self {
+        Self { listener: ListenerKind::Nodes, ..self }
+    }
+
+    /// The service for a listener of connections.
+    pub(crate) fn into_service(
+        self,
+    ) -> impl Service<Request<RequestBody>, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
+        let frontend = Arc::new(self);
+        tower::service_fn(move |request: Request<RequestBody>| {
+            let frontend = Arc::clone(&frontend);
+            // A body that there is costs an allocation.
+            let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
+            async move { Ok(frontend.answer(&mut request).await) }
+        })
+    }
+
+    /// The same for what runs in this process.
+    pub(crate) fn into_agent(self) -> InProcessAgent {
+        InProcessAgent::new(move |request| Box::pin(self.clone().answer_in_process(request)))
+    }
+
+    /// The API for pages, which ask as their readers would.
+    pub(crate) fn into_page_api(self) -> tribune_ui::Api {
+        tribune_ui::Api::new(move |mut request| {
+            if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
+                request.extensions_mut().insert(ClientAddress(address));
+            }
+            Box::pin(self.clone().answer_in_process(request))
+        })
+    }
+
+    /// The answer to a request from this process, with its whole body.
+    pub(crate) async fn answer_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
+        let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
+        match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
+            Ok(body) => Response::from_parts(head, body),
+            Err(error) => {
+                let mut response = Response::new(Bytes::from(error.to_string()));
+                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+                response
+            }
+        }
+    }
+
+    /// The same as a fallback of other routes.
+    pub(crate) fn into_router(self) -> Router {
+        Router::new().fallback(async move |mut request| self.answer(&mut request).await)
+    }
+
+    fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
+        let path = request.uri().path();
+        if matches!(self.listener, ListenerKind::Nodes) {
+            return routed_path(path).starts_with(AGENT_PREFIX).then_some(NOT_FOR_NODES.into());
+        }
+        let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        let unproven = client.filter(|_| matches!(self.listener, ListenerKind::Http));
+        let foreign = rules.cross_site_guard.refusal_reason(request, unproven).map(Cow::Owned);
+        foreign.or_else(|| rules.refusal_reason(request.method(), path, client).map(Cow::Borrowed))
+    }
+
+    /// Answers by these routes, under these rules, from now on.
+    pub(crate) fn set_backend(&self, rules: HttpAccessRules, backend: Backend, ui: Option<WebInterface>) {
+        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui })));
+    }
+
+    /// The request is lent down to whoever takes it: each future that was given it would keep room for it twice, for as long
+    /// as a blocking query waits.
+    async fn answer(&self, request: &mut Request) -> Response {
+        let Some(active) = self.active.load_full() else {
+            return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
+        };
+        if let Some(text) = self.refusal_reason(&active.rules, request) {
+            debug!(method = %request.method(), path = request.uri().path(), %text, "a request was refused");
+            return refusal_response(StatusCode::FORBIDDEN, text);
+        }
+        record_client_address(request);
+        if matches!(self.listener, ListenerKind::Nodes) {
+            // They show the tokens of their clients.
+            accept_origin(request);
+            let response = active.backend.answer(request).await;
+            let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
+            return if is_leaderless { mark_leaderless(response) } else { response };
+        }
+        if let Some(ui) = &active.ui {
+            let path = request.uri().path();
+            if ["/", ui.path.trim_end_matches('/')].contains(&path) {
+                return Redirect::temporary(&ui.path).into_response();
+            }
+            if path.starts_with(&ui.path) {
+                // In a box, so that all other requests are no larger for it.
+                return Box::pin(ui.answer(take(request))).await;
+            }
+        }
+        let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
+        let mut response = active.backend.answer(request).await;
+        restore_in_redirect(&mut response, parameter);
+        response
+    }
+}
+
+impl Backend {
+    async fn answer(&self, request: &mut Request) -> Response {
+        if matches!(self, Self::Client(..)) && request.uri().path() == CA_ROOTS_PATHS[0] {
+            let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+            if let Ok(uri) = format!("{}{query}", CA_ROOTS_PATHS[1]).parse() {
+                *request.uri_mut() = uri;
+            }
+        }
+        // Forwarding is boxed to keep the future of a local request small.
+        match self {
+            Self::Server(datacenters, service) if datacenters.is_remote(request) => {
+                let forward = async |request| datacenters.answer(request).await;
+                Box::pin(service.answer_by_forwarding(take(request), forward)).await
+            }
+            Self::Client(uplink, service, metrics)
+                if !is_answered_by_agent(request.uri().path()) || uplink.is_for_remote(request.uri()) =>
+            {
+                let (method, uri, begun) = (request.method().clone(), request.uri().clone(), Instant::now());
+                let forward = async |request| uplink.answer(request).await.into_response();
+                let response = Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+                metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
+                response
+            }
+            Self::Server(_, service) | Self::Client(_, service, _) => service.answer(request).await,
+        }
+    }
+}
+
+/// Puts the address of the connection into `X-Forwarded-For` where the response may depend on it, unless a proxy has
+/// named the client.
+fn record_client_address(request: &mut Request) {
+    if !headers::depends_on_client_address(request.uri().path()) {
+        return;
+    }
+    let named = request.headers().get(headers::FORWARDED_FOR);
+    if named.and_then(|value| headers::parse_forwarded_for(value.as_bytes())).is_none()
+        && let Some(ClientAddress(address)) = request.extensions().get()
+        && let Ok(value) = HeaderValue::from_str(&address.to_canonical().to_string())
+    {
+        request.headers_mut().insert(headers::FORWARDED_FOR, value);
+    }
+}
+
+fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
+    let mut response = Response::new(Body::from(text));
+    *response.status_mut() = status;
+    response
+}
+
+/// Whether each agent answers this itself: about the agent, its events, and all paths outside the API.
+fn is_answered_by_agent(path: &str) -> bool {
+    let routed = routed_path(path);
+    !is_api_path(path) || routed.starts_with(AGENT_PREFIX) || routed.starts_with(EVENT_PREFIX)
+}
+
+impl HttpAccessRules {
+    fn refusal_reason(&self, method: &Method, path: &str, client: Option<IpAddr>) -> Option<&'static str> {
+        if self.blocked_prefixes.is_empty() && self.write_networks.is_empty() {
+            return None;
+        }
+        // The router reads `%61` as `a` too, so it must not bypass the rules.
+        let path = routed_path(path);
+        if self.blocked_prefixes.iter().any(|prefix| path.starts_with(prefix.as_str())) {
+            return Some(ENDPOINT_BLOCKED);
+        }
+        let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
+        if self.write_networks.is_empty() || only_reads {
+            return None;
+        }
+        let client = client.map(|client| client.to_canonical());
+        let is_allowed = client.is_some_and(|client| self.write_networks.iter().any(|net| net.contains(&client)));
+        (!is_allowed).then_some(ACCESS_RESTRICTED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(method: Method, path: &str, client: &str, expected: Option<&str>) {
+        let rules = HttpAccessRules {
+            blocked_prefixes: vec!["/v1/agent/self".to_owned()],
+            write_networks: vec!["10.0.0.0/8".parse().unwrap()],
+            ..HttpAccessRules::default()
+        };
+        assert_eq!(rules.refusal_reason(&method, path, Some(client.parse().unwrap())), expected, "{method} {path}");
+    }
+
+    #[test]
+    fn blocked_endpoints_are_refused_however_they_are_written() {
+        check(Method::GET, "/v1/agent/self", "10.0.0.1", Some(ENDPOINT_BLOCKED));
+        check(Method::GET, "/v1/%61gent/s%65lf", "10.0.0.1", Some(ENDPOINT_BLOCKED));
+        check(Method::GET, "/v1/agent/services", "10.0.0.1", None);
+    }
+
+    #[test]
+    fn an_agent_answers_for_itself_however_that_is_written() {
+        assert!(
+            is_answered_by_agent("/v1/agent/self")
+                && is_answered_by_agent("/v1/%61gent/self")
+                && is_answered_by_agent("/v1/even%74/list")
+        );
+        assert!(!is_answered_by_agent("/v1/kv/v1/agent/") && !is_answered_by_agent("/v1/%zzgent/self"));
+        assert!(
+            is_answered_by_agent("/rpc/propose") && is_answered_by_agent("/") && !is_answered_by_agent("/%761/kv/a")
+        );
+    }
+
+    #[test]
+    fn writes_are_taken_from_these_networks_only() {
+        check(Method::PUT, "/v1/agent/service/register", "10.0.0.1", None);
+        check(Method::PUT, "/v1/agent/service/register", "::ffff:10.0.0.1", None);
+        check(Method::PUT, "/v1/agent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+        check(Method::PUT, "/v1/%61gent/service/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+        check(Method::GET, "/v1/agent/services", "192.0.2.1", None);
+        check(Method::PUT, "/v1/catalog/register", "192.0.2.1", Some(ACCESS_RESTRICTED));
+    }
+}

@@ -1,0 +1,246 @@
+//! What operators can ask of this server and change: Raft, the autopilot, gossip keys, other datacenters.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::{Request, Response};
+use http_body_util::Full;
+use tokio::time::Instant;
+use tribune_api::coordinate::CoordinateEntry;
+use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
+use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
+use tribune_core::acl::AclReplicationStatus;
+use tribune_core::autopilot::AutopilotReport;
+use tribune_core::coordinate::Coordinate;
+use tribune_core::{DatacenterName, Index, Timestamp};
+use tribune_gossip::{GossipPool, KeyringError, KeyringReport};
+use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
+use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
+use tribune_remote::write_origin;
+
+use super::server_agent::ServerAgent;
+use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
+use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
+
+/// How long the leader, or another datacenter, may take to answer a forwarded call.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest answer to a forwarded call, in bytes.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// How long each server may take when all are asked: one that is down must not hold up what the others say.
+const ALL_SERVERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl RunningNode {
+    pub(super) fn require_server(&self) -> Result<&ServerAgent, OperationError> {
+        match &self.parts.role {
+            RunningRole::Server(server, _) => Ok(server),
+            RunningRole::Client(_) => Err(host_error("this is a client agent: ask a server")),
+        }
+    }
+
+    fn federation(&self) -> Option<&Federation> {
+        match &self.parts.role {
+            RunningRole::Server(_, federation) => federation.as_deref(),
+            RunningRole::Client(_) => None,
+        }
+    }
+}
+
+pub(super) fn host_error(why: impl ToString) -> OperationError {
+    OperationError::Failed(why.to_string())
+}
+
+#[async_trait]
+impl ServerOperations for RunningNode {
+    fn is_leader(&self) -> bool {
+        self.require_server().is_ok_and(|server| server.replica.cluster().is_leader)
+    }
+
+    fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
+        tribune_http::AgentOperations::agent_ca(self)
+    }
+
+    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError> {
+        let server = self.require_server()?;
+        let leader = server.replica.cluster().leader.ok_or_else(|| host_error(NO_CLUSTER_LEADER))?;
+        let request = build_request(call)?;
+        let deadline = Instant::now() + FORWARD_TIMEOUT;
+        let sent = server.rpc_client.send(&server.current_endpoint(&leader), request, deadline).await;
+        collect_response(sent.map_err(host_error)?).await
+    }
+
+    async fn ask_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
+        let Ok(server) = self.require_server() else { return Vec::new() };
+        let (members, cluster) = (self.parts.lan_pool.members(), server.replica.cluster());
+        let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
+        let answers = others.map(async |other| {
+            let name = members.iter().find(|member| member.id == other.id).map(|member| member.name.clone());
+            let deadline = Instant::now() + ALL_SERVERS_TIMEOUT;
+            let answer = async {
+                let request = build_request(call.clone())?;
+                let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
+                collect_response(sent.map_err(host_error)?).await
+            };
+            (name.unwrap_or_else(|| other.id.clone()), answer.await)
+        });
+        join_all(answers).await
+    }
+
+    async fn forward_to_datacenter(
+        &self,
+        datacenter: &DatacenterName,
+        call: ForwardedCall,
+    ) -> Result<Response<Bytes>, OperationError> {
+        let federation = self.federation().ok_or_else(|| host_error(NO_PATH_TO_DATACENTER))?;
+        let request = build_request(call)?.map(Full::new);
+        let asking = async { collect_response(federation.forwarder.answer(datacenter, request).await).await };
+        let answered = tokio::time::timeout(FORWARD_TIMEOUT, asking).await;
+        answered.map_err(|_| host_error("the other datacenter did not answer in time"))?
+    }
+
+    fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
+        match self.federation() {
+            Some(federation) => federation.forwarder.distances(),
+            None => vec![(self.settings.load().datacenter.clone(), Some(Duration::ZERO))],
+        }
+    }
+
+    fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool {
+        self.federation().is_some_and(|federation| federation.summaries.lacks(datacenter, service))
+    }
+
+    fn acl_replication(&self) -> Option<AclReplicationStatus> {
+        let settings = self.settings.load();
+        let primary = &settings.primary_datacenter;
+        if *primary == settings.datacenter || self.parts.authorizer.default_policy().is_none() {
+            return None;
+        }
+        let status = self.federation().map(|federation| federation.acl_replication.load());
+        Some(status.unwrap_or_else(|| AclReplicationStatus {
+            last_error: Some((Timestamp(0), NO_FEDERATION.to_owned())),
+            ..AclReplicationStatus::new(primary.clone())
+        }))
+    }
+
+    fn raft_membership(&self) -> RaftConfigurationBody {
+        let Ok(server) = self.require_server() else { return RaftConfigurationBody::default() };
+        let cluster = server.replica.cluster();
+        let members = self.parts.lan_pool.members();
+        let name_of = |id: &str| members.iter().find(|member| member.id == id).map(|member| member.name.clone());
+        let servers = cluster.servers.iter().map(|it| RaftServerBody {
+            id: it.server.id.clone(),
+            node: name_of(&it.server.id).unwrap_or_else(|| "(unknown)".to_owned()),
+            address: server.current_endpoint(&it.server).address.to_string(),
+            leader: cluster.leader.as_ref().is_some_and(|leader| leader.id == it.server.id),
+            protocol_version: "3".to_owned(),
+            voter: it.voter,
+            last_index: it.last_log.map(|index| index.0),
+        });
+        RaftConfigurationBody { servers: servers.collect(), index: 0 }
+    }
+
+    async fn remove_peer(&self, id: &str) -> Result<(), OperationError> {
+        self.require_server()?.replica.admin().remove_server(id).await.map_err(host_error)
+    }
+
+    async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError> {
+        self.require_server()?.replica.admin().transfer_leader(to).await.map_err(host_error)
+    }
+
+    fn autopilot_report(&self) -> Option<AutopilotReport> {
+        let report = self.require_server().ok()?.health_report.load_full()?;
+        Some(AutopilotReport::clone(&report))
+    }
+
+    async fn bootstrap_reset(&self) -> Option<Index> {
+        let data_dir = self.settings.load().data_dir.clone()?;
+        read_bootstrap_reset(&data_dir).await
+    }
+
+    async fn remove_bootstrap_reset(&self) {
+        let data_dir = self.settings.load().data_dir.clone();
+        if let Some(data_dir) = data_dir {
+            remove_bootstrap_reset(&data_dir).await;
+        }
+    }
+
+    /// The pool of all servers lies inside mutual TLS and has no keys of its own.
+    async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
+        let datacenter = self.settings.load().datacenter.to_string();
+        match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
+            // A list names those who did not answer beside what the others have.
+            (Ok(report), _) | (Err(KeyringError::Partial { report, .. }), KeyringCommand::List) => {
+                Ok(vec![pool_keys(datacenter, report)])
+            }
+            (Err(KeyringError::NotEncrypted), _) => {
+                let why = "Keyring is empty (encryption not enabled)".to_owned();
+                let messages = BTreeMap::from([(self.record.name.to_string(), why)]);
+                Err(keyring_failure(&datacenter, "1/1 nodes reported failure", &messages))
+            }
+            (Err(error), _) => Err(keyring_failure(&datacenter, &error.to_string(), error.messages())),
+        }
+    }
+
+    fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)> {
+        let entry = |node: &str, coordinate: Coordinate| CoordinateEntry {
+            node: node.to_owned(),
+            segment: String::new(),
+            coord: (&coordinate).into(),
+        };
+        let Some(federation) = self.federation() else {
+            let own = self.settings.load().datacenter.clone();
+            return vec![(own, entry(self.record.name.as_str(), Coordinate::unknown()))];
+        };
+        let located = |member: &tribune_gossip::GossipMember| {
+            let suffix = format!(".{}", member.datacenter);
+            let node = member.name.strip_suffix(&suffix).unwrap_or(&member.name);
+            let coordinate = member.round_trip.map_or_else(Coordinate::unknown, Coordinate::at_distance);
+            (member.datacenter.clone(), entry(node, coordinate))
+        };
+        federation.pool.members().iter().map(located).collect()
+    }
+}
+
+fn build_request(call: ForwardedCall) -> Result<Request<Bytes>, OperationError> {
+    let mut request = Request::new(call.body);
+    *request.method_mut() = call.method;
+    *request.uri_mut() = call.path_and_query.parse().map_err(host_error)?;
+    *request.headers_mut() = call.headers;
+    // Servers of this datacenter get the request as it is; the forwarder to other datacenters reads the extension.
+    write_origin(request.headers_mut(), &call.origin);
+    request.extensions_mut().insert(call.origin);
+    Ok(request)
+}
+
+async fn collect_response(response: Response<RemoteBody>) -> Result<Response<Bytes>, OperationError> {
+    let (head, body) = response.into_parts();
+    let body = collect_body(body, ANSWER_BYTES_MAX, FORWARD_TIMEOUT).await.map_err(host_error)?;
+    let mut answer = Response::new(body);
+    *answer.status_mut() = head.status;
+    *answer.headers_mut() = head.headers;
+    Ok(answer)
+}
+
+async fn apply_keyring_command(pool: &GossipPool, operation: &KeyringCommand) -> Result<KeyringReport, KeyringError> {
+    match operation {
+        KeyringCommand::List => pool.keyring_list().await,
+        KeyringCommand::Install(key) => pool.keyring_install(key).await,
+        KeyringCommand::Use(key) => pool.keyring_use(key).await,
+        KeyringCommand::Remove(key) => pool.keyring_remove(key).await,
+    }
+}
+
+/// What went wrong with the keys, and with which members, as Consul lists errors.
+fn keyring_failure(datacenter: &str, error: &str, messages: &BTreeMap<String, String>) -> OperationError {
+    let all = [format!("{datacenter} (LAN) error: {error}")].into_iter();
+    let all = all.chain(messages.iter().map(|(node, why)| format!("{node}: {why}")));
+    let count = if messages.is_empty() { "1 error".to_owned() } else { format!("{} errors", messages.len() + 1) };
+    host_error(format!("{count} occurred:\n{}\n", all.map(|line| format!("\t* {line}\n")).collect::<String>()))
+}
+
+fn pool_keys(datacenter: String, report: KeyringReport) -> KeyringPool {
+    let KeyringReport { nodes, keys, primary_keys, messages, .. } = report;
+    KeyringPool { datacenter, messages, keys, primary_keys, num_nodes: nodes, ..KeyringPool::default() }
+}

@@ -1,0 +1,73 @@
+//! What a node runs beside what all nodes have: a server holds the catalog, a client agent asks the servers.
+
+use std::sync::Arc;
+
+use tribune_core::{Authorizer, Catalog};
+use tribune_gossip::GossipPool;
+use tribune_remote::Uplink;
+
+use super::client_agent;
+use super::federation::Federation;
+use super::security::NodeSecurity;
+use super::server_agent::ServerAgent;
+use super::start::StartContext;
+
+/// What a node runs for its role: a server takes part in the consensus, a client agent asks the servers.
+#[derive(Clone)]
+pub(crate) enum RunningRole {
+    /// Holds the catalog; with a federation it is a gateway to other datacenters.
+    Server(ServerAgent, Option<Box<Federation>>),
+    /// Asks the servers.
+    Client(Uplink),
+}
+
+impl RunningRole {
+    /// Starts what the node's role needs; a gateway to other datacenters also joins the pool of all servers.
+    pub(crate) async fn start(
+        context: &StartContext<'_>,
+        lan: &GossipPool,
+        security: &NodeSecurity,
+    ) -> anyhow::Result<(Self, Option<(GossipPool, tribune_gossip::GossipTasks)>)> {
+        if !context.settings.cluster.is_server() {
+            return Ok((Self::Client(client_agent::create_uplink(context.settings, lan, security)), None));
+        }
+        let server = ServerAgent::start(context, lan, security).await?;
+        let Some(tls) = security.wan_tls().filter(|_| context.advertised.wan.is_some()) else {
+            return Ok((Self::Server(server, None), None));
+        };
+        let catalog = Arc::new(server.replica.clone());
+        match Federation::start(context, lan, catalog, (security, tls)).await {
+            Ok((federation, running)) => {
+                let pool = (federation.pool.clone(), running);
+                Ok((Self::Server(server, Some(Box::new(federation))), Some(pool)))
+            }
+            Err(error) => {
+                server.replica.shutdown().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// The catalog of this datacenter: this server's own, or that of the servers.
+    pub(crate) fn catalog(&self) -> Arc<dyn Catalog> {
+        match self {
+            Self::Server(server, _) => Arc::new(server.replica.clone()),
+            Self::Client(uplink) => Arc::new(uplink.catalog()),
+        }
+    }
+
+    /// What says who may do what: this server, by its own state, or the servers.
+    pub(crate) fn authorizer(&self) -> Arc<dyn Authorizer> {
+        match self {
+            Self::Server(server, _) => server.authorizer.clone(),
+            Self::Client(uplink) => uplink.authorizer(),
+        }
+    }
+
+    /// Ends what must be ended in order.
+    pub(crate) async fn shutdown(&self) {
+        if let Self::Server(server, _) = self {
+            server.replica.shutdown().await;
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The cluster port of a server: calls of Raft, of client agents, and requests that they forward.
+//!
+//! | path | who may call | what it does |
+//! |---|---|---|
+//! | `/raft/<method>` | servers | a call of Raft |
+//! | `/rpc/identity` | servers and client agents | asks which server this is |
+//! | `/rpc/found` | servers | asks for this server's vote to bootstrap the datacenter |
+//! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
+//! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and of `node:write` | issues a certificate |
+//! | `/rpc/agent-access` | holders of a gossip key | whether a token may manage an agent that has no certificate yet |
+//! | `/rpc/keyring` | servers and client agents that have a gossip key | confirms a keyring operation, or returns newer keys |
+//! | `/rpc/propose` | servers and client agents | proposes a command |
+//! | `/rpc/slice` | servers and client agents | a part of the catalog, now or when it has changed |
+//! | `/rpc/query` | servers and client agents | what a prepared query finds, now or when that has changed |
+//! | `/rpc/authorize` | servers and client agents | what the bearer of a token may do |
+//! | `/v1/…` | servers and client agents | the HTTP API, for a client that asked them |
+//!
+//! Programs and web pages are not served here, whatever they ask.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use bytes::Bytes;
+use http::header::ORIGIN;
+use http::{Method, StatusCode, Version};
+use metrics::Counter;
+use serde::Serialize;
+use tokio::runtime::Handle;
+use tower::ServiceExt;
+use tribune_core::DatacenterName;
+use tribune_core::check::PROBE_HEADER;
+use tribune_gossip::GossipPool;
+use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
+use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
+use tribune_remote::{RpcService, is_api_path};
+
+use super::agent_ca_store::AGENT_CA_PATH;
+use super::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
+use super::cross_site::is_addressed_by_ip;
+use super::keyring_servers::KEYRING_PATH;
+use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
+use crate::leader::IDENTITY_PATH;
+use crate::runtimes::run_on;
+
+/// How long a body may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Longest request about the keyring: all keys of a member, or its name and one key.
+const KEYRING_REQUEST_BYTES_MAX: usize = 4096;
+
+/// What the cluster port needs to answer.
+pub(crate) struct RpcServer {
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) id: String,
+    pub(crate) replica: Replica,
+    pub(crate) bootstrap_voter: Arc<BootstrapVoter>,
+    /// Answers forwarded requests for the HTTP API.
+    pub(crate) api: Router,
+    /// Answers all calls that are neither Raft's nor about this server.
+    pub(crate) rpc_service: RpcService,
+    /// Whether callers come over TLS. Without it, everybody who reaches the port counts as a server.
+    pub(crate) uses_tls: bool,
+    /// Whether callers without a certificate may do no more than ask for one.
+    pub(crate) requires_certificate: bool,
+    /// What client agents get certificates from; `None` where they need one of their own.
+    pub(crate) issuer: Option<CertificateIssuer>,
+    /// Confirms keyring operations.
+    pub(crate) pool: GossipPool,
+    /// The runtime that answers everything but consensus calls.
+    pub(crate) request_runtime: Handle,
+    /// Counts everything but consensus calls.
+    pub(crate) requests: Counter,
+}
+
+/// The error for clients that call this port by mistake.
+const NOT_FOR_CLIENTS: &str = "this port is for calls between nodes; the HTTP API is served on ports.http (8500)";
+
+/// Why a call is not answered: a status and what to say.
+pub(crate) type RpcRefusal = (StatusCode, String);
+
+impl RpcServer {
+    pub(crate) fn into_router(self) -> Router {
+        let server = Arc::new(self);
+        // Only servers make the calls above the layer. All need their answers however busy this server is.
+        let consensus = Router::new()
+            .route("/raft/{method}", post(call_raft))
+            .route(BOOTSTRAP_VOTE_PATH, post(vote_to_bootstrap))
+            .route(AGENT_CA_PATH, post(get_agent_ca))
+            .route_layer(from_fn_with_state(Arc::clone(&server), refuse_agents))
+            .route(IDENTITY_PATH, post(get_identity))
+            .method_not_allowed_fallback(refuse_method);
+        consensus
+            .fallback(answer_on_request_runtime)
+            .layer(from_fn_with_state(Arc::clone(&server), refuse_outsiders))
+            .with_state(server)
+    }
+
+    fn is_encrypted(&self, request: &Request) -> bool {
+        self.uses_tls && request.extensions().get::<ClearText>().is_none()
+    }
+
+    /// Who calls. Over TLS only a certificate makes a server.
+    fn caller_role(&self, request: &Request) -> Result<PeerRole, RpcRefusal> {
+        match request.extensions().get::<PeerIdentity>() {
+            Some(peer) if peer.datacenter == self.datacenter => Ok(peer.role),
+            // Who may do without a certificate may also have one for elsewhere.
+            Some(peer) if self.requires_certificate => {
+                let (own, other) = (&self.datacenter, &peer.datacenter);
+                let text = format!("this is datacenter {own}, the certificate is one of {other}");
+                Err((StatusCode::FORBIDDEN, text))
+            }
+            None if self.requires_certificate && !is_certificate_request(request) => {
+                let text = "an agent without a certificate may only ask for one here (auto_encrypt.tls)";
+                Err((StatusCode::FORBIDDEN, text.to_owned()))
+            }
+            _ if self.is_encrypted(request) => Ok(PeerRole::Client),
+            _ => Ok(PeerRole::Server),
+        }
+    }
+
+    async fn answer_request(&self, request: Request) -> Result<Response, RpcRefusal> {
+        self.requests.increment(1);
+        if is_api_path(request.uri().path()) {
+            let Ok(response) = self.api.clone().oneshot(request).await;
+            return Ok(response);
+        }
+        if request.method() != Method::POST {
+            return Err(refuse_method().await);
+        }
+        if is_certificate_request(&request) {
+            return Ok(self.issuer()?.respond(request).await?.into_response());
+        }
+        if request.uri().path() == KEYRING_PATH {
+            return Ok(self.answer_keyring_request(request).await?.into_response());
+        }
+        Ok(self.rpc_service.answer_call(request).await.into_response())
+    }
+
+    /// Gossip keys are never sent in clear text.
+    async fn answer_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+        if !self.is_encrypted(&request) {
+            return Err((StatusCode::FORBIDDEN, "this call needs TLS; give all servers a certificate".to_owned()));
+        }
+        let sealed = read_body(request, KEYRING_REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
+        self.pool.answer_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
+    }
+
+    fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
+        let text = "this server gives no certificates: set auto_encrypt.allow_tls on all servers";
+        self.issuer.as_ref().ok_or_else(|| (StatusCode::FORBIDDEN, text.to_owned()))
+    }
+}
+
+fn is_certificate_request(request: &Request) -> bool {
+    ISSUER_PATHS.contains(&request.uri().path())
+}
+
+/// Refuses what cannot come from a node of this datacenter. Health checks say that they are some, whoever has chosen
+/// what they ask. A browser says in `Origin` whose page sends; without TLS
+/// such a page could have a name of its own point here, while nodes use addresses. And nodes call the API over HTTP/2
+/// only.
+async fn refuse_outsiders(
+    State(server): State<Arc<RpcServer>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, RpcRefusal> {
+    let is_of_page = request.headers().contains_key(ORIGIN)
+        || request.headers().contains_key(PROBE_HEADER)
+        || !server.is_encrypted(&request) && !is_addressed_by_ip(request.uri(), request.headers());
+    let is_of_client = is_api_path(request.uri().path()) && request.version() != Version::HTTP_2;
+    if is_of_page || is_of_client {
+        return Err((StatusCode::FORBIDDEN, NOT_FOR_CLIENTS.to_owned()));
+    }
+    server.caller_role(&request)?;
+    Ok(next.run(request).await)
+}
+
+async fn refuse_agents(
+    State(server): State<Arc<RpcServer>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, RpcRefusal> {
+    if server.caller_role(&request)? != PeerRole::Server {
+        return Err((
+            StatusCode::FORBIDDEN,
+            format!("the certificate is not one of a server of {}", server.datacenter),
+        ));
+    }
+    Ok(next.run(request).await)
+}
+
+async fn refuse_method() -> RpcRefusal {
+    (StatusCode::METHOD_NOT_ALLOWED, "calls between nodes are made with POST".to_owned())
+}
+
+async fn call_raft(
+    State(server): State<Arc<RpcServer>>,
+    Path(method): Path<String>,
+    request: Request,
+) -> Result<Bytes, RpcRefusal> {
+    let Some(method) = RaftMethod::parse(&method) else {
+        return Err((StatusCode::NOT_FOUND, format!("there is no call /raft/{method} in this version")));
+    };
+    let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
+    let answer = server.replica.serve(method, body).await;
+    answer.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+async fn get_identity(State(server): State<Arc<RpcServer>>) -> Result<Vec<u8>, RpcRefusal> {
+    encode_message(&server.id)
+}
+
+/// Returns a private key, so a caller that counts as a server only because TLS is optional is refused.
+async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    if request.extensions().get::<PeerIdentity>().is_none() {
+        return Err((StatusCode::FORBIDDEN, "this call needs the certificate of a server".to_owned()));
+    }
+    encode_message(&server.issuer()?.ca_store.stored())
+}
+
+async fn vote_to_bootstrap(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
+    let proposal: BootstrapVoteRequest = rmp_serde::from_slice(&body)
+        .map_err(|error| (StatusCode::BAD_REQUEST, format!("the body cannot be read: {error}")))?;
+    encode_message(&server.bootstrap_voter.answer_request(&proposal, &server.replica))
+}
+
+/// Everything but the calls of consensus.
+async fn answer_on_request_runtime(
+    State(server): State<Arc<RpcServer>>,
+    request: Request,
+) -> Result<Response, RpcRefusal> {
+    let request_runtime = server.request_runtime.clone();
+    let answer = async move {
+        let mut response = server.answer_request(request).await?;
+        server.rpc_service.add_leader_hint(&mut response);
+        Ok(response)
+    };
+    run_on(&request_runtime, answer).await
+}
+
+/// The body of a request, within a length and a time.
+pub(crate) async fn read_body(request: Request, bytes_max: usize, time_max: Duration) -> Result<Bytes, RpcRefusal> {
+    let collected = collect_body(request.into_body(), bytes_max, time_max).await;
+    collected.map_err(|error| (error.status(), error.to_string()))
+}
+
+pub(super) fn encode_message<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcRefusal> {
+    rmp_serde::to_vec_named(message).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}

@@ -1,0 +1,487 @@
+//! What a configuration amounts to: defaults chosen, addresses resolved, values checked against each other. Each key is
+//! read here and nowhere else, where it gets its meaning.
+//!
+//! The only configuration that assembly and running parts read; [`crate::config`] is not read after this.
+
+mod acl;
+mod address;
+mod checks;
+mod cluster;
+mod definitions;
+mod dns;
+mod http;
+mod identity;
+mod logging;
+pub mod naming;
+mod network;
+mod raft;
+mod reload;
+mod tls;
+mod ui;
+mod unix_sockets;
+mod watches;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tribune_api::{EntrySettings, OriginAgent};
+use tribune_core::{DatacenterName, autopilot};
+use tribune_http::DatacenterApiConfig;
+use tribune_local::{AlertConfig, CheckSettings, FileDefinitions};
+use tribune_net::AcceptorLimits;
+use tribune_raft::RaftSettings;
+
+use crate::config::{Config, ConfigError, ConfigSources, Diagnostic};
+use crate::logging::LoggingSettings;
+use crate::telemetry::TelemetrySettings;
+use crate::watch::WatchDefinition;
+
+pub use acl::AclSettings;
+pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
+pub use definitions::read_services;
+pub use http::HttpSettings;
+pub use identity::IdentitySettings;
+pub use network::NetworkSettings;
+pub(crate) use tls::CERTIFICATE_NAMES_MAX;
+pub use tls::TlsSettings;
+pub use unix_sockets::UnixSocketSettings;
+
+/// Everything a node needs to know to run.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Whether it was started to try things out (`-dev`).
+    pub is_dev: bool,
+    /// Who this node is.
+    pub identity: IdentitySettings,
+    /// The datacenter it is in.
+    pub datacenter: DatacenterName,
+    /// The datacenter that leads the federation.
+    pub primary_datacenter: DatacenterName,
+    /// Access control, and the tokens of this agent.
+    pub acl: AclSettings,
+    /// Where everything durable is kept; `None` keeps it in memory.
+    pub data_dir: Option<PathBuf>,
+    /// How it takes part in its datacenter and in the federation.
+    pub cluster: ClusterSettings,
+    /// Where it is reached.
+    pub network: NetworkSettings,
+    /// How connections are secured.
+    pub tls: TlsSettings,
+    /// What a signal does.
+    pub leaving: LeaveSettings,
+    /// What clients may do with connections.
+    pub client_limits: AcceptorLimits,
+    /// What other nodes may do with connections.
+    pub node_limits: AcceptorLimits,
+    /// Who may ask for what by HTTP.
+    pub http: HttpSettings,
+    /// The path of the web interface, with a slash at both ends; `None` when it is off.
+    pub ui_path: Option<String>,
+    /// How long a login to the web interface lasts.
+    pub ui_session_ttl: Duration,
+    /// How the endpoints of the datacenter answer.
+    pub api: DatacenterApiConfig,
+    /// The reloadable settings for requests that enter at this agent; [`Settings::origin`] adds the others.
+    pub entry: EntrySettings,
+    /// How DNS answers.
+    pub dns: tribune_dns::Config,
+    /// All recursors, if one of them is a name whose address has to be looked up; else none.
+    pub named_recursors: Vec<String>,
+    /// How checks are run and synchronised.
+    pub checks: CheckSettings,
+    /// Who is alerted of checks that turn critical.
+    pub alerts: AlertConfig,
+    /// The Raft log.
+    pub raft: RaftSettings,
+    /// How long nodes of a restored state stay in the catalog while their agents are not back.
+    pub restored_node_timeout: Duration,
+    /// How long the mass-failure guard keeps a failed node in service; zero disables the guard.
+    pub mass_failure_timeout: Duration,
+    /// Initial configuration of Autopilot.
+    pub autopilot: autopilot::Config,
+    /// Metrics.
+    pub telemetry: TelemetrySettings,
+    /// The log for people.
+    pub logging: LoggingSettings,
+    /// File that holds the process id while the agent runs.
+    pub pid_file: Option<PathBuf>,
+    /// Services and checks that the files define.
+    pub definitions: FileDefinitions,
+    /// What is watched, and what changes of it set off.
+    pub(crate) watches: Vec<WatchDefinition>,
+    /// Services, checks and watches that the files define wrongly, so that they are not there.
+    pub(crate) left_out: Vec<Diagnostic>,
+}
+
+/// Whether a signal makes the node leave its datacenter.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaveSettings {
+    /// On SIGTERM.
+    pub on_terminate: bool,
+    /// On SIGINT.
+    pub on_interrupt: bool,
+}
+
+impl Settings {
+    /// Reads all sources and decides everything that they leave open. The diagnostics are warnings.
+    pub fn read(sources: &ConfigSources) -> Result<(Self, Vec<Diagnostic>), ConfigError> {
+        let mut config = sources.read();
+        let settings = Self::resolve(&mut config);
+        Ok((settings, config.finish()?))
+    }
+
+    /// Like [`Settings::read`], but only checks the names and types of keys. The settings may be inconsistent or name
+    /// files that do not exist.
+    pub fn read_keys_only(sources: &ConfigSources) -> Result<(Self, Vec<Diagnostic>), ConfigError> {
+        let mut config = sources.read();
+        let settings = Self::resolve(&mut config);
+        Ok((settings, config.check_keys()?))
+    }
+
+    /// This agent as the origin of the requests that enter here.
+    pub fn origin(&self) -> OriginAgent {
+        let translates_addresses = self.cluster.translate_wan_addrs;
+        let settings = EntrySettings { translates_addresses, is_pretty: self.is_dev, ..self.entry };
+        OriginAgent { node: self.identity.name.clone(), datacenter: self.datacenter.clone(), settings }
+    }
+
+    /// Every key that is acted on, with its default and what it is for.
+    pub fn describe_keys() -> Vec<[String; 3]> {
+        let mut config = ConfigSources::default().read();
+        Self::resolve(&mut config);
+        config.describe_keys()
+    }
+
+    /// Reads every key. The settings are of use only if the configuration finds nothing wrong with it.
+    pub(crate) fn resolve(config: &mut Config) -> Self {
+        config.refuse_unenforced();
+        let identity = identity::resolve_identity(config);
+        let (datacenter, primary_datacenter) = identity::resolve_datacenters(config);
+        let acl = acl::resolve_acl(config);
+        let cluster = cluster::resolve_cluster(config);
+        let is_server = cluster.is_server();
+        let mut network = network::resolve_network(config, is_server);
+        let (mut dns, named_recursors) = dns::resolve_dns(config, &datacenter, cluster.translate_wan_addrs);
+        dns.zone.node = Some(identity.name.folded());
+        let http = http::resolve_http(config);
+        let [client_limits, node_limits] = http::resolve_connections(config);
+        let pid_file = config.get("pid_file", None::<String>, "file that holds the process id while the agent runs");
+        let domain = dns.zone.domain.to_string();
+        let tls = tls::TlsResolver { config, datacenter: &datacenter, domain: &domain, is_server }
+            .resolve(!network.https.is_empty() || !network.https_sockets.is_empty());
+        if tls.https_files.is_none() {
+            network.https.clear();
+            network.https_sockets.clear();
+            network::refuse_secured_dns(config, &network);
+        }
+        Self {
+            is_dev: config.is_dev,
+            data_dir: resolve_data_dir(config),
+            ui_path: ui::resolve_ui(config),
+            ui_session_ttl: ui::resolve_session_ttl(config),
+            leaving: resolve_leaving(config, is_server),
+            api: DatacenterApiConfig {
+                requires_key_list: acl.enabled && acl.requires_key_list,
+                acl_down_policy: acl.down_policy.as_str().to_owned(),
+                ..http::resolve_api(config, &datacenter)
+            },
+            entry: http::resolve_entry(config),
+            checks: checks::resolve_checks(config, &network, &http),
+            alerts: checks::resolve_alerts(config),
+            raft: raft::resolve_raft(config),
+            restored_node_timeout: raft::resolve_restored_node_timeout(config),
+            mass_failure_timeout: cluster::resolve_mass_failure_timeout(config),
+            autopilot: raft::resolve_autopilot(config),
+            telemetry: logging::resolve_telemetry(config, &identity),
+            logging: logging::resolve_logging(config),
+            pid_file: pid_file.map(PathBuf::from),
+            definitions: definitions::read_definitions(config),
+            watches: watches::resolve_watches(config),
+            left_out: config.take_left_out(),
+            identity,
+            datacenter,
+            primary_datacenter,
+            acl,
+            cluster,
+            network,
+            tls,
+            client_limits,
+            node_limits,
+            http,
+            dns,
+            named_recursors,
+        }
+    }
+}
+
+fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
+    let data_dir = config.get("data_dir", String::new(), "where everything durable is kept; not needed with -dev");
+    if config.is_dev {
+        return None;
+    }
+    if data_dir.is_empty() {
+        config.refuse("data_dir", "must name the folder where everything durable is kept (or start with -dev)");
+    }
+    Some(PathBuf::from(data_dir))
+}
+
+fn resolve_leaving(config: &mut Config, is_server: bool) -> LeaveSettings {
+    let about = "leave the datacenter on SIGTERM; servers stay unless told";
+    let on_terminate = config.get("leave_on_terminate", !is_server, about);
+    let about = "do not leave the datacenter on SIGINT; servers stay unless told";
+    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", is_server, about) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+    use std::time::Duration;
+
+    use tribune_api::query_parameters::WaitLimits;
+
+    use super::*;
+    use crate::config::ConfigSource;
+    use crate::telemetry::{MetricsSink, SinkProtocol};
+
+    fn resolve(text: &str, is_dev: bool) -> Result<(Settings, Vec<Diagnostic>), ConfigError> {
+        let files = vec![ConfigSource::Fragment(text.to_owned())];
+        Settings::read(&ConfigSources { files, is_dev, refuses_faults: true, ..ConfigSources::default() })
+    }
+
+    fn refuse(text: &str, expected: &str) {
+        let refused = resolve(text, true).unwrap_err().to_string();
+        assert!(refused.contains(expected), "{text}: {refused}");
+    }
+
+    #[test]
+    fn dev_needs_nothing() {
+        let (settings, warnings) = resolve("node_name = \"one\"", true).unwrap();
+        assert_eq!(warnings, []);
+        assert_eq!(settings.data_dir, None);
+        assert_eq!(settings.network.http, ["127.0.0.1:8500".parse().unwrap()]);
+        assert_eq!(settings.network.dns, ["127.0.0.1:8600".parse().unwrap()]);
+        assert_eq!(settings.network.tagged_addresses["lan_ipv4"], "127.0.0.1");
+        assert_eq!(settings.dns.zone.domain.to_string(), "consul.");
+        assert_eq!(settings.logging.level, tracing::Level::DEBUG);
+        let (settings, _) = resolve("log_level = \"ERR\"", true).unwrap();
+        assert_eq!(settings.logging.level, tracing::Level::ERROR);
+    }
+
+    #[test]
+    fn the_web_interface_is_on_where_it_is_wanted() {
+        let path = |text: &str, is_dev| resolve(text, is_dev).unwrap().0.ui_path;
+        let client = "data_dir = \"/x\" ";
+        assert_eq!(path("", true).as_deref(), Some("/ui/"));
+        assert_eq!(path("ui_config { enabled = false }", true), None);
+        assert_eq!(path(client, false), None);
+        assert_eq!(
+            path(&format!("{client} ui = true ui_content_path = \"consul\""), false).as_deref(),
+            Some("/consul/")
+        );
+        refuse("ui_config { content_path = \"/v1/kv\" }", "ui_config.content_path must be a path");
+        refuse("ui_config { content_path = \"/\" }", "ui_config.content_path must be a path");
+    }
+
+    #[test]
+    fn one_server_needs_a_data_dir() {
+        let server = "server = true bootstrap_expect = 1 data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
+        let (settings, _) = resolve(server, false).unwrap();
+        assert_eq!(settings.network.advertise.to_string(), "10.1.2.3");
+        assert_eq!(settings.network.client, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
+        let why = |text| resolve(text, false).unwrap_err().to_string();
+        assert!(why("server = true bootstrap_expect = 1").contains("data_dir must name the folder"));
+        let both = why("server = true data_dir = \"/x\" bootstrap = true\nbootstrap_expect = 3");
+        assert!(both.contains("-hcl:2:1: bootstrap_expect and bootstrap exclude each other"), "{both}");
+        let client = why("data_dir = \"/x\" bootstrap_expect = 3");
+        assert!(client.contains("bootstrap_expect is for servers"), "{client}");
+    }
+
+    #[test]
+    fn a_node_is_a_client_unless_it_is_told_to_serve() {
+        let role = |text: &str| {
+            resolve(&format!("data_dir = \"/x\" bind_addr = \"10.1.2.3\" {text}"), false).unwrap().0.cluster.role
+        };
+        let server = |founding| NodeRole::Server { bootstrap: founding, votes: true };
+        assert_eq!(role(""), NodeRole::Client);
+        assert_eq!(role("server = true"), server(BootstrapMode::JoinExisting));
+        assert_eq!(role("server = true bootstrap_expect = 1"), server(BootstrapMode::Single));
+        assert_eq!(role("server = true bootstrap = true"), server(BootstrapMode::Single));
+        assert_eq!(role("server = true bootstrap_expect = 3"), server(BootstrapMode::Expect(3)));
+        let replica = NodeRole::Server { bootstrap: BootstrapMode::JoinExisting, votes: false };
+        assert_eq!(role("server = true read_replica = true"), replica);
+        assert_eq!(role("server = true non_voting_server = true bootstrap_expect = 3"), replica);
+        assert_eq!(role("server = true non_voting_server = true bootstrap = true"), server(BootstrapMode::Single));
+        let (client, _) = resolve("data_dir = \"/x\" bind_addr = \"10.1.2.3\"", false).unwrap();
+        assert!(client.leaving.on_terminate && client.leaving.on_interrupt);
+    }
+
+    #[test]
+    fn gossip_keys_are_checked_and_never_shown() {
+        let (settings, _) = resolve("encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"", true).unwrap();
+        assert!(!format!("{settings:?}").contains("cg8StV"));
+        refuse("encrypt = \"c2hvcnQ=\"", "encrypt is no key for gossip: key size must be 16, 24 or 32 bytes, not 5");
+        refuse("encrypt = \"?\"", "encrypt is no key for gossip: the key is not valid base64");
+    }
+
+    /// In groups that grow and shrink nobody waits for a host that is gone.
+    #[test]
+    fn members_that_failed_may_be_forgotten_soon() {
+        let (settings, warnings) = resolve("reconnect_timeout = \"15m\" retry_max = -1", true).unwrap();
+        assert_eq!(settings.cluster.lan.reconnect_timeout, Duration::from_secs(900));
+        assert_eq!(settings.cluster.lan.retry_max, None);
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(warning.text.contains("reconnect_timeout is less than 8h"), "{warning}");
+    }
+
+    #[test]
+    fn ports_can_be_off_chosen_and_several() {
+        let (settings, _) =
+            resolve("ports { http = \"auto\" dns = 0 serf_wan = 0 } client_addr = \"127.0.0.1 ::1\"", true).unwrap();
+        assert_eq!(settings.network.http, ["127.0.0.1:0".parse().unwrap(), "[::1]:0".parse().unwrap()]);
+        assert_eq!((settings.network.dns, settings.network.wan), (Vec::new(), None));
+        refuse("ports { server = 0 }", "ports.server cannot be turned off");
+        refuse("ports { serf_lan = -1 }", "ports.serf_lan cannot be turned off");
+    }
+
+    #[test]
+    fn what_others_are_told_can_be_reached_by_them() {
+        refuse("advertise_addr = \"::\"", "advertise_addr must be an address that others can reach, not ::");
+        refuse("advertise_addr_wan = \"0.0.0.0\"", "advertise_addr_wan must be an address that others can reach");
+        refuse("advertise_addr_ipv4 = \"fd00::5\"", "advertise_addr_ipv4 must be an IPv4 address, not fd00::5");
+        refuse("advertise_addr_wan_ipv6 = \"1.2.3.4\"", "advertise_addr_wan_ipv6 must be an IPv6 address");
+        refuse("tagged_addresses { other = \"10.0.0.300\" }", "is not an IP address");
+        let written = "tagged_addresses { other = \"web.example\" } recursors = [\"8.8.8.8 1.1.1.1:54\"]";
+        let (settings, _) = resolve(written, true).unwrap();
+        assert_eq!(settings.network.tagged_addresses["other"], "web.example");
+        assert_eq!(settings.dns.recursors, ["8.8.8.8:53".parse().unwrap(), "1.1.1.1:54".parse().unwrap()]);
+        assert_eq!(settings.named_recursors, Vec::<String>::new());
+        let (settings, _) = resolve("recursors = [\"8.8.8.8\", \"dns.example:54\"]", true).unwrap();
+        assert_eq!(settings.named_recursors, ["8.8.8.8", "dns.example:54"]);
+    }
+
+    #[test]
+    fn an_empty_text_is_not_set() {
+        let given = "data_dir = \"/x\" bind_addr = \"10.1.2.3\"";
+        let with = |more: &str| resolve(&format!("{given} {more}"), false);
+        let (plain, _) = with("").unwrap();
+        let empty = "advertise_addr = \"\" advertise_addr_wan = \"\" serf_lan = \"\" serf_wan = \"\" client_addr = \"\" \
+                     addresses { http = \"\" dns = \"\" } tagged_addresses { lan = \"\" } node_name = \"\" domain = \"\" \
+                     log_level = \"\" primary_datacenter = \"\" recursors = [\"\"] retry_join = [\"\", \"a\"] \
+                     start_join_wan = [\"\"] telemetry { prefix_filter = [\"\"] } unix_sockets { mode = \"\" user = \"\" } \
+                     http_config { block_endpoints = [\"\"] }";
+        let (settings, warnings) = with(empty).unwrap();
+        assert_eq!(warnings, []);
+        assert_eq!(settings.network, plain.network);
+        assert_eq!(settings.identity.name, plain.identity.name);
+        assert_eq!(settings.dns.zone.domain, plain.dns.zone.domain);
+        assert_eq!(settings.primary_datacenter, plain.datacenter);
+        assert_eq!((settings.dns.recursors, settings.http.block_endpoints), (Vec::new(), Vec::new()));
+        assert_eq!((settings.cluster.lan.retry_join, settings.cluster.wan.start_join), (vec!["a".into()], Vec::new()));
+        for (key, why) in [("bind_addr", "bind_addr cannot be empty"), ("datacenter", "datacenter cannot be empty")] {
+            let refused = with(&format!("\n{key} = \"\"")).unwrap_err().to_string();
+            assert!(refused.contains(why), "{refused}");
+        }
+    }
+
+    #[test]
+    fn unix_sockets_are_for_http() {
+        let socket = "\"unix:///run/consul/http.sock\"";
+        let (settings, _) =
+            resolve(&format!("addresses {{ http = {socket} }} unix_sockets {{ mode = \"660\" }}"), true).unwrap();
+        assert_eq!(settings.network.http, []);
+        assert_eq!(settings.network.http_sockets, [PathBuf::from("/run/consul/http.sock")]);
+        assert_eq!(settings.network.unix_sockets.mode, Some(0o660));
+        let (off, _) = resolve(&format!("addresses {{ http = {socket} }} ports {{ http = -1 }}"), true).unwrap();
+        assert_eq!(off.network.http_sockets, Vec::<PathBuf>::new());
+        refuse(&format!("client_addr = {socket}"), "only addresses.http and addresses.https can name");
+        refuse(&format!("addresses {{ dns = {socket} }}"), "addresses.dns cannot be a Unix socket");
+        refuse("unix_sockets { mode = \"rw\" }", "unix_sockets.mode must be up to three octal digits");
+    }
+
+    #[test]
+    fn metrics_go_where_their_keys_say() {
+        let (settings, warnings) = resolve(
+            "statsd_addr = \"old:1\" telemetry { statsite_address = \"\" dogstatsd_addr = \"dog\" dogstatsd_tags = [\"a:b\"] \
+             prefix_filter = [\"x\", \"-consul.a\"] \"disable_compat_1.9\" = true }",
+            true,
+        )
+        .unwrap();
+        let sink = |protocol, address: &str| MetricsSink { protocol, address: address.to_owned() };
+        let tagged = SinkProtocol::Dogstatsd(vec!["a:b".to_owned()]);
+        assert_eq!(settings.telemetry.sinks, [sink(SinkProtocol::Statsd, "old:1"), sink(tagged, "dog")]);
+        assert_eq!(settings.telemetry.filter, [("consul.a".to_owned(), false)]);
+        assert!(!settings.telemetry.has_older_names);
+        assert!(warnings.iter().any(|warning| warning.text.contains("\"x\" is ignored")), "{warnings:?}");
+    }
+
+    #[test]
+    fn what_will_not_do_is_refused_with_key_and_place() {
+        refuse("\ndatacenter = \"d c\"", "-hcl:2:1: datacenter must be made of a-z, 0-9, _ and -, not \"d c\"");
+        refuse("ports { http = 8600 }", "ports.dns must differ from ports.http");
+        refuse("log_level = \"loud\"", "log_level is wrong: unknown log level \"loud\"");
+        refuse("client_addr = \"localhost\"", "client_addr \"localhost\" is not an IP address");
+        refuse("recursors = [\"8.8.8.300\"]", "recursors must hold addresses");
+        refuse("node_id = \"7\"", "node_id must be a UUID");
+        refuse("node_meta { \"consul-x\" = \"1\" }", "reserved");
+        refuse("domain = \"a b\"", "domain must be a DNS domain");
+        refuse("http_config { allow_write_http_from = [\"x\"] }", "must hold networks");
+        refuse("advertise_addr = \"0.0.0.0\"", "advertise_addr must be an address that others can reach");
+        refuse("service {\n port = 1 }", "-hcl:1:1: service \"without a name\": Missing service name");
+        refuse(
+            "\nservice { name = \"web\" check { ttl = \"1s\" interval = \"1s\" } }",
+            "-hcl:2:1: service \"web\": Invalid check: Interval and TTL cannot both be specified",
+        );
+    }
+
+    #[test]
+    fn waits_have_a_default_below_their_bound() {
+        let waits = |text: &str| resolve(text, true).map(|(settings, _)| settings.api.waits);
+        assert_eq!(waits("").unwrap(), WaitLimits::default());
+        let minute = Duration::from_secs(60);
+        let both = waits("default_query_time = \"30s\" max_query_time = \"1m\"").unwrap();
+        assert_eq!(both, WaitLimits { default: minute / 2, max: minute });
+        // A bound below the usual default lowers that too: nobody has asked for more.
+        assert_eq!(waits("max_query_time = \"1m\"").unwrap(), WaitLimits { default: minute, max: minute });
+        refuse("default_query_time = \"2m\" max_query_time = \"1m\"", "default_query_time must not be longer");
+        refuse("max_query_time = \"0s\"", "max_query_time must be longer than nothing");
+    }
+
+    #[test]
+    fn the_autopilot_has_consuls_defaults() {
+        let autopilot = |text: &str| resolve(text, true).unwrap().0.autopilot;
+        assert_eq!(autopilot(""), tribune_core::autopilot::Config::default());
+        let written = autopilot("autopilot { cleanup_dead_servers = false, last_contact_threshold = \"1s\" }");
+        assert!(!written.cleanup_dead_servers);
+        assert_eq!(written.last_contact_threshold, Duration::from_secs(1));
+        assert_eq!(written.max_trailing_logs, 250);
+    }
+
+    #[test]
+    fn alerts_are_off_until_somebody_is_named() {
+        let (settings, _) = resolve("", true).unwrap();
+        assert_eq!(settings.alerts, AlertConfig::default());
+        let text = "alerts { webhook = \"https://hooks.example/T0/secret\" log = true }";
+        let (settings, warnings) = resolve(text, true).unwrap();
+        assert_eq!(warnings, []);
+        assert_eq!(settings.alerts.webhook.as_deref(), Some("https://hooks.example/T0/secret"));
+        assert!(settings.alerts.log);
+        assert!(!format!("{settings:?}").contains("secret"), "the address of a webhook is a secret");
+    }
+
+    #[test]
+    fn a_webhook_that_cannot_be_called_is_refused_without_being_shown() {
+        for url in ["hooks.example/secret", "ftp://hooks.example/secret", "https:///secret", "https://a b/secret"] {
+            let refused = resolve(&format!("alerts {{\n webhook = {url:?} }}"), true).unwrap_err().to_string();
+            assert!(refused.contains("-hcl:2:2: alerts.webhook must be a URL"), "{refused}");
+            assert!(!refused.contains("secret"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn odd_names_are_warned_about() {
+        let (_, warnings) = resolve("node_name = \"a_b\"", true).unwrap();
+        assert!(warnings[0].text.contains("will not be discoverable via DNS"));
+        let risky = "node_name = \"a\" enable_script_checks = true client_addr = \"0.0.0.0\"";
+        assert!(resolve(risky, true).unwrap().1[0].text.contains("run programs on this host"));
+    }
+}

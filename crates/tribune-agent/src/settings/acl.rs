@@ -1,0 +1,183 @@
+//! Access control: whether there is any, what holds where no rule does, and the tokens of this agent.
+
+use std::time::Duration;
+
+use tribune_core::acl::{DefaultPolicy, TokenSecret};
+use tribune_remote::DownPolicy;
+
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenSet};
+use crate::config::{Config, SecretText};
+
+/// Access control as configured.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AclSettings {
+    /// Whether requests are authorized at all.
+    pub enabled: bool,
+    /// What holds where no rule does.
+    pub default_policy: DefaultPolicy,
+    /// What decides on a client agent while no server can be asked.
+    pub down_policy: DownPolicy,
+    /// How long a client agent goes by an answer of its servers.
+    pub token_ttl: Duration,
+    /// Whether listing keys needs the right to list them.
+    pub requires_key_list: bool,
+    /// Whether tokens that are set through the API survive a restart.
+    pub persists_tokens: bool,
+    /// Whether global tokens are copied from the primary datacenter.
+    pub replicates_tokens: bool,
+    /// The secret of the token for everything that a leader makes when there is none yet.
+    pub initial_management: Option<TokenSecret>,
+    /// The tokens of this agent.
+    pub tokens: AgentTokenSet,
+}
+
+/// Keys of the time before there was a block for them, and what replaces them.
+const DEPRECATED_KEYS: [(&str, &str); 12] = [
+    ("acl_default_policy", "acl.default_policy"),
+    ("acl_down_policy", "acl.down_policy"),
+    ("acl_ttl", "acl.token_ttl"),
+    ("acl_token", "acl.tokens.default"),
+    ("acl_agent_token", "acl.tokens.agent"),
+    ("acl_agent_master_token", "acl.tokens.agent_recovery"),
+    ("acl_master_token", "acl.tokens.initial_management"),
+    ("acl_replication_token", "acl.tokens.replication"),
+    ("enable_acl_replication", "acl.enable_token_replication"),
+    ("acl_enable_key_list_policy", "acl.enable_key_list_policy"),
+    ("acl.tokens.agent_master", "acl.tokens.agent_recovery"),
+    ("acl.tokens.master", "acl.tokens.initial_management"),
+];
+
+impl AclSettings {
+    /// Whether what a reload cannot change is the same.
+    pub(crate) fn differs_in_tokens_only(&self, other: &Self) -> bool {
+        Self { tokens: other.tokens.clone(), ..self.clone() } == *other
+    }
+}
+
+pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
+    for (old, key) in DEPRECATED_KEYS {
+        config.replace_deprecated(old, key);
+    }
+    // Whoever names the datacenter of the access control wants some.
+    let enabled = config.is_written("acl_datacenter");
+    let about = "authorize every request by its token; the same on all agents of a datacenter";
+    let enabled = config.get("acl.enabled", enabled, about);
+    let about = "what holds where no rule does: `allow` or `deny`";
+    let default_policies = [DefaultPolicy::Allow, DefaultPolicy::Deny];
+    let default_policy =
+        read_policy(config, ("acl.default_policy", "default", about), default_policies, DefaultPolicy::as_str);
+    let about =
+        "what decides on a client agent while no server answers: `extend-cache`, `async-cache`, `deny` or `allow`";
+    let down_policy = read_policy(config, ("acl.down_policy", "down", about), DownPolicy::ALL, DownPolicy::as_str);
+    let about = "how long a client agent goes by what its servers said of a token";
+    let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), about);
+    let about = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
+    let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, about));
+    let token_ttl = others.into_iter().flatten().fold(token_ttl, Duration::min);
+    if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
+        config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
+    }
+    let about = "listing keys needs the right `list` on their prefix";
+    let requires_key_list = config.get("acl.enable_key_list_policy", false, about);
+    let about = "tokens that are set through the API are kept in the data directory";
+    let persists_tokens = config.get("acl.enable_token_persistence", false, about);
+    let about = "without effect: global tokens are always copied from the primary datacenter";
+    let replicates_tokens = config.get("acl.enable_token_replication", false, about);
+    let about = "secret of the token for everything that the first leader makes";
+    let initial_management = read_token(config, "acl.tokens.initial_management", about);
+    let mut tokens = AgentTokenSet::default();
+    for kind in AgentTokenPurpose::ALL {
+        tokens.set(kind, read_token(config, kind.key(), kind.about()));
+    }
+    AclSettings {
+        enabled,
+        default_policy,
+        down_policy,
+        token_ttl,
+        requires_key_list,
+        persists_tokens,
+        replicates_tokens,
+        initial_management,
+        tokens,
+    }
+}
+
+/// One of a few words, the first of which is the default.
+fn read_policy<T: Copy, const N: usize>(
+    config: &mut Config,
+    (key, name, about): (&str, &str, &'static str),
+    known: [T; N],
+    word: fn(T) -> &'static str,
+) -> T {
+    let written = config.get(key, word(known[0]).to_owned(), about);
+    known.into_iter().find(|policy| word(*policy) == written).unwrap_or_else(|| {
+        let words: Vec<&str> = known.into_iter().map(word).collect();
+        config
+            .refuse(key, &format!("is wrong: Unsupported {name} ACL policy: {written}; write {}", words.join(" or ")));
+        known[0]
+    })
+}
+
+fn read_token(config: &mut Config, key: &str, about: &'static str) -> Option<TokenSecret> {
+    let SecretText(text) = config.get(key, SecretText::default(), about);
+    (!text.is_empty()).then(|| TokenSecret::new(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigError, ConfigSource, ConfigSources};
+    use crate::settings::Settings;
+
+    fn resolve(text: &str) -> Result<(AclSettings, Vec<String>), ConfigError> {
+        let files = vec![ConfigSource::Fragment(format!("node_name = \"one\" {text}"))];
+        let read = Settings::read(&ConfigSources { files, is_dev: true, ..ConfigSources::default() });
+        read.map(|(settings, warnings)| (settings.acl, warnings.into_iter().map(|warning| warning.text).collect()))
+    }
+
+    #[test]
+    fn there_is_none_unless_it_is_asked_for() {
+        let (acl, warnings) = resolve("").unwrap();
+        assert!(!acl.enabled && warnings.is_empty());
+        assert!(!resolve("acl_default_policy = \"deny\"").unwrap().0.enabled);
+        assert!(resolve("acl_datacenter = \"dc1\"").unwrap().0.enabled);
+        assert!(!resolve("acl_datacenter = \"dc1\" acl { enabled = false }").unwrap().0.enabled);
+    }
+
+    #[test]
+    fn deprecated_keys_mean_the_same_and_give_way_to_those_that_replace_them() {
+        let (old, warnings) = resolve("acl_master_token = \"m\" acl_ttl = \"5s\" acl_down_policy = \"deny\"").unwrap();
+        let (new, none) =
+            resolve("acl { token_ttl = \"5s\" down_policy = \"deny\" tokens { initial_management = \"m\" } }").unwrap();
+        assert_eq!((old, none), (new, Vec::new()));
+        assert_eq!(warnings.len(), 3, "{warnings:?}");
+        let (both, _) = resolve("acl { default_policy = \"deny\" } acl_default_policy = \"allow\"").unwrap();
+        assert_eq!(both.default_policy, DefaultPolicy::Deny);
+    }
+
+    #[test]
+    fn the_shortest_ttl_limits_the_token_cache() {
+        let (acl, _) = resolve("acl { token_ttl = \"1h\" policy_ttl = \"5s\" role_ttl = \"9s\" }").unwrap();
+        assert_eq!(acl.token_ttl, Duration::from_secs(5));
+    }
+
+    #[test]
+    fn words_that_nobody_knows_are_refused() {
+        for (text, why) in [
+            ("default_policy = \"maybe\"", "Unsupported default ACL policy: maybe; write allow or deny"),
+            ("down_policy = \"maybe\"", "Unsupported down ACL policy: maybe"),
+            ("token_ttl = \"soon\"", "acl.token_ttl must be a duration"),
+            ("bogus = 1", "unknown key \"acl.bogus\""),
+            ("tokens { agent = 7 }", "acl.tokens.agent must be a string, not a number"),
+        ] {
+            let refused = resolve(&format!("acl {{ {text} }}")).unwrap_err().to_string();
+            assert!(refused.contains(why), "{refused}");
+        }
+    }
+
+    #[test]
+    fn no_token_is_ever_shown() {
+        let (acl, _) = resolve("acl { tokens { default = \"s3cret\" master = \"s3cret\" } }").unwrap();
+        assert!(acl.initial_management.is_some() && !format!("{acl:?}").contains("s3cret"));
+    }
+}

@@ -1,0 +1,157 @@
+//! The services and checks that the files define. A wrong one harms neither the others nor the agent: a check is critical
+//! and says why, a service is left out, and the log tells of both, as does `tribune status`. A check of the node that says so
+//! would take its other services along. `tribune validate` refuses them.
+
+use serde_json::Value;
+use tribune_api::agent::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
+use tribune_api::convert::{ServiceSpec, status_from_text};
+use tribune_core::acl::TokenSecret;
+use tribune_core::{CheckId, CheckSpec, InstanceId};
+use tribune_local::FileDefinitions;
+
+use super::Settings;
+use crate::config::{Config, ConfigError, ConfigSources, DefinitionKind};
+use tribune_api::hcl::ConfigNode;
+
+/// What becomes of a definition that is wrong. A reload does not end what runs already.
+const LEFT_OUT: &str = "; it is left out, unless it is registered already";
+const CRITICAL: &str = "; this check is critical, unless it runs already";
+
+pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
+    let mut definitions = FileDefinitions::default();
+    for node in read_nodes(config, DefinitionKind::Service) {
+        match read_service(config, &node) {
+            Ok(service) => add_service(config, &node, service, &mut definitions),
+            Err(why) => {
+                let written = node.to_json();
+                let id = written["id"].as_str().or(written["name"].as_str()).map(InstanceId::new);
+                definitions.unusable_services.extend(id.and_then(Result::ok));
+                config.leave_out(node.diagnostic(format!("service {:?}: {why}", name_of(&written))), LEFT_OUT);
+            }
+        }
+    }
+    for node in read_nodes(config, DefinitionKind::Check) {
+        let written = node.to_json();
+        let named = format!("check {:?}", name_of(&written));
+        let read = AgentCheckDefinition::decode(written, DefinitionOrigin::AgentFile);
+        let read = read.map(|check| find_fault(config, (&node, &named), with_name(check)));
+        let token = read.as_ref().map(|check| check.token.clone()).unwrap_or_default();
+        match read.map_err(|error| error.to_string()).and_then(|it| CheckSpec::try_from(it).map_err(|e| e.to_string()))
+        {
+            Ok(check) => {
+                if !token.is_empty() {
+                    definitions.check_tokens.insert(check.id.clone(), TokenSecret::new(token));
+                }
+                definitions.checks.push(check);
+            }
+            Err(why) => config.leave_out(node.diagnostic(format!("{named}: {why}")), LEFT_OUT),
+        }
+    }
+    definitions
+}
+
+/// The definitions as they are written. What cannot be understood of them is told here, where it stands.
+fn read_nodes(config: &mut Config, kind: DefinitionKind) -> Vec<ConfigNode> {
+    let (nodes, mistakes) = config.read_definitions(kind);
+    for mistake in mistakes {
+        config.tell_fault(mistake, "");
+    }
+    nodes
+}
+
+fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, String> {
+    let mut written = node.to_json();
+    let named = format!("service {:?}", name_of(&written));
+    // Consul takes such a port, at which nobody can be reached.
+    if let Some(port) = written["port"].as_i64().filter(|port| u16::try_from(*port).is_err()) {
+        written["port"] = Value::from(0);
+        tell(config, node, &format!("{named}: there is no port {port}"), "; it is registered without a port");
+    }
+    let read = ServiceDefinition::decode(written, DefinitionOrigin::AgentFile);
+    let mut service = read.map_err(|error| error.to_string())?;
+    for holder in std::iter::once(&mut service.checks).chain(service.sidecar.as_mut().map(|it| &mut it.checks)) {
+        let checks = std::mem::take(holder).into_iter();
+        holder.extend(checks.map(|check| find_fault(config, (node, &named), check)));
+    }
+    ServiceSpec::try_from(service).map_err(|error| error.to_string())
+}
+
+/// Marks a check that cannot be run. A status that is none is left out, as Consul does.
+fn find_fault(
+    config: &mut Config,
+    (node, named): (&ConfigNode, &str),
+    mut check: AgentCheckDefinition,
+) -> AgentCheckDefinition {
+    if !check.status.is_empty() && status_from_text(&check.status).is_none() {
+        let why = format!("{named}: status {:?} is none: write passing, warning or critical", check.status);
+        tell(config, node, &why, "; the check begins as critical");
+        check.status.clear();
+    }
+    // Within a service a check needs neither a name nor an id.
+    let alone = AgentCheckDefinition { name: "check".to_owned(), ..check.clone() };
+    if check.fault.is_empty()
+        && let Err(error) = CheckSpec::try_from(alone)
+    {
+        check.fault = error.to_string();
+    }
+    if !check.fault.is_empty() {
+        if CheckId::new(&check.id).is_err() {
+            check.id.clear();
+        }
+        tell(config, node, &format!("{named}: {}", check.fault), CRITICAL);
+    }
+    check
+}
+
+fn add_service(config: &mut Config, node: &ConfigNode, mut service: ServiceSpec, definitions: &mut FileDefinitions) {
+    let sidecar = service.sidecar.take();
+    if !service.token.is_empty() {
+        let ids =
+            std::iter::once(&service.instance).chain(sidecar.as_ref().map(|it| &it.instance)).map(|it| it.id.clone());
+        definitions.service_tokens.extend(ids.map(|id| (id, TokenSecret::new(service.token.as_str()))));
+    }
+    definitions.services.push((service.instance, service.checks));
+    let Some(sidecar) = sidecar else { return };
+    let text = format!(
+        "the sidecar proxy {:?} is registered, but there is no service mesh here that would configure it; its checks are \
+         critical until it listens",
+        sidecar.instance.name.as_str()
+    );
+    config.warn_of_node(node, text);
+    definitions.services.push((sidecar.instance, sidecar.checks));
+}
+
+/// In files a check may have an id alone, and an alias not even that.
+fn with_name(mut check: AgentCheckDefinition) -> AgentCheckDefinition {
+    let probe = &check.probe;
+    if check.name.is_empty() && check.id.is_empty() && !(probe.alias_node.is_empty() && probe.alias_service.is_empty())
+    {
+        check.id = format!("alias:{}:{}", probe.alias_node, probe.alias_service);
+    }
+    if check.name.is_empty() {
+        check.name.clone_from(&check.id);
+    }
+    check
+}
+
+/// The services that files define, as the API's decoder reads them. Whatever else the files hold is passed over.
+pub fn read_services(sources: &ConfigSources) -> Result<Vec<Value>, ConfigError> {
+    let mut config = sources.read();
+    // A key is known only if it is read.
+    Settings::resolve(&mut config);
+    config.check_keys()?;
+    let (services, mistakes) = config.read_definitions(DefinitionKind::Service);
+    if mistakes.is_empty() {
+        Ok(services.iter().map(ConfigNode::to_json).collect())
+    } else {
+        Err(ConfigError(mistakes))
+    }
+}
+
+fn tell(config: &mut Config, node: &ConfigNode, fault: &str, effect: &'static str) {
+    config.tell_fault(node.diagnostic(fault.to_owned()), effect);
+}
+
+fn name_of(written: &Value) -> &str {
+    written["name"].as_str().or(written["id"].as_str()).unwrap_or("without a name")
+}

@@ -1,0 +1,88 @@
+//! Answers as watches show them: keys in the order of fields that Consul's Go client gives them, one key by itself; each
+//! event once.
+
+use serde_json::value::RawValue;
+use tribune_client::event::EventBody;
+use tribune_client::kv::KvPair;
+
+/// How the agent's answer is shown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchFormat {
+    /// Unchanged.
+    Raw,
+    /// One key, or `null`.
+    Key,
+    /// A list of keys, or `null` when there are none.
+    Keys,
+    /// The events after the one whose id is `last`, which was in the answer before.
+    NewEvents {
+        /// The ID of the last event delivered.
+        last: Option<String>,
+    },
+}
+
+impl WatchFormat {
+    /// The answer in this format, on one line.
+    pub fn format_answer(&mut self, json: &str) -> anyhow::Result<String> {
+        let read_keys = || serde_json::from_str::<Vec<KvPair>>(json);
+        let shown = match self {
+            Self::Raw => json.to_owned(),
+            Self::Key => serde_json::to_string(&read_keys()?.first())?,
+            Self::Keys => serde_json::to_string(&Some(read_keys()?).filter(|keys| !keys.is_empty()))?,
+            Self::NewEvents { last } => {
+                let events: Vec<&RawValue> = serde_json::from_str(json)?;
+                let ids: Vec<EventBody> = serde_json::from_str(json)?;
+                let known = ids.iter().position(|event| Some(&event.id) == last.as_ref());
+                if let Some(newest) = ids.last() {
+                    *last = Some(newest.id.clone());
+                }
+                serde_json::to_string(&events[known.map_or(0, |at| at + 1)..])?
+            }
+        };
+        Ok(compact_json(&shown))
+    }
+}
+
+/// JSON text on one line without blanks, values as they are and in their order.
+fn compact_json(json: &str) -> String {
+    let (mut in_string, mut escaped) = (false, false);
+    let kept = |letter: &char| {
+        let keeps = in_string || !letter.is_ascii_whitespace();
+        if in_string {
+            in_string = escaped || *letter != '"';
+            escaped = !escaped && *letter == '\\';
+        } else {
+            in_string = *letter == '"';
+        }
+        keeps
+    };
+    json.chars().filter(kept).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_have_the_fields_of_the_go_client() {
+        let json = r#"[{"LockIndex":0,"Key":"q","Flags":0,"Value":"eA==","CreateIndex":188,"ModifyIndex":235}]"#;
+        let one =
+            r#"{"Key":"q","CreateIndex":188,"ModifyIndex":235,"LockIndex":0,"Flags":0,"Value":"eA==","Session":""}"#;
+        assert_eq!(WatchFormat::Key.format_answer(json).unwrap(), one);
+        assert_eq!(WatchFormat::Keys.format_answer(json).unwrap(), format!("[{one}]"));
+        assert_eq!(WatchFormat::Key.format_answer("[]").unwrap(), "null");
+        assert_eq!(WatchFormat::Keys.format_answer("[]").unwrap(), "null");
+        let pretty = "{ \"a b\": [\n    \"\\\" :\"\n] }";
+        assert_eq!(WatchFormat::Raw.format_answer(pretty).unwrap(), r#"{"a b":["\" :"]}"#);
+    }
+
+    #[test]
+    fn a_handler_is_given_each_event_once() {
+        let mut fresh = WatchFormat::NewEvents { last: None };
+        assert_eq!(fresh.format_answer("[]").unwrap(), "[]");
+        let (a, b, c) = (r#"{"ID":"a"}"#, r#"{"ID":"b"}"#, r#"{"ID":"c"}"#);
+        assert_eq!(fresh.format_answer(&format!("[{a},{b}]")).unwrap(), format!("[{a},{b}]"));
+        assert_eq!(fresh.format_answer(&format!("[{a},{b},{c}]")).unwrap(), format!("[{c}]"));
+        assert_eq!(fresh.format_answer(&format!("[{a}]")).unwrap(), format!("[{a}]"));
+    }
+}

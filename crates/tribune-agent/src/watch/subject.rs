@@ -1,0 +1,112 @@
+//! What a watch is about, as flags of the command line and fields of a configuration say it, and the query for it.
+
+use anyhow::{anyhow, bail};
+use serde_json::value::RawValue;
+use tribune_client::{ApiQuery, agent, catalog, event, health, kv};
+
+use super::format::WatchFormat;
+
+/// A query whose answer is passed on as it is.
+pub type RawQuery = ApiQuery<Box<RawValue>>;
+
+/// What is watched. A text that is empty is not given.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WatchSubject {
+    /// key, keyprefix, services, nodes, service, agent_service, checks or event.
+    pub kind: String,
+    /// The service: needed by type service, possible with type checks.
+    pub service: String,
+    /// The id of a service of the agent that is asked, for type agent_service.
+    pub service_id: String,
+    /// Only instances with all of these tags, for type service.
+    pub tags: Vec<String>,
+    /// Only instances whose checks pass, for type service.
+    pub passing_only: bool,
+    /// Only checks in this state, for type checks.
+    pub state: String,
+    /// Only events of this name, for type event.
+    pub name: String,
+    /// The key, for type key.
+    pub key: String,
+    /// What the keys start with, for type keyprefix.
+    pub prefix: String,
+}
+
+impl WatchSubject {
+    /// The query to watch; an error in Consul's words if something is missing or too much.
+    pub fn build_query(&self) -> anyhow::Result<RawQuery> {
+        let state = given(&self.state);
+        let query = match (self.kind.as_str(), given(&self.service)) {
+            ("key", _) => kv::get(require(&self.key, "Must specify a single key to watch")?).raw(),
+            ("keyprefix", _) => kv::get_tree(require(&self.prefix, "Must specify a single prefix to watch")?).raw(),
+            ("services", _) => catalog::services().raw(),
+            ("nodes", _) => catalog::nodes().raw(),
+            ("service", None) => bail!("Must specify a single service to watch"),
+            ("service", Some(name)) => {
+                let query = self.tags.iter().fold(health::service(name), |query, tag| query.tag(tag));
+                if self.passing_only { query.passing().raw() } else { query.raw() }
+            }
+            ("agent_service", _) => {
+                agent::service(require(&self.service_id, "Must specify a single service_id to watch")?).raw()
+            }
+            ("checks", Some(_)) if state.is_some() => bail!("Cannot specify service and state"),
+            ("checks", Some(name)) => health::checks(name).raw(),
+            ("checks", None) => health::state(state.unwrap_or("any")).raw(),
+            ("event", _) => event::list(given(&self.name)).raw(),
+            ("", _) => {
+                bail!("Watch type must be specified: key, keyprefix, services, nodes, service, checks or event")
+            }
+            (kind, _) => bail!("Unsupported watch type: {kind}"),
+        };
+        Ok(query)
+    }
+
+    /// How the answers are shown.
+    pub fn output_format(&self) -> WatchFormat {
+        match self.kind.as_str() {
+            "key" => WatchFormat::Key,
+            "keyprefix" => WatchFormat::Keys,
+            "event" => WatchFormat::NewEvents { last: None },
+            _ => WatchFormat::Raw,
+        }
+    }
+}
+
+fn given(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn require<'a>(text: &'a str, missing: &'static str) -> anyhow::Result<&'a str> {
+    given(text).ok_or_else(|| anyhow!(missing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn subject(kind: &str) -> WatchSubject {
+        WatchSubject { kind: kind.into(), ..WatchSubject::default() }
+    }
+
+    #[test]
+    fn subjects_that_make_no_sense_are_refused_in_known_words() {
+        let told = |subject: WatchSubject| subject.build_query().unwrap_err().to_string();
+        assert!(told(WatchSubject::default()).starts_with("Watch type must be specified"));
+        assert_eq!(told(subject("foo")), "Unsupported watch type: foo");
+        assert_eq!(told(subject("key")), "Must specify a single key to watch");
+        assert_eq!(told(subject("keyprefix")), "Must specify a single prefix to watch");
+        assert_eq!(told(subject("service")), "Must specify a single service to watch");
+        assert_eq!(told(subject("agent_service")), "Must specify a single service_id to watch");
+        let both = WatchSubject { service: "a".into(), state: "b".into(), ..subject("checks") };
+        assert_eq!(told(both), "Cannot specify service and state");
+    }
+
+    #[test]
+    fn every_other_subject_has_a_query() {
+        for kind in ["services", "nodes", "checks", "event"] {
+            assert!(subject(kind).build_query().is_ok());
+        }
+        let one = WatchSubject { service: "a".into(), passing_only: true, ..subject("service") };
+        assert!(one.build_query().is_ok());
+    }
+}

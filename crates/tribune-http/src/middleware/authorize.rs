@@ -1,0 +1,95 @@
+//! Token checks: finds the token of a request, resolves it, and checks it against what the route needs.
+
+use std::future::ready;
+
+use axum::extract::Request;
+use futures::future::Either;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, Uri};
+use tribune_api::{ApiError, QueryParameters, headers};
+use tribune_core::acl::TokenSecret;
+use tribune_core::{Authority, AuthorizeError, Authorizer};
+
+use crate::error::Error;
+use crate::http_service::HttpService;
+use crate::middleware::route_access::RouteAccess;
+
+/// The error for a request that carries a token before ACLs are bootstrapped.
+const NOT_BOOTSTRAPPED: &str =
+    "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
+
+/// Authorizes a request without blocking. Returns `None` if its token is not cached.
+pub(crate) fn authorize_cached(
+    service: &HttpService,
+    access: RouteAccess,
+    request: &Request,
+) -> Option<Result<Authority, Error>> {
+    let authorizer = service.authorizer_for(request.uri().path());
+    if authorizer.default_policy().is_none() || access == RouteAccess::Open {
+        return Some(Ok(Authority::Anonymous));
+    }
+    let authority = match request_token(request.uri(), request.headers()) {
+        Ok(token) => authorizer.at_hand(&token)?,
+        Err(error) => return Some(Err(error.into())),
+    };
+    Some(access.check(&authority, service.agent_name()).map(|()| authority))
+}
+
+/// Authorizes a request, and asks the leader or a server if its token is not cached. The future does not borrow the
+/// request, whose body is not `Sync`.
+pub(crate) fn authorize_request<'a>(
+    service: &'a HttpService,
+    access: RouteAccess,
+    request: &Request,
+) -> impl Future<Output = Result<Authority, Error>> + use<'a> {
+    if let Some(authorized) = authorize_cached(service, access, request) {
+        return Either::Left(ready(authorized));
+    }
+    let authorizer = service.authorizer_for(request.uri().path());
+    let token = request_token(request.uri(), request.headers());
+    Either::Right(async move {
+        let authorized = authorizer.authorize(&token?).await;
+        if authorized == Err(AuthorizeError::UnknownToken) && !authorizer.has_tokens() {
+            return Err(ApiError::new(403, NOT_BOOTSTRAPPED).into());
+        }
+        let authority = authorized?;
+        access.check(&authority, service.agent_name())?;
+        Ok(authority)
+    })
+}
+
+/// Authorizes the caller of a request again after a wait, and returns its current rights.
+pub(crate) async fn authorize_again(
+    service: &HttpService,
+    authorizer: &dyn Authorizer,
+    access: RouteAccess,
+    earlier: &Authority,
+) -> Result<Authority, Error> {
+    if !matches!(earlier, Authority::Token(_)) {
+        return Ok(earlier.clone());
+    }
+    let authority = authorizer.renew(earlier).await?;
+    access.check(&authority, service.agent_name())?;
+    Ok(authority)
+}
+
+/// Returns the token of a request, or the anonymous token if it has none.
+pub(crate) fn request_token(uri: &Uri, headers: &HeaderMap) -> Result<TokenSecret, ApiError> {
+    let query = match uri.query().filter(|query| query.contains('=')) {
+        Some(query) => QueryParameters::parse(query)?,
+        None => QueryParameters::default(),
+    };
+    // A header that is not valid text is rejected as an unknown token.
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("invalid"));
+    let token = headers::find_token(&query, text(headers::TOKEN), text(AUTHORIZATION.as_str()));
+    Ok(token.map_or(TokenSecret::ANONYMOUS, TokenSecret::new))
+}
+
+impl From<AuthorizeError> for Error {
+    fn from(error: AuthorizeError) -> Self {
+        match error {
+            AuthorizeError::UnknownToken => ApiError::new(403, error.to_string()).into(),
+            AuthorizeError::Call(error) => ApiError::server_error(error.reason()).into(),
+        }
+    }
+}

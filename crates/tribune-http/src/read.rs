@@ -1,0 +1,14 @@
+//! The read path: consistency modes, blocking queries, rendering and caching.
+
+pub(crate) mod blocking;
+pub(crate) mod cacheable_query;
+pub(crate) mod datacenter_read;
+pub(crate) mod fair_queue;
+pub(crate) mod options;
+pub(crate) mod plan;
+pub(crate) mod plan_cache;
+pub(crate) mod reading_client;
+pub(crate) mod rendering_pool;
+pub(crate) mod response_cache;
+pub(crate) mod selection;
+pub(crate) mod summary_cache;

@@ -1,0 +1,374 @@
+//! Reads and writes of one datacenter on behalf of requests: consistency, blocking queries, cached answers.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use metrics::{Counter, Gauge};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tribune_api::ApiError;
+use tribune_api::headers;
+use tribune_api::query_parameters::WaitLimits;
+use tribune_core::state::View;
+use tribune_core::{Authority, Authorizer, Index, ReadConsistency, State, Watch, WatchOutcome, WatchedTopics};
+use tribune_raft::{LeaderStatus, Replica};
+
+use crate::error::Error;
+use crate::limits::RENDERED_BYTES_MAX;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::options::{EffectiveReadOptions, WaitJitter};
+use crate::read::rendering_pool::RenderingPool;
+use crate::read::response_cache::{
+    FilteredJson, RenderedAnswer, RenderedJson, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
+};
+use crate::read::summary_cache::SummaryCache;
+
+pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
+const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
+const LAST_CONTACT: HeaderName = HeaderName::from_static(headers::LAST_CONTACT);
+pub(crate) const EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static(headers::EFFECTIVE_CONSISTENCY);
+pub(crate) const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
+pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
+const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
+const AGE: HeaderName = HeaderName::from_static(headers::AGE);
+
+/// Makes the JSON of an answer. Without its own type, so that what answers queries is compiled once and not for each of
+/// them.
+pub(crate) type Renderer = Arc<dyn Fn(View<'_>) -> Result<Vec<u8>, ApiError> + Send + Sync>;
+
+/// Configuration of the datacenter's endpoints. What depends on the agent that the client asked is not here, but in the
+/// request's [`tribune_api::OriginAgent`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatacenterApiConfig {
+    /// The datacenter's name.
+    pub name: tribune_core::DatacenterName,
+    /// How long blocking queries wait.
+    pub waits: WaitLimits,
+    /// Seed of the jitter that is added to the waits of blocking queries.
+    pub seed: u64,
+    /// Memory for rendered answers, in bytes.
+    pub rendered_bytes_max: u64,
+    /// Shortest time to live of a session.
+    pub session_ttl_min: Duration,
+    /// Whether listing keys needs the right to list them (`acl.enable_key_list_policy`).
+    pub requires_key_list: bool,
+    /// The datacenter where policies, roles and global tokens are written (`primary_datacenter`).
+    pub primary_datacenter: tribune_core::DatacenterName,
+    /// What client agents do while no server answers (`acl.down_policy`). Shown with expanded tokens.
+    pub acl_down_policy: String,
+    /// The server that resolves tokens. Shown with expanded tokens.
+    pub acl_resolved_by: String,
+}
+
+impl DatacenterApiConfig {
+    /// The defaults for this datacenter.
+    pub fn new(name: tribune_core::DatacenterName, seed: u64) -> Self {
+        Self {
+            primary_datacenter: name.clone(),
+            name,
+            waits: WaitLimits::default(),
+            seed,
+            rendered_bytes_max: RENDERED_BYTES_MAX,
+            session_ttl_min: tribune_api::session::TTL_MIN,
+            requires_key_list: false,
+            acl_down_policy: "extend-cache".to_owned(),
+            acl_resolved_by: String::new(),
+        }
+    }
+}
+
+/// What the handlers of the datacenter's endpoints share.
+pub(crate) struct DatacenterContext {
+    pub(crate) config: DatacenterApiConfig,
+    pub(crate) replica: Replica,
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// Snapshot archives are written one at a time, fairly between clients, and without delaying large answers.
+    pub(crate) archive_pool: Arc<RenderingPool>,
+    /// Large archives are restored one at a time.
+    pub(crate) restore_permit: Semaphore,
+    /// Prepared queries without a name are written one at a time.
+    pub(crate) session_query_permit: Semaphore,
+    response_cache: ResponseCache,
+    pub(crate) summary_cache: SummaryCache,
+    pub(crate) jitter: WaitJitter,
+    reads: Counter,
+    /// How many blocking queries wait.
+    waiting: Gauge,
+}
+
+impl DatacenterContext {
+    pub(crate) fn new(replica: Replica, authorizer: Arc<dyn Authorizer>, config: DatacenterApiConfig) -> Self {
+        let answers = ResponseCache::new(config.rendered_bytes_max);
+        let jitter = WaitJitter::new(config.seed);
+        Self {
+            config,
+            replica,
+            authorizer,
+            archive_pool: Arc::new(RenderingPool::new(1)),
+            restore_permit: Semaphore::new(1),
+            session_query_permit: Semaphore::new(1),
+            response_cache: answers,
+            summary_cache: SummaryCache::default(),
+            jitter,
+            reads: metrics::counter!("rpc.query"),
+            waiting: metrics::gauge!("rpc.queries_blocking"),
+        }
+    }
+
+    /// The datacenter's name as bodies show it.
+    pub(crate) fn name(&self) -> &str {
+        self.config.name.as_str()
+    }
+
+    /// A state that is as current as the read requires.
+    pub(crate) async fn read_state(&self, read_options: &EffectiveReadOptions) -> Result<Arc<State>, Error> {
+        self.reads.increment(1);
+        Ok(self.replica.read(self.required_consistency(read_options)).await?)
+    }
+
+    /// Returns the caller's rights as of `state`. A read may have waited for a leader, or for this server to catch up,
+    /// since the request was authorized.
+    pub(crate) async fn current_authority(&self, state: &State, caller: &Authority) -> Result<Authority, Error> {
+        Ok(if caller.predates(state) { self.authorizer.renew(caller).await? } else { caller.clone() })
+    }
+
+    /// Waits until a topic has an index above `after` or the caller's rights change, but not beyond `until`. The
+    /// resulting state is as current as the read requires by then.
+    pub(crate) async fn watch(
+        &self,
+        topics: &WatchedTopics,
+        read_options: &EffectiveReadOptions,
+        caller: &Authority,
+        after: Index,
+        until: Instant,
+    ) -> Result<WatchOutcome, Error> {
+        let consistency = self.required_consistency(read_options);
+        let watch = Watch { catalog: &self.replica, authorizer: &*self.authorizer, topics, consistency };
+        let outcome = watch.wait(caller, after, until.saturating_duration_since(Instant::now())).await?;
+        // `max_stale` may have been exceeded during the wait.
+        let required = self.required_consistency(read_options);
+        if consistency == ReadConsistency::Stale && required != consistency {
+            let state = self.replica.read(required).await?;
+            return Ok(WatchOutcome { authority: self.current_authority(&state, &outcome.authority).await?, state });
+        }
+        Ok(outcome)
+    }
+
+    pub(crate) fn required_consistency(&self, read_options: &EffectiveReadOptions) -> ReadConsistency {
+        let is_too_stale = |bound| self.replica.leader_status().staleness() > bound;
+        match read_options.consistency {
+            ReadConsistency::Default if read_options.cached => ReadConsistency::Stale,
+            ReadConsistency::Stale if read_options.max_stale.is_some_and(is_too_stale) => ReadConsistency::Default,
+            asked => asked,
+        }
+    }
+
+    /// Answers a query: at once, or as a blocking query when its answer has changed. Only callers of the same authority
+    /// share an answer, and what they may see is decided anew when a wait is over.
+    pub(crate) async fn answer_query(
+        &self,
+        query: &mut CacheableQuery,
+        read_options: &EffectiveReadOptions,
+        state: Arc<State>,
+        render: Renderer,
+    ) -> Result<CachedAnswer, Error> {
+        let key = std::mem::take(&mut query.key);
+        let entry = self.cache_entry(query, key, read_options.authority.clone()).await?;
+        self.answer_from(entry, query, read_options, state, &render).await
+    }
+
+    /// The same for a query whose cache entry is known.
+    pub(crate) async fn answer_from(
+        &self,
+        entry: Arc<ResponseCacheEntry>,
+        query: &CacheableQuery,
+        read_options: &EffectiveReadOptions,
+        state: Arc<State>,
+        render: &Renderer,
+    ) -> Result<CachedAnswer, Error> {
+        let (mut caller, state_index, known) = (read_options.authority.clone(), state.index(), read_options.index);
+        let shared = self.find_or_render(entry, query, read_options, state, &mut caller, render).await?;
+        if shared.is_cache_hit {
+            query.note_cached_access(&caller);
+        }
+        let has_new_data = shared.answer.index > known && !shared.answer.was_current_at(known);
+        if known == Index(0) || has_new_data || shared.rights_index > known {
+            return Ok(shared);
+        }
+        // A client with a higher index than this server's state has not seen this answer.
+        let seen = (known <= state_index).then(|| Arc::clone(&shared.answer.json));
+        let _waiting = self.count_waiting();
+        Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
+    }
+
+    /// The cache entry of a query for a caller, who may ask it.
+    async fn cache_entry(
+        &self,
+        query: &CacheableQuery,
+        key: String,
+        authority: Authority,
+    ) -> Result<Arc<ResponseCacheEntry>, Error> {
+        query.check_caller(&authority)?;
+        // In a box, so that blocking queries take no memory for it while they wait.
+        Ok(Box::pin(self.response_cache.entry(ResponseKey { authority, query: key })).await)
+    }
+
+    /// Counts a blocking query until the guard is dropped.
+    pub(crate) fn count_waiting(&self) -> WaitingQuery {
+        self.waiting.increment(1.0);
+        WaitingQuery(self.waiting.clone())
+    }
+
+    /// Returns the first answer after `last` whose JSON differs from what the client has `seen`, or the newest at the
+    /// timeout.
+    async fn wait_for_change(
+        &self,
+        mut last: CachedAnswer,
+        seen: Option<Arc<RenderedJson>>,
+        query: &CacheableQuery,
+        read_options: &EffectiveReadOptions,
+        mut caller: Authority,
+        render: &Renderer,
+    ) -> Result<CachedAnswer, Error> {
+        let (until, is_cache_hit) = (Instant::now() + self.jitter.add_to(read_options.wait), last.is_cache_hit);
+        loop {
+            let after = last.index.max(read_options.index);
+            let WatchOutcome { state, authority } =
+                self.watch(&query.topics, read_options, &caller, after, until).await?;
+            let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
+            caller = authority;
+            last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
+            // An index may rise without a change of this answer: then the client goes on waiting.
+            let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.answer.json));
+            if !has_changed || is_new || Instant::now() >= until {
+                return Ok(CachedAnswer { is_cache_hit, ..last });
+            }
+        }
+    }
+
+    /// Returns the answer for `caller` at `state`, or at a newer one if the cache has that already. `caller` is renewed
+    /// if that state has newer ACLs, and `entry` is replaced if it is for other rights.
+    async fn find_or_render(
+        &self,
+        mut entry: Arc<ResponseCacheEntry>,
+        query: &CacheableQuery,
+        read_options: &EffectiveReadOptions,
+        mut state: Arc<State>,
+        caller: &mut Authority,
+        render: &Renderer,
+    ) -> Result<CachedAnswer, Error> {
+        let (answer, is_cache_hit) = loop {
+            if caller.predates(&state) {
+                *caller = self.authorizer.renew(caller).await?;
+            }
+            if *caller != entry.key().authority {
+                entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
+            }
+            // Never 0, which clients take for "not blocking".
+            match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
+                ResponseLookup::Hit(answer) => break (answer, true),
+                ResponseLookup::Miss(rendering) => {
+                    let (is_large, state) = (query.is_large(&state), Arc::clone(&state));
+                    let (render, authority) = (Arc::clone(render), caller.clone());
+                    let render = move || {
+                        let omission = AtomicBool::new(false);
+                        let plain = render(state.view(&authority).noting_omissions(&omission))?;
+                        Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
+                    };
+                    let made =
+                        self.response_cache.render_once(&entry, rendering, &read_options.client, is_large, render);
+                    break (Box::pin(made).await?, false);
+                }
+                ResponseLookup::Outdated => {
+                    let newest = self.replica.state();
+                    // A newer answer is that of a newer state. If there is none, this would never end.
+                    if newest.index() <= state.index() {
+                        return Err(
+                            ApiError::server_error("the answer is newer than this server's state: ask again").into()
+                        );
+                    }
+                    state = newest;
+                }
+            }
+        };
+        let rights_index = query.topics.rights_index(state.view(caller));
+        Ok(CachedAnswer { index: answer.index.max(rights_index), rights_index, entry, answer, is_cache_hit })
+    }
+
+    /// The response with a cached answer and the headers of a read.
+    pub(crate) async fn to_response(
+        &self,
+        shared: &CachedAnswer,
+        read_options: &EffectiveReadOptions,
+        takes_gzip: bool,
+    ) -> Response {
+        let json = &shared.answer.json;
+        let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
+        let mut response = body.into_response();
+        let headers = response.headers_mut();
+        self.insert_read_headers(headers, shared.index, read_options);
+        // Whoever shows no token is not told that there is something to hide.
+        if shared.answer.is_filtered && read_options.authority.secret().is_some() {
+            headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
+        }
+        if read_options.cached && shared.is_cache_hit {
+            headers.insert(CACHE, HeaderValue::from_static("HIT"));
+            headers.insert(AGE, HeaderValue::from_static("0"));
+        }
+        response
+    }
+
+    /// Returns the contact with the leader that a response reports. Only a stale read can lag: any other is as current
+    /// as the leader's state, also at a follower.
+    pub(crate) fn leader_contact(&self, read_options: &EffectiveReadOptions) -> LeaderStatus {
+        let status = self.replica.leader_status();
+        let may_lag = read_options.consistency == ReadConsistency::Stale || read_options.cached || !status.known_leader;
+        if may_lag { status } else { LeaderStatus { last_contact: Some(Duration::ZERO), ..status } }
+    }
+
+    /// Inserts the headers of a read: index, consistency, known leader, last contact, and a cache miss for `?cached`.
+    pub(crate) fn insert_read_headers(
+        &self,
+        headers: &mut HeaderMap,
+        index: Index,
+        read_options: &EffectiveReadOptions,
+    ) {
+        let contact = self.leader_contact(read_options);
+        let known = if contact.known_leader { "true" } else { "false" };
+        let behind = contact.staleness().as_millis();
+        let behind = u64::try_from(behind).unwrap_or(u64::MAX);
+        let consistency = headers::consistency_name(read_options.consistency);
+        headers.insert(EFFECTIVE_CONSISTENCY, HeaderValue::from_static(consistency));
+        headers.insert(INDEX, HeaderValue::from(index.0));
+        headers.insert(KNOWN_LEADER, HeaderValue::from_static(known));
+        headers.insert(LAST_CONTACT, HeaderValue::from(behind));
+        if read_options.cached {
+            headers.insert(CACHE, CACHE_MISS);
+        }
+    }
+}
+
+/// A blocking query that waits. Its client may go away before it is answered.
+pub(crate) struct WaitingQuery(Gauge);
+
+impl Drop for WaitingQuery {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+/// An answer from the response cache, shared with other clients.
+pub(crate) struct CachedAnswer {
+    pub(crate) entry: Arc<ResponseCacheEntry>,
+    pub(crate) answer: Arc<RenderedAnswer>,
+    /// The index for this client, which also covers the last change of its rights.
+    pub(crate) index: Index,
+    rights_index: Index,
+    is_cache_hit: bool,
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,246 @@
+//! Blocking queries: no change is missed, nobody is woken without one, and each is rendered once for all.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::task::JoinSet;
+use tribune_core::{
+    Authority, Check, CheckId, Command, CommandOutcome, FoldedName, HealthStatus, InstanceId, NoAccessControl, Node,
+    NodeName, Registration, ServiceInstance, ServiceName, Topic,
+};
+use tribune_raft::{Config, ReplicaStorage, ServerInfo};
+
+use super::*;
+use crate::read::rendering_pool::RenderingClient;
+
+const SERVICE: &str = "web";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn datacenter() -> Arc<DatacenterContext> {
+    datacenter_of(|config| Config { bootstrap: true, ..config }).await
+}
+
+async fn datacenter_of(adjust: impl FnOnce(Config) -> Config) -> Arc<DatacenterContext> {
+    let server = ServerInfo {
+        id: "11111111-2222-3333-4444-555555555555".to_owned(),
+        name: NodeName::new("n1").unwrap(),
+        address: "127.0.0.1:8300".parse().unwrap(),
+    };
+    let replica = Replica::start(adjust(Config::new(ReplicaStorage::Memory, server))).await.unwrap();
+    let name = tribune_core::DatacenterName::new("dc1").unwrap();
+    Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), DatacenterApiConfig::new(name, 7)))
+}
+
+/// Puts the service with this port; `output` is that of its check.
+async fn put(dc: &DatacenterContext, service: &str, port: u16, output: &str) {
+    let instance = ServiceInstance {
+        port,
+        ..ServiceInstance::new(InstanceId::new(service).unwrap(), ServiceName::new(service).unwrap())
+    };
+    let check = Check {
+        output: output.into(),
+        service_id: Some(instance.id.clone()),
+        kind: "ttl".into(),
+        ..Check::new(CheckId::new(format!("service:{service}")).unwrap(), "alive", HealthStatus::Passing)
+    };
+    let node = Node::new(NodeName::new("n1").unwrap(), "10.0.0.1");
+    let registration = Registration { service: Some(instance), checks: vec![check], ..Registration::new(node) };
+    let outcome = dc.replica.propose(&Authority::unrestricted(), Command::from(registration)).await.unwrap();
+    assert_eq!(outcome, CommandOutcome::Applied);
+}
+
+fn query() -> CacheableQuery {
+    CacheableQuery::new("/test/", SERVICE, Topic::Service(FoldedName::new(SERVICE)))
+}
+
+/// The ports of the service's instances: not all that its topic covers.
+fn ports(view: View<'_>) -> Result<Vec<u8>, ApiError> {
+    let ports: Vec<String> = view.instances(SERVICE).map(|one| one.service.value.port.to_string()).collect();
+    Ok(ports.join(",").into_bytes())
+}
+
+fn read_options(index: u64, wait: Duration) -> EffectiveReadOptions {
+    let client = RenderingClient::any();
+    EffectiveReadOptions {
+        consistency: ReadConsistency::Default,
+        max_stale: None,
+        index: Index(index),
+        wait,
+        cached: false,
+        client,
+        authority: Authority::anonymous(),
+    }
+}
+
+impl CachedAnswer {
+    fn text(&self) -> String {
+        String::from_utf8(self.answer.json.plain.to_vec()).unwrap()
+    }
+}
+
+async fn ask(dc: &DatacenterContext, index: u64, wait: Duration) -> CachedAnswer {
+    let read_options = read_options(index, wait);
+    let state = dc.read_state(&read_options).await.unwrap();
+    dc.answer_query(&mut query(), &read_options, state, Arc::new(ports)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_question_about_nothing_waits_for_something() {
+    let dc = datacenter().await;
+    let nothing = ask(&dc, 0, PATIENCE).await;
+    assert_eq!((nothing.text().as_str(), nothing.answer.index), ("", Index(1)));
+    let (found, ()) = tokio::join!(ask(&dc, 1, PATIENCE), put(&dc, SERVICE, 80, ""));
+    assert_eq!(found.text(), "80");
+    assert!(found.answer.index > Index(1));
+}
+
+#[tokio::test]
+async fn callers_of_different_authority_never_share_an_answer() {
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    let ask = async |authority: Authority, index| {
+        let text = format!("{authority:?}");
+        let read_options = EffectiveReadOptions { authority, ..read_options(index, Duration::from_millis(10)) };
+        let state = dc.read_state(&read_options).await.unwrap();
+        let render = move |_: View<'_>| Ok(text.clone().into_bytes());
+        dc.answer_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap()
+    };
+    let index = dc.replica.state().index().0;
+    for index in [0, 0, index] {
+        for authority in [Authority::anonymous(), Authority::unrestricted()] {
+            assert_eq!(ask(authority.clone(), index).await.text(), format!("{authority:?}"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_server_without_data_does_not_say_that_there_is_nothing() {
+    let blank = datacenter_of(|config| Config { rpc_hold_timeout: Duration::from_millis(50), ..config }).await;
+    for (consistency, cached) in [(ReadConsistency::Stale, false), (ReadConsistency::Default, true)] {
+        let read_options = EffectiveReadOptions { consistency, cached, ..read_options(0, PATIENCE) };
+        let error = ApiError::from(blank.read_state(&read_options).await.unwrap_err());
+        assert_eq!((error.status, error.message.as_str()), (500, "No cluster leader"));
+    }
+    let mut headers = HeaderMap::new();
+    blank.insert_read_headers(&mut headers, Index(1), &read_options(0, PATIENCE));
+    assert_eq!(headers[LAST_CONTACT], "9223372036854", "never, in the words of Consul");
+}
+
+#[tokio::test]
+async fn a_wait_ends_with_what_there_is() {
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    let first = ask(&dc, 0, PATIENCE).await;
+    let index = first.answer.index.0;
+    let same = ask(&dc, index, Duration::from_millis(10)).await;
+    assert_eq!((same.text(), same.answer.index.0), (first.text(), index));
+    let beyond = ask(&dc, index + 1000, Duration::from_millis(10)).await;
+    assert_eq!(beyond.answer.index.0, index, "an index beyond the log just waits");
+    let older = ask(&dc, index - 1, PATIENCE).await;
+    assert_eq!(older.answer.index.0, index, "an older index is answered at once");
+}
+
+#[tokio::test]
+async fn nobody_is_woken_when_the_topic_moves_but_the_answer_does_not() {
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    let index = ask(&dc, 0, PATIENCE).await.answer.index.0;
+    let mut waiting = tokio::spawn({
+        let dc = Arc::clone(&dc);
+        async move { ask(&dc, index, PATIENCE).await }
+    });
+    for round in 0..50 {
+        put(&dc, SERVICE, 80, &format!("output {round}")).await;
+        put(&dc, "other", 1000 + round, "").await;
+    }
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
+    assert!(early.is_err(), "woken without a change of the answer");
+    put(&dc, SERVICE, 81, "").await;
+    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    assert_eq!(woken.text(), "81");
+}
+
+#[tokio::test]
+async fn a_client_from_a_newer_server_is_told_when_this_one_has_caught_up() {
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    // It has seen an answer that this server does not know yet; the next change may bring the same text.
+    let ahead = dc.replica.state().index().0 + 1;
+    let waiting = tokio::spawn({
+        let dc = Arc::clone(&dc);
+        async move { ask(&dc, ahead, PATIENCE).await }
+    });
+    tokio::task::yield_now().await;
+    for round in 0..3 {
+        put(&dc, SERVICE, 80, &format!("output {round}")).await;
+    }
+    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    assert!(woken.answer.index.0 > ahead);
+}
+
+/// Follows the service until its port is `last`; checks what it sees on the way.
+async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
+    let (mut index, mut seen, mut wakes) = (0, String::new(), 0);
+    loop {
+        let shown = ask(&dc, index, PATIENCE).await;
+        let (now, text) = (shown.answer.index.0, shown.text());
+        assert!(now > index, "an index stood still or fell: {index} → {now}");
+        assert_ne!(text, seen, "woken without a change");
+        let port: u16 = text.parse().unwrap();
+        assert!(seen.is_empty() || port > seen.parse().unwrap(), "back in time: {seen} → {text}");
+        if port == last {
+            return wakes;
+        }
+        (index, seen, wakes) = (now, text, wakes + 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_miss_nothing_and_see_each_answer_once() {
+    const CHANGES: u16 = 300;
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 1, "").await;
+    let mut followers = JoinSet::new();
+    for _ in 0..50 {
+        followers.spawn(follow(Arc::clone(&dc), CHANGES));
+    }
+    for port in 2..=CHANGES {
+        put(&dc, SERVICE, port, "").await;
+        put(&dc, SERVICE, port, "only the output").await;
+        put(&dc, "other", port, "").await;
+    }
+    while let Some(ended) = tokio::time::timeout(PATIENCE, followers.join_next()).await.unwrap() {
+        ended.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_thousand_watchers_cost_one_rendering() {
+    const WATCHERS: usize = 10_000;
+    let dc = datacenter().await;
+    put(&dc, SERVICE, 80, "").await;
+    let index = ask(&dc, 0, PATIENCE).await.answer.index.0;
+    let renderings = Arc::new(AtomicUsize::new(0));
+    let parked = Arc::new(AtomicUsize::new(0));
+    let mut watchers = JoinSet::new();
+    for _ in 0..WATCHERS {
+        let (dc, renderings, parked) = (Arc::clone(&dc), Arc::clone(&renderings), Arc::clone(&parked));
+        watchers.spawn(async move {
+            let read_options = read_options(index, PATIENCE);
+            let state = dc.read_state(&read_options).await.unwrap();
+            parked.fetch_add(1, Ordering::Relaxed);
+            let render = move |view: View<'_>| {
+                renderings.fetch_add(1, Ordering::Relaxed);
+                ports(view)
+            };
+            dc.answer_query(&mut query(), &read_options, state, Arc::new(render)).await.unwrap().text()
+        });
+    }
+    while parked.load(Ordering::Relaxed) < WATCHERS {
+        tokio::task::yield_now().await;
+    }
+    put(&dc, SERVICE, 81, "").await;
+    while let Some(text) = tokio::time::timeout(PATIENCE, watchers.join_next()).await.unwrap() {
+        assert_eq!(text.unwrap(), "81");
+    }
+    assert_eq!(renderings.load(Ordering::Relaxed), 1, "each change is rendered once for everyone");
+}

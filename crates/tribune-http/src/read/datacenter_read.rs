@@ -1,0 +1,203 @@
+//! A read as handlers use it: extracted from the request, answered through the datacenter's response cache.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::request::Parts;
+use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
+use tribune_core::prepared_query::NEAR_AGENT;
+use tribune_core::state::View;
+use tribune_core::{Authority, Index, State};
+use tribune_raft::ServiceClient;
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::read::blocking::{CachedAnswer, EFFECTIVE_CONSISTENCY, Renderer};
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::options::EffectiveReadOptions;
+use crate::read::plan::ReadPlan;
+use crate::read::reading_client::ReadingClient;
+use crate::response::takes_gzip;
+use crate::server_context::ServerContext;
+
+/// Makes the JSON of an answer in the layout that the request asks for.
+pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
+
+impl<R: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static> RenderJson for R {}
+
+/// A read of the datacenter on behalf of a caller.
+pub(crate) struct DatacenterRead {
+    pub(crate) context: Authorized<ServerContext>,
+    pub(crate) query: Query,
+    /// What the request asks for.
+    pub(crate) requested: ReadOptions,
+    /// What it gets.
+    pub(crate) options: EffectiveReadOptions,
+    takes_gzip: bool,
+    client: ReadingClient,
+}
+
+impl Deref for DatacenterRead {
+    type Target = ServerContext;
+
+    fn deref(&self) -> &ServerContext {
+        &self.context
+    }
+}
+
+impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, state: &Guarded<ServerContext>) -> Result<Self, Error> {
+        let context = Authorized::from_request_parts(parts, state).await?;
+        let query = Query::from_request_parts(parts, state).await?;
+        let requested = query.read_options(context.dc.config.waits)?;
+        let options = EffectiveReadOptions::new(&requested, parts, &context)?;
+        let client = ReadingClient::of(&parts.extensions, &parts.headers);
+        Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), client })
+    }
+}
+
+impl DatacenterRead {
+    /// A state that is as current as the request requires.
+    pub(crate) async fn read_state(&self) -> Result<Arc<State>, Error> {
+        self.dc.read_state(&self.options).await
+    }
+
+    /// The same, with the caller's rights as of that state. For handlers that do not use the response cache.
+    pub(crate) async fn read_authorized(&self) -> Result<(Arc<State>, Authority), Error> {
+        let state = self.read_state().await?;
+        let authority = self.dc.current_authority(&state, &self.context.authority).await?;
+        Ok((state, authority))
+    }
+
+    /// Answers a query.
+    ///
+    /// This and its like box what they await: blocking queries wait in it, and it is compiled once and not for each handler.
+    pub(crate) fn respond(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        let (query, render) = self.complete(query, render);
+        Box::pin(async move { self.respond_at(self.read_state().await?, query, render).await })
+    }
+
+    /// Answers a query, starting with a state that the handler has read already.
+    pub(crate) fn respond_from(
+        &self,
+        state: Arc<State>,
+        query: CacheableQuery,
+        render: impl RenderJson,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        let (query, render) = self.complete(query, render);
+        Box::pin(self.respond_at(state, query, render))
+    }
+
+    async fn respond_at(&self, state: Arc<State>, query: CacheableQuery, render: Renderer) -> Result<Response, Error> {
+        let shared = self.answer(state, query, render).await?;
+        Ok(self.dc.to_response(&shared, &self.options, self.takes_gzip).await)
+    }
+
+    /// Answers a query for a handler that goes by nothing but the URL, and so need not be asked when the same one comes
+    /// again.
+    pub(crate) fn respond_with_plan(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        self.respond_with_plan_then(query, render, |_| {})
+    }
+
+    /// The same with a response that `finish` has changed.
+    pub(crate) fn respond_with_plan_then(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+        finish: fn(&mut Response),
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        let (query, render) = self.complete(query, render);
+        Box::pin(async move {
+            // The URL of a blocking query is rarely repeated, and `_agent` is a different node for each origin.
+            let is_repeatable = self.options.index == Index(0) && self.query.get_non_empty("near") != Some(NEAR_AGENT);
+            let planned = is_repeatable.then(|| (query.clone(), Arc::clone(&render)));
+            let shared = self.answer(self.read_state().await?, query, render).await?;
+            let mut response = self.dc.to_response(&shared, &self.options, self.takes_gzip).await;
+            finish(&mut response);
+            if let Some((query, render)) = planned {
+                let plan = ReadPlan::new(&self.dc, &self.options, query, render, finish, &shared);
+                response.extensions_mut().insert(plan);
+            }
+            Ok(response)
+        })
+    }
+
+    /// Inserts the headers of a read of keys or sessions.
+    pub(crate) fn insert_read_headers(&self, response: &mut Response, index: Index) {
+        self.dc.insert_read_headers(response.headers_mut(), index, &self.options);
+        response.headers_mut().remove(EFFECTIVE_CONSISTENCY);
+    }
+
+    /// As [`DatacenterRead::respond`], without the effective consistency, a header of catalog and health reads only.
+    pub(crate) async fn respond_without_consistency(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+    ) -> Result<Response, Error> {
+        let mut response = self.respond(query, render).await?;
+        response.headers_mut().remove(EFFECTIVE_CONSISTENCY);
+        Ok(response)
+    }
+
+    /// Answers a query with a response that `respond` makes of the cached bytes.
+    pub(crate) async fn respond_with(
+        &self,
+        query: CacheableQuery,
+        render: impl RenderJson,
+        respond: impl FnOnce(Bytes) -> Response,
+    ) -> Result<Response, Error> {
+        let (query, render) = self.complete(query, render);
+        let shared = self.answer(self.read_state().await?, query, render).await?;
+        let mut response = respond(shared.answer.json.plain.clone());
+        self.insert_read_headers(&mut response, shared.index);
+        Ok(response)
+    }
+
+    /// The query with what the request says of the layout, the addresses and the peer, which shape each answer.
+    fn complete(&self, mut query: CacheableQuery, render: impl RenderJson) -> (CacheableQuery, Renderer) {
+        let layout = self.query.layout;
+        if layout == Layout::Pretty {
+            query.add_parameter("pretty", "");
+        }
+        if self.query.addresses() == AddressTranslation::Wan {
+            query.add_parameter("under", "wan");
+        }
+        let of_peer = self.query.get_non_empty("peer").is_some();
+        if of_peer {
+            query.add_parameter("peer", "");
+        }
+        let render = move |view: View<'_>| match of_peer {
+            // No cluster is a peer of this one, so nothing was imported from it.
+            true => render(State::default().view(&Authority::Unrestricted), layout),
+            false => render(view, layout),
+        };
+        (query, Arc::new(render))
+    }
+
+    async fn answer(
+        &self,
+        state: Arc<State>,
+        mut query: CacheableQuery,
+        render: Renderer,
+    ) -> Result<CachedAnswer, Error> {
+        let client = query
+            .service()
+            .and_then(|service| self.client.note_request(|now| self.dc.replica.asked_service(service, now)));
+        let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);
+        self.dc.answer_query(&mut query, &self.options, state, render).await
+    }
+}

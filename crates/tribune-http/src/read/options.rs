@@ -1,0 +1,111 @@
+//! The options of a read that take effect: consistency mode, blocking, use of the cache.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use http::request::Parts;
+use tribune_api::headers::{self, CacheControl};
+use tribune_api::query_parameters::ReadOptions;
+use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
+
+use crate::error::Error;
+use crate::extract::Authorized;
+use crate::read::rendering_pool::RenderingClient;
+use crate::server_context::ServerContext;
+
+/// The jitter is at most the wait divided by this, so that clients whose waits began together do not all return
+/// together.
+const JITTER_DIVISOR: u32 = 16;
+
+/// The reads that `discovery_max_stale` applies to.
+const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
+
+/// How a read is executed: its request's options, within what the configuration allows.
+pub(crate) struct EffectiveReadOptions {
+    /// Consistency mode of the read.
+    pub(crate) consistency: ReadConsistency,
+    /// How far behind the leader a stale read may be; beyond it the read is a default one.
+    pub(crate) max_stale: Option<Duration>,
+    /// Block until something is newer than this index; 0 does not block.
+    pub(crate) index: Index,
+    /// Block for at most this long.
+    pub(crate) wait: Duration,
+    /// Whether the client requested `?cached`, and gets the headers of the cache.
+    pub(crate) cached: bool,
+    /// The client that sent the request.
+    pub(crate) client: RenderingClient,
+    /// What it may see.
+    pub(crate) authority: Authority,
+}
+
+impl EffectiveReadOptions {
+    /// Combines the options of a request with the settings of the agent at which it entered.
+    pub(crate) fn new(
+        options: &ReadOptions,
+        request: &Parts,
+        context: &Authorized<ServerContext>,
+    ) -> Result<Self, Error> {
+        let settings = &context.origin.settings;
+        let header = |name: &str| request.headers.get(name)?.to_str().ok();
+        headers::refuse_namespace(header(headers::NAMESPACE))?;
+        if let Some(header) = header("cache-control").filter(|_| options.cached) {
+            CacheControl::parse(header)?;
+        }
+        let is_discovery = |_: &Duration| DISCOVERY_PATHS.iter().any(|prefix| request.uri.path().starts_with(prefix));
+        let (consistency, max_stale) = match (options.consistency, settings.discovery_max_stale.filter(is_discovery)) {
+            (Some(asked), _) => (asked, options.max_stale),
+            (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
+            (None, None) => (ReadConsistency::Default, None),
+        };
+        Ok(Self {
+            consistency,
+            max_stale,
+            index: Index(options.index),
+            wait: options.wait,
+            cached: options.cached && settings.use_cache,
+            client: context.client.clone(),
+            authority: context.authority.clone(),
+        })
+    }
+}
+
+/// Jitter for the waits of blocking queries, from a seeded generator.
+#[derive(Debug)]
+pub(crate) struct WaitJitter(AtomicU64);
+
+impl WaitJitter {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(AtomicU64::new(seed))
+    }
+
+    /// `wait` with jitter added.
+    pub(crate) fn add_to(&self, wait: Duration) -> Duration {
+        let fraction = f64::from((self.next_random() >> 32) as u32) / f64::from(u32::MAX);
+        wait + (wait / JITTER_DIVISOR).mul_f64(fraction)
+    }
+
+    /// The next random number.
+    pub(crate) fn next_random(&self) -> u64 {
+        // Each step is one atomic addition, so that readers never wait for each other.
+        SplitMix64(self.0.fetch_add(SplitMix64::STEP, Ordering::Relaxed)).next_u64()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waits_are_stretched_by_up_to_a_sixteenth() {
+        let wait = Duration::from_secs(160);
+        let draw = |seed| {
+            let jitter = WaitJitter::new(seed);
+            (0..1000).map(|_| jitter.add_to(wait)).collect::<Vec<_>>()
+        };
+        let drawn = draw(7);
+        assert_eq!(drawn, draw(7));
+        assert_ne!(drawn, draw(8));
+        assert!(drawn.iter().all(|drawn| *drawn >= wait && *drawn <= wait + Duration::from_secs(10)));
+        assert!(drawn.iter().any(|drawn| *drawn > wait + Duration::from_secs(8)));
+    }
+}

@@ -1,0 +1,173 @@
+//! How a request narrows and sorts a list: by tag, node metadata, health, filter expression and distance.
+
+use tribune_api::ApiError;
+use tribune_api::filter_fields::compile_filter;
+use tribune_core::coordinate::sort_by_distance;
+use tribune_core::filter::{Filter, Filterable};
+use tribune_core::prepared_query::NEAR_AGENT;
+use tribune_core::state::{InstanceView, View};
+use tribune_core::{FoldedName, HealthStatus, Node, NodeName, Topic};
+
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+
+/// The entries of a list that a request selects, and their order.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ListSelection {
+    /// An instance must have all of these, in any letter case.
+    tags: Vec<String>,
+    /// A node's metadata must hold all of these.
+    pub(crate) node_meta: Vec<(String, String)>,
+    /// Every check of an instance and of its node must pass.
+    passing: bool,
+    /// A filter expression.
+    filter: Option<String>,
+    /// Sort by distance from this node, by its folded name.
+    near: Option<FoldedName>,
+    /// Select the proxies in front of a service, and those of its instances that need none.
+    in_mesh: bool,
+}
+
+/// A filter expression compiled for entries of one type; without an expression it matches everything.
+#[derive(Debug)]
+pub(crate) struct CompiledFilter(Option<Filter>);
+
+impl ListSelection {
+    /// For lists of nodes and checks.
+    pub(crate) fn new(read: &DatacenterRead) -> Self {
+        let (node_meta, filter) = (read.requested.node_meta.clone(), read.requested.filter.clone());
+        Self { node_meta, filter, ..Self::default() }
+    }
+
+    /// For lists that can be sorted by distance.
+    pub(crate) fn with_near(mut self, read: &DatacenterRead) -> Self {
+        self.near = match read.query.get_non_empty("near") {
+            Some(NEAR_AGENT) => read.context.origin.node_in(&read.dc.config.name).map(NodeName::folded),
+            Some(name) => Some(FoldedName::new(name)),
+            None => None,
+        };
+        self
+    }
+
+    /// For lists of instances: each must have every `?tag`, an empty one asks for the empty tag.
+    pub(crate) fn with_tags(mut self, read: &DatacenterRead) -> Self {
+        self.tags = read.query.get_all("tag").map(str::to_lowercase).collect();
+        self.tags.sort_unstable();
+        self.tags.dedup();
+        self
+    }
+
+    /// For lists of instances with their checks.
+    pub(crate) fn with_passing(mut self, read: &DatacenterRead) -> Result<Self, ApiError> {
+        self.passing = read.query.parse_passing()?;
+        Ok(self)
+    }
+
+    /// For lists of what clients of a service mesh connect to.
+    pub(crate) fn with_mesh(mut self, in_mesh: bool) -> Self {
+        self.in_mesh = in_mesh;
+        self
+    }
+
+    /// The selected instances of a service.
+    pub(crate) fn instances_of<'a>(
+        &'a self,
+        view: View<'a>,
+        name: &'a FoldedName,
+    ) -> impl Iterator<Item = InstanceView<'a>> {
+        let own = (!self.in_mesh).then(|| view.instances(name.as_str()));
+        // Proxies have services of their own.
+        let all = self.in_mesh.then(|| view.services().flat_map(move |it| view.instances(it.name().as_str())));
+        let in_mesh = all.into_iter().flatten().filter(|it| it.service.value.serves_in_mesh(name));
+        own.into_iter().flatten().chain(in_mesh).filter(|instance| self.matches_instance(instance))
+    }
+
+    /// What the list of a service's selected instances depends on.
+    pub(crate) fn topic_of(&self, name: &FoldedName) -> Topic {
+        if self.in_mesh { Topic::Catalog } else { Topic::Service(name.clone()) }
+    }
+
+    /// Whether it depends on more than the names and tags of services.
+    pub(crate) fn selects_instances(&self) -> bool {
+        !self.node_meta.is_empty() || self.filter.is_some()
+    }
+
+    /// The query of a route about `subject`, narrowed and sorted so.
+    pub(crate) fn to_query(&self, route: &str, subject: &str, topic: Topic) -> CacheableQuery {
+        let mut query = CacheableQuery::new(route, subject, topic);
+        if self.passing {
+            query.add_parameter("passing", "");
+        }
+        for tag in &self.tags {
+            query.add_parameter("tag", tag);
+        }
+        for (key, value) in &self.node_meta {
+            query.add_parameter("meta", key);
+            query.add_parameter("is", value);
+        }
+        if let Some(near) = &self.near {
+            query.add_parameter("near", near.as_str());
+            query.topics.add_topic(Topic::Coordinates);
+        }
+        if let Some(filter) = &self.filter {
+            query.add_parameter("filter", filter);
+            // Compiling a regular expression may take tens of milliseconds, however short the list is.
+            query.is_slow = has_regex(filter);
+        }
+        query
+    }
+
+    /// Whether a node is selected.
+    pub(crate) fn matches_node(&self, node: &Node) -> bool {
+        self.node_meta.iter().all(|(key, value)| node.meta.get(key).is_some_and(|held| held == value))
+    }
+
+    /// The entries in their order, or the nearest first when that is requested. `node` returns the node of each; those
+    /// without a coordinate come last. When the origin has no coordinate, the order stays.
+    pub(crate) fn sort_nearest_first<T>(
+        &self,
+        view: View<'_>,
+        things: impl Iterator<Item = T>,
+        node: impl Fn(&T) -> FoldedName,
+    ) -> Vec<T> {
+        let state = view.state();
+        let Some(from) = self.near.as_ref().and_then(|near| state.coordinate(near.as_str())) else {
+            return things.collect();
+        };
+        let mut things = things.collect();
+        sort_by_distance(from, &mut things, |thing| state.coordinate(node(thing).as_str()));
+        things
+    }
+
+    /// Whether an instance is selected.
+    pub(crate) fn matches_instance(&self, instance: &InstanceView<'_>) -> bool {
+        let has = |tag: &String| {
+            let tags = instance.service.value.tags.iter();
+            tags.map(|held| held.to_lowercase()).any(|held| held == *tag)
+        };
+        self.matches_node(&instance.node.value)
+            && self.tags.iter().all(has)
+            && (!self.passing || instance.status() == HealthStatus::Passing)
+    }
+
+    /// Compiles the filter for entries of one type.
+    pub(crate) fn compile_filter<T: Filterable>(&self) -> Result<CompiledFilter, ApiError> {
+        CompiledFilter::new::<T>(self.filter.as_deref())
+    }
+}
+
+impl CompiledFilter {
+    /// Compiles a filter expression for entries of one type.
+    pub(crate) fn new<T: Filterable>(expression: Option<&str>) -> Result<Self, ApiError> {
+        Ok(Self(expression.map(compile_filter::<T>).transpose()?))
+    }
+
+    pub(crate) fn matches<T: Filterable>(&self, thing: &T) -> bool {
+        self.0.as_ref().is_none_or(|filter| filter.matches(thing))
+    }
+}
+
+/// Whether a filter may have regular expressions.
+pub(crate) fn has_regex(filter: &str) -> bool {
+    filter.contains("matches")
+}

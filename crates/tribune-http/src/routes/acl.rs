@@ -1,0 +1,136 @@
+//! `/v1/acl/…`: tokens, policies and roles, and what a token may do.
+//!
+//! Who may come here at all stands in the table of routes. What is refused after that may tell what there is.
+
+mod admission;
+mod auth_method;
+mod authorize;
+mod binding_rule;
+mod bootstrap;
+mod explain;
+mod login;
+mod policy;
+mod primary_secrets;
+mod refusals;
+mod role;
+mod template;
+mod token;
+
+use std::time::SystemTime;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Response};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use tribune_api::acl::ACL_DISABLED;
+use tribune_api::{ApiError, Layout};
+use tribune_core::acl::{Access, AclChange, AclId, AclKey, AclObject, Resource};
+use tribune_core::state::{AccessScope, AclTable};
+use tribune_core::{Command, Timestamp, Topic, Versioned};
+use uuid::Uuid;
+
+use crate::error::{Error, error_response};
+use crate::extract::{Authorized, Guarded};
+use crate::http_service::HttpService;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::{DatacenterRead, RenderJson};
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    let routes = bootstrap::routes()
+        .merge(token::routes())
+        .merge(policy::routes())
+        .merge(role::routes())
+        .merge(template::routes())
+        .merge(authorize::routes())
+        .merge(explain::routes())
+        .merge(refusals::routes())
+        .merge(admission::routes())
+        .merge(login::routes());
+    routes.route_layer(from_fn(require_access_control))
+}
+
+/// Without access control there is nothing here, whatever is asked for.
+async fn require_access_control(request: Request, next: Next) -> Response {
+    if !HttpService::of(request.extensions()).has_access_control() {
+        return Error::from(ApiError::new(401, ACL_DISABLED)).into_response();
+    }
+    next.run(request).await
+}
+
+impl Authorized<ServerContext> {
+    /// Stores an object, and shows it as it is stored then.
+    async fn put_acl_object<R>(
+        &self,
+        object: AclObject,
+        is_new: bool,
+        layout: Layout,
+        render: R,
+    ) -> Result<JsonBody, Error>
+    where
+        R: FnOnce(&Versioned<AclObject>, &AclTable, Layout) -> Result<Vec<u8>, ApiError>,
+    {
+        let key = object.key();
+        self.apply(Command::Acl(Box::new(AclChange::Put { object, is_new }))).await?;
+        let state = self.state_after_write().await;
+        let stored = state.acl().object(&key).ok_or_else(written_but_unreadable)?;
+        Ok(render(stored, state.acl(), layout)?.into())
+    }
+
+    /// Removes an object. One that is not there is no error, since clients ask again until they are told `true`.
+    async fn remove_acl_object(&self, key: AclKey, layout: Layout) -> Result<JsonBody, Error> {
+        self.apply_and_confirm(Command::Acl(Box::new(AclChange::Remove(vec![key]))), layout).await
+    }
+}
+
+/// The error for an object that was written and then removed, or that this server has not applied yet.
+fn written_but_unreadable() -> ApiError {
+    ApiError::server_error("the write succeeded, but this server cannot read the object back")
+}
+
+/// A query for objects of access control, for those who may read them.
+fn acl_query(route: &str, subject: &str) -> CacheableQuery {
+    CacheableQuery::new(route, subject, Topic::Acl).needing(Resource::Acl, "", Access::Read)
+}
+
+/// Answers with an object; with `missing` when nothing was rendered. That has the headers of a read too, so that clients
+/// can wait for the object.
+async fn respond_if_found(
+    read: &DatacenterRead,
+    query: CacheableQuery,
+    render: impl RenderJson,
+    missing: ApiError,
+) -> Result<Response, Error> {
+    Ok(refuse_if_empty(read.respond_without_consistency(query, render).await?, missing))
+}
+
+/// Replaces the empty body of a read by the error `missing`.
+fn refuse_if_empty(response: Response, missing: ApiError) -> Response {
+    if !axum::body::HttpBody::is_end_stream(response.body()) {
+        return response;
+    }
+    let mut headers = response.into_parts().0.headers;
+    for described in [CONTENT_TYPE, CONTENT_LENGTH] {
+        headers.remove(described);
+    }
+    let mut refused = error_response(missing);
+    refused.headers_mut().extend(headers);
+    refused
+}
+
+/// Where this server decides, and by what.
+fn access_scope(context: &ServerContext) -> AccessScope {
+    let default = context.dc.authorizer.default_policy().unwrap_or_default();
+    AccessScope { datacenter: context.dc.config.name.clone(), default }
+}
+
+fn new_acl_id() -> AclId {
+    AclId::from_bytes(Uuid::new_v4().into_bytes())
+}
+
+/// Tokens expire at a time of day.
+fn now() -> Timestamp {
+    SystemTime::now().into()
+}

@@ -1,0 +1,58 @@
+//! `/v1/tribune/acl/datacenters`: the datacenters that may replicate ACLs from the primary.
+
+use axum::Router;
+use axum::routing::{get, put};
+use tribune_api::acl::AdmissionBody;
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{AclChange, AclKey, DatacenterAdmission};
+use tribune_core::{Command, DatacenterName};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::forwarding::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(super) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/tribune/acl/datacenters", get(list_admissions))
+        .route("/v1/tribune/acl/datacenters/{*name}", put(admit_datacenter).delete(withdraw_admission))
+}
+
+async fn list_admissions(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    let state = context.dc.replica.confirmed_state().await?;
+    let mut admissions: Vec<_> = state.acl().admissions().map(AdmissionBody::from).collect();
+    admissions.reverse();
+    Ok(json::list_to_vec(admissions, query.layout)?.into())
+}
+
+async fn admit_datacenter(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let admission = DatacenterAdmission { datacenter: parse_datacenter(&name)?, token: None };
+    context.forward_unless_primary(call).await?;
+    let change = AclChange::Admit { primary: context.dc.config.name.clone(), admission };
+    context.apply_and_confirm(Command::Acl(Box::new(change)), query.layout).await
+}
+
+async fn withdraw_admission(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let datacenter = parse_datacenter(&name)?;
+    context.forward_unless_primary(call).await?;
+    if datacenter == context.dc.config.name {
+        return Err(ApiError::bad_request(format!("{datacenter} is the primary datacenter and stays admitted")).into());
+    }
+    context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
+}
+
+fn parse_datacenter(PathTail(name): &PathTail) -> Result<DatacenterName, ApiError> {
+    DatacenterName::new(name.to_lowercase())
+        .map_err(|error| ApiError::bad_request(format!("invalid datacenter name {name:?}: {error}")))
+}

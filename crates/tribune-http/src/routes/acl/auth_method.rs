@@ -1,0 +1,88 @@
+//! `/v1/acl/auth-method/…` and `/v1/acl/auth-methods`.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use axum::routing::{get, put};
+use axum::{Extension, Router};
+use bytes::Bytes;
+use tribune_api::acl::{ACL_NOT_FOUND, AuthMethodBody, AuthMethodJson};
+use tribune_api::{ApiError, json};
+use tribune_core::FoldedName;
+use tribune_core::acl::{AclKey, AclObject};
+use tribune_core::state::View;
+
+use super::login::LoginDesk;
+use super::{acl_query, respond_if_found};
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+const MISSING_NAME: &str = "Missing auth method name";
+
+pub(super) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/acl/auth-methods", get(list_methods))
+        .route("/v1/acl/auth-method", put(create_method))
+        .route("/v1/acl/auth-method/{*name}", get(get_method).put(put_method).delete(delete_method))
+}
+
+async fn list_methods(read: DatacenterRead) -> Result<Response, Error> {
+    let list = |view: View<'_>, layout| {
+        let objects = view.state().acl().objects();
+        let mut methods: Vec<_> = objects.filter_map(|stored| AuthMethodJson::from_stored(stored, false)).collect();
+        methods.sort_by_key(AuthMethodJson::name);
+        json::list_to_vec(methods, layout)
+    };
+    read.respond_without_consistency(acl_query("/v1/acl/auth-methods", ""), list).await
+}
+
+async fn get_method(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let name = FoldedName::new(name.require(MISSING_NAME)?);
+    let query = acl_query("/v1/acl/auth-method/", name.as_str());
+    let key = AclKey::AuthMethod(name);
+    let render = move |view: View<'_>, layout| {
+        let stored = view.state().acl().object(&key);
+        json::found_to_vec(stored.and_then(|stored| AuthMethodJson::from_stored(stored, true)), layout)
+    };
+    let missing = ApiError::not_found(format!("Requested auth method does not exist: {ACL_NOT_FOUND}"));
+    respond_if_found(&read, query, render, missing).await
+}
+
+async fn create_method(
+    context: Authorized<ServerContext>,
+    desk: Extension<Arc<LoginDesk>>,
+    query: Query,
+    body: Bytes,
+) -> Result<JsonBody, Error> {
+    put_method(context, PathTail(String::new()), desk, query, body).await
+}
+
+/// Stores an auth method, in place of one that has its name. Its keys are asked for first, so that whoever mistypes their
+/// address learns it now and not from those who cannot log in.
+async fn put_method(
+    context: Authorized<ServerContext>,
+    PathTail(name): PathTail,
+    Extension(desk): Extension<Arc<LoginDesk>>,
+    query: Query,
+    body: Bytes,
+) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let body = AuthMethodBody::decode(&body)?;
+    let name = body.name_for(&name)?;
+    let state = context.dc.replica.confirmed_state().await?;
+    let (method, config) = body.into_method(&name, state.acl().auth_method(&name))?;
+    let checked = Box::pin(desk.verifier.check_source(&config.keys)).await;
+    checked.map_err(|why| ApiError::server_error(format!("Invalid Auth Method: {why}")))?;
+    let render = |stored: &_, _: &_, layout| json::found_to_vec(AuthMethodJson::from_stored(stored, true), layout);
+    context.put_acl_object(AclObject::AuthMethod(method), true, query.layout, render).await
+}
+
+/// Removes an auth method with its binding rules and the tokens that were made by it.
+async fn delete_method(context: Authorized<ServerContext>, name: PathTail, query: Query) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let name = FoldedName::new(name.require(MISSING_NAME)?);
+    context.remove_acl_object(AclKey::AuthMethod(name), query.layout).await
+}

@@ -1,0 +1,74 @@
+//! `/v1/acl/bootstrap`: the first token, which anybody may have made, once. And `/v1/acl/replication`.
+
+use axum::Router;
+use axum::routing::{get, put};
+use tribune_api::acl::{BootstrapJson, BootstrapRequest, TokenJson, bootstrap_token, builtin_policies};
+use tribune_api::operator::AclReplicationBody;
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, GLOBAL_MANAGEMENT};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
+
+use super::now;
+use super::token::new_token_ids;
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarding::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(super) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/acl/bootstrap", put(bootstrap)).route("/v1/acl/replication", get(get_replication_status))
+}
+
+async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
+    let request = BootstrapRequest::decode(&call.body)?;
+    let primary = &context.dc.config.primary_datacenter;
+    if *primary != context.dc.config.name {
+        let text = format!("ACL bootstrap has to be done in the primary datacenter, {:?}", primary.as_str());
+        return Err(ApiError::server_error(text).into());
+    }
+    // Whoever has lost all tokens proves by a file on the leader's disk that they may do this again.
+    context.forward_unless_leader(&query, call).await?;
+    let state = context.dc.replica.confirmed_state().await?;
+    let done = state.acl().bootstrapped();
+    let reset = context.server.bootstrap_reset().await;
+    if let Some(reset) = reset.filter(|reset| done != Index(0) && *reset != done) {
+        let text = format!("Invalid bootstrap reset index (specified {reset}, reset index: {done})");
+        return Err(ApiError::server_error(text).into());
+    }
+    if done != Index(0) && reset.is_none() {
+        return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
+    }
+    if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
+        // The first leader is about to make it, and refuses it when it has.
+        let [object, _] = builtin_policies().map(AclObject::Policy);
+        let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));
+        context.dc.replica.propose(&Authority::Unrestricted, change).await?;
+    }
+    let token = bootstrap_token(request, new_token_ids(), state.acl(), now())?;
+    let key = AclKey::Token(token.accessor.clone());
+    let command = Command::Acl(Box::new(AclChange::Bootstrap { token, reset }));
+    // Of several who ask at once, the log knows which was first.
+    if let CommandOutcome::Refused(refusal) = context.dc.replica.propose(&Authority::Unrestricted, command).await? {
+        return Err(ApiError::from(refusal).into());
+    }
+    if reset.is_some() {
+        context.server.remove_bootstrap_reset().await;
+    }
+    let state = context.state_after_write().await;
+    let acl = state.acl();
+    let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
+    let stored = stored.ok_or_else(super::written_but_unreadable)?;
+    Ok(json::to_vec(&BootstrapJson::new(stored), query.layout)?.into())
+}
+
+/// The leader copies, so it knows.
+async fn get_replication_status(
+    context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    context.forward_unless_leader(&query, call).await?;
+    let status = context.server.acl_replication().map(AclReplicationBody::from).unwrap_or_default();
+    Ok(json::to_vec(&status, query.layout)?.into())
+}

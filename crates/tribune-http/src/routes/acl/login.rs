@@ -1,0 +1,201 @@
+//! `/v1/acl/login` and `/v1/acl/logout`: a foreign proof becomes a token, and ceases to be one.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use axum::routing::post;
+use axum::{Extension, Router};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tribune_api::acl::{ACL_NOT_FOUND, JwtConfig, LoginBody, NewTokenIds, TokenJson};
+use tribune_api::{ApiError, json};
+use tribune_auth::JwtVerifier;
+use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, AclToken, AuthMethod, LoginClaims, TokenLocality};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Timestamp, client_network};
+use tribune_net::ClientAddress;
+
+use super::token::new_token_ids;
+use super::{auth_method, binding_rule, now};
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarding::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+/// How many logins of one client are judged at a time. They cost a signature each, a fetch of keys at times, and a write:
+/// anybody may have that done.
+const CLIENT_LOGINS_MAX: usize = 16;
+
+/// The same for all clients together.
+const LOGINS_MAX: usize = 256;
+
+/// Logins, and how they are set up.
+pub(super) fn routes() -> Router<Guarded<ServerContext>> {
+    let routes = Router::new().route("/v1/acl/login", post(log_in)).route("/v1/acl/logout", post(log_out));
+    let routes = routes.merge(auth_method::routes()).merge(binding_rule::routes());
+    routes.route_layer(Extension(Arc::<LoginDesk>::default()))
+}
+
+/// What logins share.
+#[derive(Default)]
+pub(super) struct LoginDesk {
+    /// Verifies proofs.
+    pub(super) verifier: JwtVerifier,
+    /// How many logins of each client are being judged.
+    under_way: Mutex<BTreeMap<IpAddr, usize>>,
+}
+
+/// A login that is being judged.
+struct LoginPermit<'a> {
+    desk: &'a LoginDesk,
+    client: IpAddr,
+}
+
+impl LoginDesk {
+    /// Counts a login until the permit is dropped, or refuses it.
+    fn admit(&self, client: IpAddr) -> Result<LoginPermit<'_>, ApiError> {
+        let client = client_network(client);
+        let mut under_way = self.under_way.lock();
+        let (own, all) = (under_way.get(&client).copied().unwrap_or_default(), under_way.values().sum::<usize>());
+        if own >= CLIENT_LOGINS_MAX || all >= LOGINS_MAX {
+            return Err(ApiError::new(429, "too many logins at a time: try again"));
+        }
+        under_way.insert(client, own + 1);
+        Ok(LoginPermit { desk: self, client })
+    }
+}
+
+impl Drop for LoginPermit<'_> {
+    fn drop(&mut self) {
+        let mut under_way = self.desk.under_way.lock();
+        if let Some(own) = under_way.get_mut(&self.client) {
+            *own -= 1;
+        }
+        under_way.retain(|_, own| *own > 0);
+    }
+}
+
+async fn log_in(
+    context: Authorized<ServerContext>,
+    Extension(desk): Extension<Arc<LoginDesk>>,
+    client: Option<Extension<ClientAddress>>,
+    query: Query,
+    body: Bytes,
+) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let body = LoginBody::decode(&body)?;
+    let _permit = desk.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
+    let state = context.dc.replica.confirmed_state().await?;
+    let method = state.acl().auth_method(&body.auth_method).ok_or_else(unknown)?;
+    let config = &context.dc.config;
+    if method.token_locality == Some(TokenLocality::Global) && config.name != config.primary_datacenter {
+        let text = "creating global tokens via auth methods is only permitted in the primary datacenter";
+        return Err(ApiError::server_error(text).into());
+    }
+    let claims = verify_proof(&desk.verifier, method, &body.bearer_token, now()).await?;
+    let token = make_token(&context, method, body, &claims).await?;
+    let key = AclKey::Token(token.accessor.clone());
+    let command = Command::Acl(Box::new(AclChange::Put { object: AclObject::Token(token), is_new: true }));
+    // The proof was verified: that is the right to have this token written, and there is no other.
+    match context.dc.replica.propose(&Authority::Unrestricted, command).await? {
+        CommandOutcome::Refused(CommandRefusal::Acl(AclRefusal::Missing(_))) => return Err(unknown().into()),
+        CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
+        CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => {}
+    }
+    let state = context.state_after_write().await;
+    let acl = state.acl();
+    let stored = acl.object(&key).and_then(|stored| TokenJson::from_stored(stored, acl, true));
+    let stored = stored.ok_or_else(super::written_but_unreadable)?;
+    Ok(json::to_vec(&stored, query.layout)?.into())
+}
+
+fn unknown() -> ApiError {
+    ApiError::new(403, ACL_NOT_FOUND)
+}
+
+/// What a proof says, if the auth method believes it.
+async fn verify_proof(
+    verifier: &JwtVerifier,
+    method: &AuthMethod,
+    proof: &str,
+    now: Timestamp,
+) -> Result<LoginClaims, ApiError> {
+    if proof.is_empty() {
+        return Err(ApiError::new(403, "missing jwt"));
+    }
+    let config = JwtConfig::of_method(method).map_err(ApiError::server_error)?;
+    let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
+    let claims = claims.map_err(|error| match error {
+        // What a server can reach is for its operators to know.
+        tribune_auth::Error::KeysUnavailable(why) => {
+            ApiError::server_error("the keys of the auth method cannot be had: try again").with_detail(why)
+        }
+        refused => ApiError::new(403, refused.to_string()),
+    })?;
+    config.read_claims(&claims, now).map_err(|refused| ApiError::new(403, refused.to_string()))
+}
+
+/// The token for whom a proof describes, by the rules of now.
+async fn make_token(
+    context: &Authorized<ServerContext>,
+    judge: &AuthMethod,
+    body: LoginBody,
+    claims: &LoginClaims,
+) -> Result<AclToken, Error> {
+    let state = context.dc.replica.confirmed_state().await?;
+    // Keys may have taken seconds to come. Somebody may have withdrawn them meanwhile.
+    if state.acl().auth_method(&judge.name) != Some(judge) {
+        return Err(ApiError::server_error("the auth method has changed during the login: try again").into());
+    }
+    let granted = state.acl().grants_of_login(&judge.name, claims, &context.dc.config.name);
+    let granted = granted.map_err(|refused| ApiError::new(403, refused.to_string()))?;
+    if granted.is_empty() {
+        return Err(ApiError::new(403, "Permission denied").into());
+    }
+    let NewTokenIds { accessor, secret } = new_token_ids();
+    Ok(body.into_token((accessor, secret), judge, granted, now())?)
+}
+
+/// Removes the token that is shown, if it was made by a login.
+async fn log_out(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let accessor = match &context.authority {
+        Authority::Token(token) => token.accessor.as_ref(),
+        Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => None,
+    };
+    let accessor = accessor.ok_or_else(unknown)?;
+    let state = context.dc.replica.confirmed_state().await?;
+    let token = state.acl().token(accessor).ok_or_else(unknown)?;
+    if token.auth_method.is_none() {
+        return Err(ApiError::new(403, "Permission denied").into());
+    }
+    if !token.is_local {
+        context.forward_unless_primary(call).await?;
+    }
+    let command = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Token(accessor.clone())])));
+    context.dc.replica.propose(&Authority::Unrestricted, command).await?;
+    Ok(json::to_vec(&true, query.layout)?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_client_cannot_keep_others_from_logging_in() {
+        let desk = LoginDesk::default();
+        let of = |client: &str| desk.admit(client.parse().unwrap());
+        let mut permits: Vec<_> = (0..CLIENT_LOGINS_MAX).map(|_| of("10.0.0.1").unwrap()).collect();
+        assert_eq!(of("10.0.0.1").err().unwrap().status, 429);
+        assert!(of("10.0.0.2").is_ok());
+        permits.pop();
+        assert!(of("10.0.0.1").is_ok());
+        for other in 0..LOGINS_MAX - permits.len() {
+            permits.push(of(&format!("10.1.{other}.1")).unwrap());
+        }
+        assert_eq!(of("10.0.0.3").err().unwrap().status, 429);
+        drop(permits);
+        assert!(desk.under_way.lock().is_empty());
+    }
+}

@@ -1,0 +1,75 @@
+//! Token reads in a secondary datacenter, which stores only hashes of global secrets.
+//!
+//! The response is made from the local state, so blocking queries and local tokens work as usual. The hidden secrets in it are
+//! then requested from the primary with the caller's token, and the primary decides whether to show them. They stay hidden if
+//! it cannot be reached.
+
+use std::collections::HashMap;
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
+use serde_json::Value;
+use tribune_api::acl::HIDDEN;
+use tribune_api::json;
+use tribune_core::acl::{Access, Resource};
+
+use crate::error::Error;
+use crate::forwarding::ForwardedCall;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::{DatacenterRead, RenderJson};
+use crate::response::JsonBody;
+
+const ACCESSOR_FIELD: &str = "AccessorID";
+const SECRET_FIELD: &str = "SecretID";
+
+/// Returns whether the caller may be entitled to secrets that only the primary datacenter has.
+pub(super) fn needs_primary_secrets(read: &DatacenterRead) -> bool {
+    let config = &read.dc.config;
+    config.name != config.primary_datacenter && read.context.authority.allows(Resource::Acl, "", Access::Write)
+}
+
+/// Responds with a token or a list of tokens, with the secrets that the primary returns for `call`. An empty rendering stays
+/// empty.
+pub(super) async fn respond_with_primary_secrets(
+    read: &DatacenterRead,
+    query: CacheableQuery,
+    render: impl RenderJson,
+    call: ForwardedCall,
+) -> Result<Response, Error> {
+    let mut rendered = Bytes::new();
+    let respond = |bytes: Bytes| {
+        rendered = bytes.clone();
+        JsonBody::from(bytes).into_response()
+    };
+    let mut response = read.respond_with(query, render, respond).await?;
+    let Ok(mut body) = serde_json::from_slice::<Value>(&rendered) else { return Ok(response) };
+    if !tokens_in(&mut body).iter().any(|token| token[SECRET_FIELD] == HIDDEN) {
+        return Ok(response);
+    }
+    let Some(mut secrets) = fetch_secrets(read, call).await else { return Ok(response) };
+    for token in tokens_in(&mut body).iter_mut().filter(|token| token[SECRET_FIELD] == HIDDEN) {
+        if let Some(secret) = token[ACCESSOR_FIELD].as_str().and_then(|accessor| secrets.remove(accessor)) {
+            token[SECRET_FIELD] = secret;
+        }
+    }
+    *response.body_mut() = json::to_vec(&body, read.query.layout)?.into();
+    response.headers_mut().remove(CONTENT_LENGTH);
+    Ok(response)
+}
+
+/// Returns the secrets in the primary's response by accessor, or `None` if it fails or refuses the call.
+async fn fetch_secrets(read: &DatacenterRead, call: ForwardedCall) -> Option<HashMap<String, Value>> {
+    let Err(Error::Answered(response)) = read.context.forward_unless_primary(call).await else { return None };
+    let mut body: Value = serde_json::from_slice(response.body()).ok().filter(|_| response.status().is_success())?;
+    let secret_of =
+        |token: &Value| Some((token[ACCESSOR_FIELD].as_str()?.to_owned(), token.get(SECRET_FIELD)?.clone()));
+    Some(tokens_in(&mut body).iter().filter_map(secret_of).collect())
+}
+
+fn tokens_in(body: &mut Value) -> &mut [Value] {
+    match body {
+        Value::Array(tokens) => tokens,
+        token => std::slice::from_mut(token),
+    }
+}

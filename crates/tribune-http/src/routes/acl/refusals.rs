@@ -1,0 +1,37 @@
+//! `/v1/tribune/acl/refusals`: what callers lacked in the last hour, and what `default_policy = "deny"` would have refused.
+
+use axum::Router;
+use axum::routing::get;
+use tribune_api::acl::{RefusalBody, RefusalsBody};
+use tribune_api::json;
+
+use super::access_scope;
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarding::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(super) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/tribune/acl/refusals", get(list_refusals))
+}
+
+/// Each server counts what it decides, so all are asked.
+async fn list_refusals(
+    context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let state = context.dc.replica.state();
+    let own = context.dc.authorizer.refusals();
+    let default_policy = access_scope(&context).default.as_str().to_owned();
+    let mut body = RefusalsBody { default_policy, ..RefusalsBody::default() };
+    body.add(own.into_iter().map(|refusal| RefusalBody::new(refusal, state.acl())).collect());
+    for (server, told) in context.ask_other_servers::<RefusalsBody>(&query, call).await {
+        match told {
+            Ok(told) => body.add(told.refusals),
+            Err(why) => body.unanswered.push(format!("{server}: {why}")),
+        }
+    }
+    Ok(json::to_vec(&body, query.layout)?.into())
+}

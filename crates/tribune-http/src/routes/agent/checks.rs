@@ -1,0 +1,117 @@
+//! `/v1/agent/check…`: the checks of this node and its services.
+
+use axum::Router;
+use axum::routing::{get, put};
+use bytes::Bytes;
+use tribune_api::agent::{AgentCheckDefinition, CheckUpdate};
+use tribune_api::convert::parse_check_status;
+use tribune_api::render::{CheckJson, SecretVisibility};
+use tribune_api::{ApiError, json};
+use tribune_core::{Check, CheckId, CheckSpec, HealthStatus, ServiceInstance};
+use tribune_local::{AgentSnapshot, RegisteredCheck};
+
+use super::{AgentContext, respond_filtered};
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::selection::CompiledFilter;
+use crate::response::JsonBody;
+
+pub(super) fn routes() -> Router<Guarded<AgentContext>> {
+    let set = |status: HealthStatus| {
+        put(move |context: Authorized<AgentContext>, id: PathTail, query: Query| async move {
+            update_ttl(&context, &id, status, query.get("note").unwrap_or_default()).await
+        })
+    };
+    Router::new()
+        .route("/v1/agent/checks", get(list_checks))
+        .route("/v1/agent/check/register", put(register_check))
+        .route("/v1/agent/check/deregister/{*id}", put(deregister_check))
+        .route("/v1/agent/check/pass/{*id}", set(HealthStatus::Passing))
+        .route("/v1/agent/check/warn/{*id}", set(HealthStatus::Warning))
+        .route("/v1/agent/check/fail/{*id}", set(HealthStatus::Critical))
+        .route("/v1/agent/check/update/{*id}", put(update_check))
+        .route("/v1/agent/check/run/{*id}", put(run_check))
+}
+
+/// A check of this node with the service it belongs to, as lists show it.
+pub(super) struct CheckWithService<'a> {
+    pub(super) check: Check,
+    service: Option<&'a ServiceInstance>,
+}
+
+impl<'a> CheckWithService<'a> {
+    pub(super) fn new(snapshot: &'a AgentSnapshot, check: &RegisteredCheck) -> Self {
+        let owner = check.spec.service_id.as_ref();
+        let service = owner.and_then(|id| snapshot.service(id.as_str())).map(|service| &service.instance);
+        Self { check: check.to_check(), service }
+    }
+
+    pub(super) fn to_json<'b>(&'b self, context: &'b AgentContext) -> CheckJson<'b> {
+        CheckJson {
+            node: context.config.name.as_str(),
+            check: &self.check,
+            service: self.service,
+            indexes: (0, 0),
+            secrets: SecretVisibility::Masked,
+        }
+    }
+}
+
+async fn list_checks(context: Authorized<AgentContext>, query: Query) -> Result<JsonBody, Error> {
+    let (access, layout) = (context.registration_access(), query.layout);
+    respond_filtered(context.client.clone(), &query, move |filter| {
+        let filter = CompiledFilter::new::<CheckJson<'_>>(filter)?;
+        let mut shown: Vec<_> = access.checks().map(|check| CheckWithService::new(access.snapshot(), check)).collect();
+        shown.sort_by(|a, b| a.check.id.cmp(&b.check.id));
+        let entries = shown.iter().map(|shown| shown.to_json(&context)).filter(|entry| filter.matches(entry));
+        json::object_to_vec(entries.map(|entry| (entry.check.id.as_str(), entry)), layout)
+    })
+    .await
+}
+
+async fn register_check(context: Authorized<AgentContext>, body: Bytes) -> Result<(), Error> {
+    let spec = CheckSpec::try_from(AgentCheckDefinition::from_body(&body)?)?;
+    context.registration_access().put_check(&spec)?;
+    context.registrar().register_check(spec).await.map_err(|error| match error {
+        tribune_local::Error::UnknownService(id) => {
+            ApiError::server_error(format!("ServiceID \"{id}\" does not exist")).into()
+        }
+        other => Error::from(other),
+    })
+}
+
+async fn deregister_check(context: Authorized<AgentContext>, id: PathTail) -> Result<(), Error> {
+    let text = id.require("Missing check ID")?;
+    let id = CheckId::new(text).map_err(|why| ApiError::bad_request(format!("Invalid check ID: {why}")))?;
+    context.registration_access().change_check(id.as_str())?;
+    Ok(context.agent.deregister_check(&id).await?)
+}
+
+async fn update_check(context: Authorized<AgentContext>, id: PathTail, body: Bytes) -> Result<(), Error> {
+    let body = CheckUpdate::from_body(&body)?;
+    update_ttl(&context, &id, parse_check_status(&body.status)?, &body.output).await
+}
+
+/// Not one of Consul's: for people who have just mended something.
+async fn run_check(context: Authorized<AgentContext>, PathTail(id): PathTail) -> Result<(), Error> {
+    context.registration_access().change_check(&id)?;
+    let is_probed = CheckId::new(id.as_str()).is_ok_and(|id| context.agent.probe_now(&id));
+    let unknown = || ApiError::not_found(format!("No check {id:?} is run by this agent"));
+    if is_probed { Ok(()) } else { Err(unknown().into()) }
+}
+
+/// Only checks with a TTL are updated by clients. A check that does not exist gets the same error, as in Consul.
+async fn update_ttl(
+    context: &Authorized<AgentContext>,
+    PathTail(id): &PathTail,
+    status: HealthStatus,
+    output: &str,
+) -> Result<(), Error> {
+    let not_ttl = || ApiError::server_error(format!("CheckID \"{id}\" does not have associated TTL"));
+    let id = CheckId::new(id.as_str()).map_err(|_| not_ttl())?;
+    context.registration_access().change_check(id.as_str())?;
+    context.agent.update_ttl(&id, status, output).await.map_err(|error| match error {
+        tribune_local::Error::UnknownCheck(_) | tribune_local::Error::NotTtl(_) => not_ttl().into(),
+        other => Error::from(other),
+    })
+}

@@ -1,0 +1,191 @@
+//! `/v1/catalog/…`: nodes and services as they are registered, healthy or not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Router;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
+use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
+use tribune_api::{AddressTranslation, ApiError, Layout, json};
+use tribune_core::state::{NodeView, View};
+use tribune_core::{Command, FoldedName, Topic};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::forwarding::ForwardedCall;
+use crate::read::blocking::{CACHE, CACHE_MISS};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::selection::{CompiledFilter, ListSelection};
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+/// Shortest prefix of a node's id that identifies the node.
+const ID_PREFIX_MIN: usize = 2;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/catalog/register", put(register_entity))
+        .route("/v1/catalog/deregister", put(deregister_entity))
+        .route("/v1/catalog/datacenters", get(list_datacenters))
+        .route("/v1/catalog/nodes", get(list_nodes))
+        .route("/v1/catalog/services", get(list_services))
+        .route("/v1/catalog/service/{*name}", get(|name, read| list_instances(name, read, false)))
+        .route("/v1/catalog/connect/{*name}", get(|name, read| list_instances(name, read, true)))
+        .route("/v1/catalog/node/{*name}", get(get_node))
+        .route("/v1/catalog/node-services/{*name}", get(list_node_services))
+}
+
+async fn register_entity(
+    context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let body = RegistrationBody::from_body(&call.body)?;
+    context.forward_unless_local(&body.datacenter, call).await?;
+    let command = Command::try_from(body)?;
+    context.allow_new_node_id(&command).await;
+    context.apply_and_confirm(command, query.layout).await
+}
+
+async fn deregister_entity(
+    context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let body = DeregistrationBody::from_body(&call.body)?;
+    context.forward_unless_local(&body.datacenter, call).await?;
+    context.apply_and_confirm(Command::try_from(body)?, query.layout).await
+}
+
+/// The nearest first.
+async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
+    let known = context.server.datacenter_distances();
+    let names = known.iter().map(|(datacenter, _)| datacenter.as_str());
+    let cache = (query.has_flag("cached") && context.origin.settings.use_cache).then_some([(CACHE, CACHE_MISS)]);
+    Ok((cache, JsonBody::from(json::list_to_vec(names, query.layout)?)).into_response())
+}
+
+async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
+    let selection = ListSelection::new(&read).with_near(&read);
+    let addresses = read.query.addresses();
+    let query = selection.to_query("/v1/catalog/nodes", "", Topic::Nodes);
+    let datacenter = read.dc.config.name.clone();
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<NodeJson<'_>>()?;
+        let nodes = view.nodes().filter(|node| selection.matches_node(&node.node().value));
+        let nodes = nodes.map(|node| NodeJson::new(&node, datacenter.as_str(), addresses));
+        let kept = nodes.filter(|node| filter.matches(node));
+        json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.node.value.name.folded()), layout)
+    })
+    .await
+}
+
+async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
+    let selection = ListSelection::new(&read);
+    let mut query = selection.to_query("/v1/catalog/services", "", Topic::Services);
+    if selection.selects_instances() {
+        query.topics.add_topic(Topic::Nodes);
+        query.covered_by = Some(Topic::Catalog);
+    }
+    let datacenter = read.dc.config.name.clone();
+    read.respond_with_plan(query, move |view, layout| {
+        if selection.selects_instances() {
+            return selected_services(view, &selection, datacenter.as_str(), layout);
+        }
+        render::render_services(view.services(), layout)
+    })
+    .await
+}
+
+/// The names and tags of the services that have a selected instance.
+fn selected_services(
+    view: View<'_>,
+    selection: &ListSelection,
+    datacenter: &str,
+    layout: Layout,
+) -> Result<Vec<u8>, ApiError> {
+    let filter = selection.compile_filter::<CatalogServiceJson<'_>>()?;
+    let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for service in view.services() {
+        let instances = view.instances(service.name().as_str()).filter(|one| selection.matches_instance(one));
+        let addresses = AddressTranslation::Off;
+        let instances =
+            instances.filter(|&instance| filter.matches(&CatalogServiceJson { instance, datacenter, addresses }));
+        for instance in instances {
+            let tags = services.entry(service.name().as_str()).or_default();
+            tags.extend(instance.service.value.tags.iter().map(|tag| tag.as_str()));
+        }
+    }
+    json::object_to_vec(services, layout)
+}
+
+async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> Result<Response, Error> {
+    let name = FoldedName::new(name.require("Missing service name")?);
+    let selection = ListSelection::new(&read).with_tags(&read).with_near(&read).with_mesh(in_mesh);
+    let addresses = read.query.addresses();
+    let route = if in_mesh { "/v1/catalog/connect/" } else { "/v1/catalog/service/" };
+    let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let datacenter = read.dc.config.name.clone();
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<CatalogServiceJson<'_>>()?;
+        let datacenter = datacenter.as_str();
+        let entries =
+            selection.instances_of(view, &name).map(|instance| CatalogServiceJson { instance, datacenter, addresses });
+        let kept = entries.filter(|entry| filter.matches(entry));
+        json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.instance.node.value.name.folded()), layout)
+    })
+    .await
+}
+
+async fn get_node(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    node_with_services(name, read, "/v1/catalog/node/", |found, layout| json::to_vec(&found, layout)).await
+}
+
+async fn list_node_services(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let list = |found: Option<NodeServicesJson<'_>>, layout| json::to_vec(&NodeServiceListJson(found), layout);
+    node_with_services(name, read, "/v1/catalog/node-services/", list).await
+}
+
+async fn node_with_services(
+    name: PathTail,
+    read: DatacenterRead,
+    route: &str,
+    write: impl Fn(Option<NodeServicesJson<'_>>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static,
+) -> Result<Response, Error> {
+    let asked = name.require("Missing node name")?;
+    let selection = ListSelection::new(&read);
+    let state = read.read_state().await?;
+    let name = resolve_node_name(state.view(&read.context.authority), asked);
+    let addresses = read.query.addresses();
+    let query = selection.to_query(route, name.as_str(), Topic::Node(name.clone()));
+    let datacenter = read.dc.config.name.clone();
+    read.respond_from(state, query, move |view, layout| {
+        let filter = selection.compile_filter::<ServiceJson<'_>>()?;
+        match view.node(name.as_str()) {
+            Some(node) => {
+                let services = services_on(&node, &filter, addresses);
+                let node = NodeJson::new(&node, datacenter.as_str(), addresses);
+                write(Some(NodeServicesJson { node, services: &services }), layout)
+            }
+            None => write(None, layout),
+        }
+    })
+    .await
+}
+
+fn services_on<'a>(
+    node: &NodeView<'a>,
+    filter: &CompiledFilter,
+    addresses: AddressTranslation,
+) -> Vec<ServiceJson<'a>> {
+    let services = node.instances().map(|instance| ServiceJson(instance.service, addresses));
+    services.filter(|service| filter.matches(service)).collect()
+}
+
+/// The name of the requested node, which may be given by name or by a prefix of its id.
+fn resolve_node_name(view: View<'_>, asked: &str) -> FoldedName {
+    let by_id = || view.node_by_id_prefix(asked).filter(|_| asked.len() >= ID_PREFIX_MIN);
+    let found = view.node(asked).or_else(by_id);
+    found.map_or_else(|| FoldedName::new(asked), |node| node.name().folded())
+}

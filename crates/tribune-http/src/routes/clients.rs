@@ -1,0 +1,70 @@
+//! `/v1/tribune/clients`: who asks for services.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use axum::Router;
+use axum::routing::get;
+use tribune_api::clients::{AskedServiceBody, ClientsBody, ServiceClientBody};
+use tribune_api::json;
+use tribune_api::timestamp::format_rfc3339;
+use tribune_core::acl::{Access, Resource};
+use tribune_core::{FoldedName, Timestamp};
+use tribune_raft::ServiceClient;
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarding::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/tribune/clients", get(list_clients))
+}
+
+/// Each server knows who asks it, so all are asked.
+async fn list_clients(
+    context: Authorized<ServerContext>,
+    query: Query,
+    call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let now = SystemTime::now().into();
+    let named = query.get_non_empty("service").map(FoldedName::new);
+    let clients = context.dc.replica.service_clients();
+    let names = match &named {
+        Some(name) => vec![name.clone()],
+        None => clients.services(),
+    };
+    let readable =
+        names.into_iter().filter(|it| context.authority.allows(Resource::Service, it.as_str(), Access::Read));
+    let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
+    let mut body = ClientsBody::default();
+    body.add(own);
+    for (server, told) in context.ask_other_servers::<ClientsBody>(&query, call).await {
+        match told {
+            Ok(told) => body.add(told.services),
+            Err(why) => body.unanswered.push(format!("{server}: {why}")),
+        }
+    }
+    Ok(json::to_vec(&body, query.layout)?.into())
+}
+
+fn describe(name: &FoldedName, clients: &[Arc<ServiceClient>], with_clients: bool, now: Timestamp) -> AskedServiceBody {
+    let listed = if with_clients { clients } else { &[] };
+    AskedServiceBody {
+        service: name.to_string(),
+        per_second: clients.iter().map(|client| client.requests_per_second(now)).sum(),
+        waiting: clients.iter().map(|client| client.waiting()).sum(),
+        clients: listed.iter().map(|client| to_body(client, now)).collect(),
+    }
+}
+
+fn to_body(client: &ServiceClient, now: Timestamp) -> ServiceClientBody {
+    ServiceClientBody {
+        address: client.address.to_string(),
+        program: client.program.to_string(),
+        per_second: client.requests_per_second(now),
+        waiting: client.waiting(),
+        last_asked: format_rfc3339(client.last_asked()),
+    }
+}

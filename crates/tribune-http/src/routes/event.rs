@@ -1,0 +1,132 @@
+//! `/v1/event/…`: user events, sent to all agents of the datacenter and listed as this one has received them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use axum::{Extension, Router};
+use bytes::Bytes;
+use http::HeaderValue;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tribune_api::event::EventBody as Shown;
+use tribune_api::query_parameters::WaitLimits;
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::event::{Event, EventLog, InvalidEvent};
+use tribune_core::reauthorize_after;
+
+use crate::agent_operations::OperationError;
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::http_service::HttpService;
+use crate::read::blocking::INDEX;
+use crate::response::JsonBody;
+
+/// How long a blocking list waits: Consul's ten minutes, whatever is configured for other queries.
+const EVENT_WAIT_LIMITS: WaitLimits = WaitLimits { default: Duration::from_secs(600), max: Duration::from_secs(600) };
+
+/// Sends events and collects those that arrive; the program implements it.
+#[async_trait]
+pub trait UserEvents: Send + Sync + 'static {
+    /// Sends an event, whose id the caller has chosen, to all agents of the datacenter. Returns the event as it was
+    /// sent. An event that is too large is refused with [`OperationError::Failed`].
+    async fn fire_event(&self, event: Event) -> Result<Event, OperationError>;
+
+    /// The events that have arrived.
+    fn received_events(&self) -> &ReceivedEvents;
+}
+
+/// The events that this agent has received and that concern it. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct ReceivedEvents {
+    log: watch::Sender<EventLog>,
+    is_closed: watch::Sender<bool>,
+}
+
+impl ReceivedEvents {
+    /// Adds an event that has arrived and concerns this agent, unless it is known already.
+    pub fn add_event(&self, event: Event) {
+        self.log.send_if_modified(|log| log.push(event));
+    }
+
+    /// Answers whoever waits for the next event: the agent is stopping.
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+}
+
+pub(crate) fn routes() -> Router<Guarded<dyn UserEvents>> {
+    Router::new().route("/v1/event/fire/{*name}", put(fire_event)).route("/v1/event/list", get(list_received_events))
+}
+
+async fn fire_event(
+    events: Authorized<dyn UserEvents>,
+    name: PathTail,
+    query: Query,
+    payload: Bytes,
+) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let name = name.require("Missing name")?;
+    events.authority.require(Resource::Event, name, Access::Write)?;
+    let text = |name| query.get(name).unwrap_or_default().to_owned();
+    let event = Event {
+        id: uuid::Uuid::new_v4().to_string().into(),
+        name: name.into(),
+        payload: payload.to_vec(),
+        node_filter: text("node"),
+        service_filter: text("service"),
+        tag_filter: text("tag"),
+        ltime: 0,
+    };
+    event.validate().map_err(invalid_event_error)?;
+    let sent = events.fire_event(event).await?;
+    // As in Consul the response has no Lamport time: the event may not have arrived anywhere yet.
+    let shown = Shown { ltime: 0, ..Shown::from(&sent) };
+    Ok(json::to_vec(&shown, query.layout)?.into())
+}
+
+fn invalid_event_error(error: InvalidEvent) -> ApiError {
+    match error {
+        InvalidEvent::Nameless => ApiError::bad_request(error.to_string()),
+        InvalidEvent::TagWithoutService | InvalidEvent::Pattern(..) => ApiError::server_error(error.to_string()),
+    }
+}
+
+async fn list_received_events(
+    Extension(service): Extension<Arc<HttpService>>,
+    events: Authorized<dyn UserEvents>,
+    query: Query,
+) -> Result<Response, Error> {
+    let asked = query.read_options(EVENT_WAIT_LIMITS)?;
+    // Only the name: `node`, `service` and `tag` are for those who send an event, and list requests may carry them.
+    let name = query.get_non_empty("name");
+    let until = Instant::now() + asked.wait;
+    let (received, mut authority) = (events.received_events(), events.authority.clone());
+    let (mut log, mut is_closed) = (received.log.subscribe(), received.is_closed.subscribe());
+    let mut is_over = false;
+    loop {
+        let is_wanted = |event: &&Arc<Event>| {
+            name.is_none_or(|name| name == event.name.as_str())
+                && authority.allows(Resource::Event, &event.name, Access::Read)
+        };
+        let events: Vec<_> = log.borrow_and_update().iter().filter(is_wanted).cloned().collect();
+        // Without any event the index is not zero, which clients would take for "not blocking".
+        let index = events.last().map_or(1, |event| event.index()).max(1);
+        if is_over || asked.index != index {
+            let shown = events.iter().map(|event| Shown::from(event.as_ref()));
+            let body = JsonBody::from(json::list_to_vec(shown, query.layout)?);
+            return Ok(([(INDEX, HeaderValue::from(index))], body).into_response());
+        }
+        let wait = async {
+            tokio::select! {
+                changed = timeout_at(until, log.changed()) => !matches!(changed, Ok(Ok(()))),
+                _ = is_closed.wait_for(|is_closed| *is_closed) => true,
+            }
+        };
+        let (has_ended, renewed) = reauthorize_after(service.authorizer_for("/v1/event/"), &authority, wait).await?;
+        (is_over, authority) = (has_ended == Some(true), renewed);
+    }
+}

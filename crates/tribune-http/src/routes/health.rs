@@ -1,0 +1,107 @@
+//! `/v1/health/…`: checks, and service instances with their checks.
+
+use axum::Router;
+use axum::response::Response;
+use axum::routing::get;
+use tribune_api::json;
+use tribune_api::render::{CheckJson, HealthEntryJson};
+use tribune_core::state::CheckView;
+use tribune_core::{FoldedName, Topic};
+
+use crate::error::Error;
+use crate::extract::{Guarded, PathTail};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::selection::ListSelection;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/health/service/{*name}", get(|name, read| list_service_health(name, read, false)))
+        .route("/v1/health/connect/{*name}", get(|name, read| list_service_health(name, read, true)))
+        .route("/v1/health/checks/{*name}", get(list_service_checks))
+        .route("/v1/health/node/{*name}", get(list_node_checks))
+        .route("/v1/health/state/{*status}", get(list_checks_by_status))
+}
+
+async fn list_service_health(name: PathTail, read: DatacenterRead, in_mesh: bool) -> Result<Response, Error> {
+    let name = FoldedName::new(name.require("Missing service name")?);
+    let selection = ListSelection::new(&read).with_tags(&read).with_passing(&read)?.with_near(&read);
+    let selection = selection.with_mesh(in_mesh);
+    let addresses = read.query.addresses();
+    let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
+    let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let datacenter = read.dc.config.name.clone();
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<HealthEntryJson<'_>>()?;
+        let datacenter = datacenter.as_str();
+        let entries =
+            selection.instances_of(view, &name).map(|instance| HealthEntryJson { instance, datacenter, addresses });
+        let kept = entries.filter(|entry| filter.matches(entry));
+        json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.instance.node.value.name.folded()), layout)
+    })
+    .await
+}
+
+async fn list_service_checks(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let name = FoldedName::new(name.require("Missing service name")?);
+    let selection = ListSelection::new(&read).with_near(&read);
+    let query = selection.to_query("/v1/health/checks/", name.as_str(), Topic::Service(name.clone()));
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<CheckJson<'_>>()?;
+        let instances = view.instances(name.as_str()).filter(|instance| selection.matches_instance(instance));
+        let instances = selection.sort_nearest_first(view, instances, |it| it.node.value.name.folded()).into_iter();
+        let checks = instances.flat_map(|instance| {
+            let own = instance.own_checks();
+            own.map(move |check| CheckView { node: instance.node, check, service: Some(&instance.service.value) })
+        });
+        json::list_to_vec(checks.map(CheckJson::from).filter(|check| filter.matches(check)), layout)
+    })
+    .await
+}
+
+async fn list_node_checks(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let name = FoldedName::new(name.require("Missing node name")?);
+    let selection = ListSelection::new(&read);
+    let query = selection.to_query("/v1/health/node/", name.as_str(), Topic::Node(name.clone()));
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<CheckJson<'_>>()?;
+        let checks = view.node(name.as_str()).into_iter().flat_map(|node| node.checks());
+        json::list_to_vec(checks.map(CheckJson::from).filter(|check| filter.matches(check)), layout)
+    })
+    .await
+}
+
+async fn list_checks_by_status(status: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let status = status.require("Missing check state")?.to_owned();
+    let selection = ListSelection::new(&read).with_near(&read);
+    let mut query = selection.to_query("/v1/health/state/", &status, Topic::Checks);
+    if !selection.node_meta.is_empty() {
+        query.topics.add_topic(Topic::Nodes);
+    }
+    read.respond_with_plan(query, move |view, layout| {
+        let filter = selection.compile_filter::<CheckJson<'_>>()?;
+        let wanted = |check: &CheckView<'_>| {
+            let named = status == "any" || check.check.value.status.as_str() == status;
+            named && selection.matches_node(&check.node.value) && filter.matches(&CheckJson::from(*check))
+        };
+        let checks = selection.sort_nearest_first(view, view.checks().filter(wanted), |it| it.node.value.name.folded());
+        json::list_to_vec(checks.into_iter().map(CheckJson::from), layout)
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn future_bytes<A, B, C, F>(_: impl Fn(A, B, C) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// Each client that waits for a change holds one of these.
+    #[test]
+    fn what_answers_a_blocking_query_is_small() {
+        let bytes = future_bytes(list_service_health);
+        assert!(bytes <= 1024, "{bytes}");
+    }
+}

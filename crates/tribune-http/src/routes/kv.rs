@@ -1,0 +1,156 @@
+//! `/v1/kv/…`: keys and values.
+
+use axum::Router;
+use axum::body::HttpBody;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, StatusCode};
+use tribune_api::kv::{self, KvEntryJson};
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::state::View;
+use tribune_core::{Command, CommandOutcome, CommandRefusal, KvChange, KvKey, KvRefusal, Topic};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::blocking::EFFECTIVE_CONSISTENCY;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+const RAW_VALUE_TYPE: HeaderValue = HeaderValue::from_static("text/plain");
+
+/// Prefix of a raw value in the response cache, so that an empty value differs from a missing key.
+const VALUE_PRESENT: u8 = 1;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/kv/{*key}", get(get_key).put(put_key).delete(delete_key))
+}
+
+async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    if read.query.has_flag("keys") {
+        return list_key_names(read, path).await;
+    }
+    if read.query.has_flag("recurse") {
+        return get_subtree(read, path).await;
+    }
+    let key = kv::parse_key(&path)?;
+    if read.query.has_flag("raw") {
+        return get_raw_value(read, key).await;
+    }
+    let query = CacheableQuery::new("/v1/kv/", key.as_str(), Topic::Key(key.clone()));
+    let query = query.needing(Resource::Key, key.as_str(), Access::Read);
+    let render = move |view: View<'_>, layout| match view.kv_entry(&key) {
+        Some(entry) => json::to_vec(&[KvEntryJson(entry)], layout),
+        None => Ok(Vec::new()),
+    };
+    read.respond_with_plan_then(query, render, refuse_empty).await
+}
+
+/// Makes a response without a body a 404. None of them tells its consistency.
+fn refuse_empty(response: &mut Response) {
+    response.headers_mut().remove(EFFECTIVE_CONSISTENCY);
+    if response.body().is_end_stream() {
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        response.headers_mut().remove(CONTENT_TYPE);
+    }
+}
+
+/// The value without JSON around it, with headers that keep a browser from executing it.
+async fn get_raw_value(read: DatacenterRead, key: KvKey) -> Result<Response, Error> {
+    let query = CacheableQuery::new("/v1/kv/?raw", key.as_str(), Topic::Key(key.clone()));
+    let query = query.needing(Resource::Key, key.as_str(), Access::Read);
+    let value = move |view: View<'_>, _| {
+        let entry = view.kv_entry(&key).map(|entry| entry.value.value.as_bytes());
+        Ok(entry.map_or_else(Vec::new, |value| [&[VALUE_PRESENT], value].concat()))
+    };
+    read.respond_with(query, value, |found: Bytes| {
+        if found.is_empty() {
+            return StatusCode::NOT_FOUND.into_response();
+        }
+        let headers = [
+            (CONTENT_TYPE, RAW_VALUE_TYPE),
+            (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+            (CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox")),
+        ];
+        (headers, found.slice(1..)).into_response()
+    })
+    .await
+}
+
+/// A query for what is below a prefix.
+fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuery {
+    let query = CacheableQuery::new(route, prefix, Topic::Prefix(prefix.into()));
+    match read.dc.config.requires_key_list {
+        true => query.needing(Resource::Key, prefix, Access::List),
+        false => query,
+    }
+}
+
+/// All entries under a prefix.
+async fn get_subtree(read: DatacenterRead, prefix: String) -> Result<Response, Error> {
+    let query = tree_query(&read, "/v1/kv/?recurse", &prefix);
+    let render = move |view: View<'_>, layout| {
+        let mut entries = view.keys_under(&prefix).map(KvEntryJson).peekable();
+        if entries.peek().is_none() {
+            return Ok(Vec::new());
+        }
+        json::list_to_vec(entries, layout)
+    };
+    read.respond_with_plan_then(query, render, refuse_empty).await
+}
+
+/// The names of all keys under a prefix.
+async fn list_key_names(read: DatacenterRead, prefix: String) -> Result<Response, Error> {
+    let separator = read.query.get("separator").or_else(|| read.query.get("seperator")).unwrap_or_default();
+    let separator = separator.to_owned();
+    let mut query = tree_query(&read, "/v1/kv/?keys", &prefix);
+    query.add_parameter("separator", &separator);
+    let render = move |view: View<'_>, layout| {
+        let keys = view.keys_under(&prefix).map(|entry| entry.value.key.as_str());
+        let mut names = kv::list_key_names(keys, &prefix, &separator).peekable();
+        if names.peek().is_none() && !prefix.is_empty() {
+            return Ok(Vec::new());
+        }
+        json::list_to_vec(names, layout)
+    };
+    read.respond_with_plan_then(query, render, refuse_empty).await
+}
+
+async fn put_key(
+    context: Authorized<ServerContext>,
+    PathTail(key): PathTail,
+    query: Query,
+    value: Bytes,
+) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let put = kv::parse_put(&key, &query, &value)?;
+    apply_change(&context, KvChange::Put(put), &query).await
+}
+
+async fn delete_key(
+    context: Authorized<ServerContext>,
+    PathTail(key): PathTail,
+    query: Query,
+) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    apply_change(&context, kv::parse_delete(&key, &query)?, &query).await
+}
+
+/// Responds whether the change was made. A missing session is an error, since a retry cannot help.
+async fn apply_change(context: &Authorized<ServerContext>, change: KvChange, query: &Query) -> Result<JsonBody, Error> {
+    let done = match context.propose(Command::Kv(Box::new(change))).await? {
+        CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => true,
+        CommandOutcome::Refused(refusal) => match refusal {
+            CommandRefusal::Kv {
+                why: KvRefusal::StaleIndex | KvRefusal::Held | KvRefusal::Delayed | KvRefusal::NotHeld,
+                ..
+            } => false,
+            other => return Err(ApiError::from(other).into()),
+        },
+    };
+    Ok(json::to_vec(&done, query.layout)?.into())
+}

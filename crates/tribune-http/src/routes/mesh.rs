@@ -1,0 +1,99 @@
+//! Endpoints of a service mesh, answered as by a Consul that runs none: nothing is configured, only the default of
+//! access control keeps anybody from anybody, and there is a CA root, for which some clients wait, but no certificate
+//! of a service.
+
+use axum::Router;
+use axum::response::Response;
+use axum::routing::get;
+use serde_json::{Value, json};
+use tribune_api::mesh::CONFIG_KINDS;
+use tribune_api::{ApiError, json};
+use tribune_core::Topic;
+use tribune_core::acl::{Access, DefaultPolicy, Resource};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::routes::agent::AgentContext;
+use crate::routes::ca_roots::{get_agent_roots, get_roots};
+use crate::server_context::ServerContext;
+
+/// Below `/v1/agent/`.
+pub(crate) fn agent_routes() -> Router<Guarded<AgentContext>> {
+    Router::new().route("/v1/agent/connect/ca/roots", get(get_agent_roots))
+}
+
+/// What concerns the datacenter.
+pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/connect/ca/roots", get(get_roots))
+        .route("/v1/connect/intentions", get(list_nothing))
+        .route("/v1/connect/intentions/match", get(match_intentions))
+        .route("/v1/connect/intentions/check", get(check_intention))
+        .route("/v1/connect/intentions/{*rest}", get(refuse_intention))
+        .route("/v1/health/ingress/{*name}", get(list_nothing))
+        .route("/v1/catalog/gateway-services/{*name}", get(list_gateway_services))
+        .route("/v1/config/{*rest}", get(get_config_entry))
+        .route("/v1/exported-services", get(list_nothing))
+        .route("/v1/peerings", get(list_nothing))
+}
+
+async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
+    answer_unchanging(&read, json!([])).await
+}
+
+/// Consul has `null` here.
+async fn list_gateway_services(read: DatacenterRead) -> Result<Response, Error> {
+    answer_unchanging(&read, Value::Null).await
+}
+
+/// Who waits for a change of this answer gets it when the time is over.
+async fn answer_unchanging(read: &DatacenterRead, answer: Value) -> Result<Response, Error> {
+    let query = CacheableQuery::new(&answer.to_string(), "", Topic::Autopilot);
+    read.respond(query, move |_, layout| json::to_vec(&answer, layout)).await
+}
+
+async fn refuse_intention() -> Error {
+    ApiError::not_found("Intention not found").into()
+}
+
+async fn get_config_entry(entry: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let (kind, name) = entry.0.split_once('/').unwrap_or((&entry.0, ""));
+    if !CONFIG_KINDS.contains(&kind) {
+        return Err(ApiError::bad_request(format!("invalid config entry kind: {kind}")).into());
+    }
+    if name.is_empty() {
+        return list_nothing(read).await;
+    }
+    Err(ApiError::not_found(format!("Config entry not found for {kind:?} / {name:?}")).into())
+}
+
+async fn match_intentions(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    match query.get("by") {
+        Some("source" | "destination") => {}
+        Some(_) => return Err(ApiError::bad_request("'by' parameter must be one of 'source' or 'destination'").into()),
+        None => return Err(ApiError::bad_request("required query parameter 'by' not set").into()),
+    }
+    let names: Vec<_> = query.get_all("name").collect();
+    if names.is_empty() {
+        return Err(ApiError::bad_request("required query parameter 'name' not set").into());
+    }
+    for name in &names {
+        context.authority.require(Resource::Intention, name, Access::Read)?;
+    }
+    Ok(json::object_to_vec(names.into_iter().map(|name| (name, ())), query.layout)?.into())
+}
+
+/// Without intentions the default of access control says who may connect to whom; without that, everybody may.
+async fn check_intention(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    let require = |name: &str| {
+        let missing = || ApiError::bad_request(format!("required query parameter '{name}' not set"));
+        query.get_non_empty(name).ok_or_else(missing)
+    };
+    require("source")?;
+    context.authority.require(Resource::Service, require("destination")?, Access::Read)?;
+    let is_allowed = context.dc.authorizer.default_policy() != Some(DefaultPolicy::Deny);
+    Ok(json::to_vec(&json!({"Allowed": is_allowed}), query.layout)?.into())
+}

@@ -1,0 +1,99 @@
+//! `/v1/session/…`: sessions, which hold locks on keys.
+
+use axum::Router;
+use axum::response::Response;
+use axum::routing::{get, put};
+use bytes::Bytes;
+use tribune_api::kv::BAD_SESSION_ID;
+use tribune_api::session::{SessionCreateRequest, SessionCreateResponse, SessionJson};
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::lease::SessionRenewal;
+use tribune_core::state::View;
+use tribune_core::{Authority, Command, FoldedName, SessionChange, SessionId, Topic};
+use uuid::Uuid;
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+const MISSING_SESSION: &str = "Missing session";
+const MISSING_NODE: &str = "Missing node name";
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/session/create", put(create_session))
+        .route("/v1/session/destroy/{*id}", put(destroy_session))
+        .route("/v1/session/renew/{*id}", put(renew_session))
+        .route("/v1/session/info/{*id}", get(get_session))
+        .route("/v1/session/node/{*name}", get(list_node_sessions))
+        .route("/v1/session/list", get(list_sessions))
+}
+
+async fn create_session(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let request = SessionCreateRequest::from_body(&body)?;
+    let id = Uuid::new_v4().to_string();
+    let id = SessionId::new(&id).map_err(|why| ApiError::server_error(why.to_string()))?;
+    let created = SessionCreateResponse { id: id.as_str().to_owned() };
+    let session = request.into_session(id, &context.origin.node, context.dc.config.session_ttl_min)?;
+    context.apply(Command::Session(Box::new(SessionChange::Create(session)))).await?;
+    Ok(json::to_vec(&created, query.layout)?.into())
+}
+
+async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let command = Command::Session(Box::new(SessionChange::Destroy(session_id(&id)?)));
+    context.apply_and_confirm(command, query.layout).await
+}
+
+/// Restarts the TTL of a session. The leader measures it in memory: nothing is written to the log.
+async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let id = session_id(&id)?;
+    let gone = || ApiError::not_found(format!("Session id '{id}' not found"));
+    let state = context.dc.replica.confirmed_state().await?;
+    let session = state.view(&Authority::Unrestricted).session(&id).ok_or_else(gone)?;
+    let caller = context.dc.current_authority(&state, &context.authority).await?;
+    caller.require(Resource::Session, session.value.node.as_str(), Access::Write)?;
+    if session.value.ttl.is_some() {
+        let answer = context.dc.replica.ask_leader(SessionRenewal::encode_request(&id).into()).await?;
+        match SessionRenewal::from_bytes(&answer) {
+            Some(SessionRenewal::Renewed) => {}
+            Some(SessionRenewal::TooLate | SessionRenewal::Unknown) => return Err(gone().into()),
+            None => {
+                return Err(ApiError::server_error("the leader did not understand the renewal: try again").into());
+            }
+        }
+    }
+    Ok(json::to_vec(&[SessionJson(session)], query.layout)?.into())
+}
+
+async fn get_session(id: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let id = session_id(&id)?;
+    let query = CacheableQuery::new("/v1/session/info/", id.as_str(), Topic::Session(id.clone()));
+    let list = move |view: View<'_>, layout| json::list_to_vec(view.session(&id).map(SessionJson), layout);
+    read.respond_without_consistency(query, list).await
+}
+
+async fn list_node_sessions(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let node = FoldedName::new(name.require(MISSING_NODE)?);
+    let query = CacheableQuery::new("/v1/session/node/", node.as_str(), Topic::NodeSessions(node.clone()));
+    let list =
+        move |view: View<'_>, layout| json::list_to_vec(view.sessions_on(node.as_str()).map(SessionJson), layout);
+    read.respond_without_consistency(query, list).await
+}
+
+async fn list_sessions(read: DatacenterRead) -> Result<Response, Error> {
+    let query = CacheableQuery::new("/v1/session/list", "", Topic::Sessions);
+    let list = |view: View<'_>, layout| json::list_to_vec(view.sessions().map(SessionJson), layout);
+    read.respond_without_consistency(query, list).await
+}
+
+/// The session that a path names.
+fn session_id(id: &PathTail) -> Result<SessionId, ApiError> {
+    SessionId::new(id.require(MISSING_SESSION)?).map_err(|_| ApiError::server_error(BAD_SESSION_ID))
+}

@@ -1,0 +1,95 @@
+//! `/v1/snapshot`: saves the whole state of the datacenter as one archive, and restores it.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use axum::Router;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use tribune_api::ApiError;
+use tribune_api::snapshot::{self, ArchiveError, ArchiveMeta, ArchiveServer};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::state::SnapshotRecord;
+use tribune_core::{FeatureLevel, ReadConsistency};
+use tribune_raft::StateBackup;
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::ARCHIVE;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/snapshot", get(save_snapshot).put(restore_snapshot))
+}
+
+async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
+    if !read.context.may_see_shared_secrets() {
+        let text = "Permission denied: a snapshot holds the secrets of tokens for all datacenters, for which a token of \
+                    this datacenter alone is not enough";
+        return Err(ApiError::new(403, text).into());
+    }
+    let replica = &read.dc.replica;
+    let saved = match read.options.consistency {
+        ReadConsistency::Stale => {
+            let state = replica.read(ReadConsistency::Stale).await?;
+            let cluster = replica.cluster();
+            StateBackup { index: state.index(), state, term: cluster.term, servers: cluster.servers }
+        }
+        ReadConsistency::Default | ReadConsistency::Consistent => replica.admin().save_state().await?,
+    };
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+    let servers = saved.servers.iter().map(|it| ArchiveServer {
+        suffrage: u8::from(!it.voter),
+        id: it.server.id.clone(),
+        address: it.server.address.to_string(),
+    });
+    let meta = ArchiveMeta::new(saved.term, saved.index.0, millis, servers.collect());
+    let (state, index) = (saved.state, saved.index);
+    let write = move || snapshot::write_archive(meta, since.as_secs(), state.records()).map(Bytes::from);
+    let archive = read.options.client.with_pool(&read.dc.archive_pool).run_in_pool(write).await??;
+    let mut response = ([(CONTENT_TYPE, ARCHIVE)], archive).into_response();
+    read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
+    Ok(response)
+}
+
+async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<(), Error> {
+    if query.has_flag("stale") {
+        return Err(ApiError::server_error("stale not allowed for restore").into());
+    }
+    if body.is_empty() {
+        return Err(ApiError::server_error("failed to decompress snapshot: EOF").into());
+    }
+    // One at a time, and only now that it is here: a client that sends slowly delays nobody.
+    let _permit = context.dc.restore_permit.acquire().await;
+    // Reading a large one takes seconds, during which a thread of the runtime would serve no other request.
+    let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
+    let (_, mut records) =
+        read.map_err(|_| ApiError::server_error("the restore was given up: the server is stopping"))??;
+    // The request has waited for other restores, and the leader does not check the token of a restore.
+    let state = context.dc.replica.confirmed_state().await?;
+    context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
+    if context.dc.config.name != context.dc.config.primary_datacenter {
+        hash_global_secrets(&mut records, state.feature_level());
+    }
+    context.dc.replica.admin().restore_state(records).await?;
+    Ok(())
+}
+
+/// Keeps the global secrets in an archive out of the log of a secondary datacenter. While some servers cannot store hashes, the
+/// secrets are restored as they are, and erased after the upgrade.
+fn hash_global_secrets(records: &mut [SnapshotRecord], level: FeatureLevel) {
+    for record in records.iter_mut().filter(|_| level >= FeatureLevel::HASHED_SECRETS) {
+        if let SnapshotRecord::Acl(object) = record {
+            object.value = object.value.with_hashed_secret().into_owned();
+        }
+    }
+}
+
+impl From<ArchiveError> for Error {
+    fn from(error: ArchiveError) -> Self {
+        ApiError::server_error(error.0).into()
+    }
+}

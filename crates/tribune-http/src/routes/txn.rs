@@ -1,0 +1,172 @@
+//! `/v1/txn`: several operations that are applied together or not at all.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::response::{IntoResponse, Response};
+use axum::routing::put;
+use bytes::Bytes;
+use http::StatusCode;
+use tribune_api::prepared_query::QueryMeta;
+use tribune_api::txn::{TxnFailure, TxnResponseJson, transaction_failures};
+use tribune_api::{ApiError, Layout, convert, json};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index, State, Transaction, TxnError};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::read::blocking::INDEX;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/txn", put(run_transaction))
+}
+
+async fn run_transaction(
+    context: Authorized<ServerContext>,
+    query: Query,
+    read: Result<DatacenterRead, Error>,
+    body: Bytes,
+) -> Result<Response, Error> {
+    query.refuse_unsupported()?;
+    match convert::decode_transaction(&body, context.origin.settings.value_bytes_max)? {
+        Err(invalid) => {
+            let state = context.dc.replica.state();
+            let failures = invalid.all_failures(|others| foresee_failures(&state, others, &context.authority));
+            Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response())
+        }
+        Ok(transaction) => {
+            let failures = find_denials(&context, &transaction, read.as_ref().ok()).await?;
+            if !failures.is_empty() {
+                return Ok(render_failures(&failures, context.dc.name(), None, query.layout)?.into_response());
+            }
+            if transaction.is_read_only() {
+                return read_transaction(read?, transaction).await;
+            }
+            let is_large = transaction.reads_trees();
+            let (transaction, places) = transaction.readable_part(&context.authority);
+            let outcome = context.propose(Command::Transaction(Box::new(transaction))).await?;
+            let outcome = show_outcome(outcome, &places, &context.authority);
+            let (datacenter, layout) = (context.dc.config.name.clone(), query.layout);
+            let write = move || render_outcome(outcome, datacenter.as_str(), None, layout);
+            if !is_large {
+                return Ok(write()?.into_response());
+            }
+            // A committed write must not be answered with 429, however many large answers this client has under way.
+            let written = tokio::task::spawn_blocking(write).await;
+            let gone = |_| ApiError::server_error("it was done, but the server is stopping");
+            Ok(written.map_err(gone)??.into_response())
+        }
+    }
+}
+
+/// Returns the operations that the caller may not perform. That can depend on the catalog, so a denial is checked again: on a
+/// confirmed state for a write, and at the requested consistency for a read.
+async fn find_denials(
+    context: &Authorized<ServerContext>,
+    transaction: &Transaction,
+    read: Option<&DatacenterRead>,
+) -> Result<Vec<TxnFailure>, Error> {
+    let state = context.dc.replica.state();
+    let denials = denied_operations(&state, transaction, &context.authority);
+    if denials.is_empty() {
+        return Ok(denials);
+    }
+    let current = match read.filter(|_| transaction.is_read_only()) {
+        Some(read) => read.read_state().await?,
+        None => context.dc.replica.confirmed_state().await?,
+    };
+    Ok(if Arc::ptr_eq(&state, &current) {
+        denials
+    } else {
+        denied_operations(&current, transaction, &context.authority)
+    })
+}
+
+/// The operations that the caller may not have done.
+fn denied_operations(state: &State, transaction: &Transaction, authority: &Authority) -> Vec<TxnFailure> {
+    let refused = state.refused_operations(authority, transaction);
+    refused.iter().map(|(at, denied)| TxnFailure::denied(*at, denied)).collect()
+}
+
+/// Why the valid operations of a transaction would fail that is refused in any case, as far as the caller may know.
+fn foresee_failures(state: &State, transaction: Transaction, authority: &Authority) -> Vec<TxnFailure> {
+    let denied = denied_operations(state, &transaction, authority);
+    if !denied.is_empty() {
+        return denied;
+    }
+    let (transaction, places) = transaction.readable_part(authority);
+    match show_outcome(state.read_transaction(&transaction, authority), &places, authority) {
+        CommandOutcome::Refused(refusal) => transaction_failures(&refusal).unwrap_or_default(),
+        _ => Vec::new(),
+    }
+}
+
+/// A transaction that only reads is answered from the state, at the requested consistency.
+async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Result<Response, Error> {
+    let begun = Instant::now();
+    let (state, authority) = read.read_authorized().await?;
+    let contact = read.dc.leader_contact(&read.options);
+    let behind = contact.staleness().as_millis();
+    let last_contact = u64::try_from(behind).unwrap_or(u64::MAX);
+    let meta = QueryMeta { last_contact, known_leader: contact.known_leader, ..QueryMeta::default() };
+    let is_large = transaction.reads_trees();
+    let (datacenter, layout) = (read.dc.config.name.clone(), read.query.layout);
+    let write = move || {
+        let (transaction, places) = transaction.readable_part(&authority);
+        let outcome = show_outcome(state.read_transaction(&transaction, &authority), &places, &authority);
+        render_outcome(outcome, datacenter.as_str(), Some(meta), layout)
+    };
+    let written = if is_large { read.options.client.run_in_pool(write).await? } else { write() };
+    metrics::histogram!("txn.read").record(begun.elapsed().as_secs_f64() * 1e3);
+    let mut response = written?.into_response();
+    read.insert_read_headers(&mut response, Index(0));
+    // Several reads have no common index to block on.
+    response.headers_mut().remove(INDEX);
+    Ok(response)
+}
+
+/// The outcome as the caller may see it. `places` are those that the operations had in the request.
+fn show_outcome(outcome: CommandOutcome, places: &[usize], authority: &Authority) -> CommandOutcome {
+    match outcome {
+        CommandOutcome::Transacted { changed, mut results } => {
+            results.retain(|result| result.is_visible_to(authority));
+            CommandOutcome::Transacted { changed, results }
+        }
+        CommandOutcome::Refused(CommandRefusal::Transaction(errors)) => {
+            let place = |error: TxnError| TxnError { op: places.get(error.op).copied().unwrap_or(error.op), ..error };
+            CommandOutcome::Refused(CommandRefusal::Transaction(errors.into_iter().map(place).collect()))
+        }
+        other => other,
+    }
+}
+
+fn render_outcome(
+    outcome: CommandOutcome,
+    datacenter: &str,
+    read: Option<QueryMeta>,
+    layout: Layout,
+) -> Result<(StatusCode, JsonBody), ApiError> {
+    let results = match outcome {
+        CommandOutcome::Transacted { results, .. } => results,
+        CommandOutcome::Applied | CommandOutcome::Unchanged => Vec::new(),
+        CommandOutcome::Refused(refusal) => match transaction_failures(&refusal) {
+            Some(failures) => return render_failures(&failures, datacenter, read, layout),
+            None => return Err(refusal.into()),
+        },
+    };
+    let body = json::to_vec(&TxnResponseJson::new(Ok(&results), datacenter, read), layout)?;
+    Ok((StatusCode::OK, body.into()))
+}
+
+fn render_failures(
+    failures: &[TxnFailure],
+    datacenter: &str,
+    read: Option<QueryMeta>,
+    layout: Layout,
+) -> Result<(StatusCode, JsonBody), ApiError> {
+    let body = json::to_vec(&TxnResponseJson::new(Err(failures), datacenter, read), layout)?;
+    Ok((StatusCode::CONFLICT, body.into()))
+}

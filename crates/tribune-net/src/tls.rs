@@ -1,0 +1,11 @@
+//! Mutual TLS between nodes: certificates, their verification, peer identities and the built-in CA.
+
+pub(crate) mod agent_ca;
+pub mod ca;
+pub(crate) mod certificates;
+pub(crate) mod datacenter_rules;
+pub(crate) mod error;
+pub(crate) mod handshake;
+pub(crate) mod identity;
+pub(crate) mod issued_certificate;
+pub(crate) mod verifier;

@@ -1,0 +1,177 @@
+//! The CA that signs the HTTPS certificates of client agents (`auto_encrypt`), and the names that they may contain.
+//!
+//! Ordinary TLS clients reject the certificate that an agent shows to servers, because its issuer is not a CA. An agent
+//! therefore gets a second one for HTTPS. No node trusts this CA, and its certificates are not valid for client
+//! authentication, so the names that a requester chooses give it no role in any datacenter.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::{Duration, SystemTime};
+
+use rcgen::{ExtendedKeyUsagePurpose, SubjectPublicKeyInfo};
+use rustls_pki_types::DnsName;
+use serde::{Deserialize, Serialize};
+use tribune_core::DatacenterName;
+use x509_parser::pem::parse_x509_pem;
+
+use crate::tls::ca::{self, AuthorityError, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+use crate::tls::identity;
+use crate::tls::issued_certificate::ISSUED_DAYS;
+
+const CA_DAYS: u32 = 3650;
+
+/// The CA is replaced before it expires, so that none of its certificates outlives it.
+const CA_REMAINDER_MIN: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The CA of a datacenter, with its private key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentCa {
+    /// A UUID that identifies the CA.
+    pub id: String,
+    /// The root certificate, as PEM.
+    pub certificate: String,
+    key: String,
+}
+
+impl AgentCa {
+    /// Generates a CA with a new key.
+    pub fn generate(id: String) -> Result<Self, AuthorityError> {
+        let request = CaRequest { days: CA_DAYS, cluster_id: Some(id.clone()), ..CaRequest::default() };
+        let CertificateAndKey { certificate, key } = ca::create_ca(&request)?;
+        Ok(Self { id, certificate, key })
+    }
+
+    /// Returns the start and end of the CA's validity. Fails if the certificate or the key is damaged.
+    pub fn validity(&self) -> Result<[SystemTime; 2], AuthorityError> {
+        ca::issuer(&self.pem())?;
+        let damaged = || AuthorityError::Failed("the certificate of the CA is damaged".to_owned());
+        let (_, pem) = parse_x509_pem(self.certificate.as_bytes()).map_err(|_| damaged())?;
+        let parsed = pem.parse_x509().map_err(|_| damaged())?;
+        parsed.verify_signature(None).map_err(|_| damaged())?;
+        let validity = parsed.validity();
+        Ok([validity.not_before, validity.not_after].map(|time| identity::system_time(time.timestamp())))
+    }
+
+    /// Whether the CA is intact and not about to expire.
+    pub fn is_usable(&self) -> bool {
+        self.validity().is_ok_and(|[_, end]| SystemTime::now() + CA_REMAINDER_MIN < end)
+    }
+
+    /// Issues a certificate, in DER, for `client.<dc>.<domain>`, the loopback addresses, and those of `names` that the
+    /// policy allows. Also returns the names that were omitted.
+    pub fn issue(
+        &self,
+        public_key: &[u8],
+        names: &[String],
+        policy: &CertificateNamePolicy,
+    ) -> Result<(Vec<u8>, Vec<String>), AuthorityError> {
+        let (allowed, omitted): (Vec<_>, Vec<_>) = names.iter().cloned().partition(|name| policy.allows(name));
+        let mut request = CertificateRequest::new(CertificateHolder::Client, policy.datacenter.clone(), &policy.domain);
+        request.days = ISSUED_DAYS;
+        request.addresses.push(Ipv6Addr::LOCALHOST.into());
+        for name in allowed {
+            match name.parse::<IpAddr>() {
+                Ok(address) => request.addresses.push(address.to_canonical()),
+                Err(_) => request.dns_names.push(normalize_name(&name)),
+            }
+        }
+        let mut params = ca::node_params(&request)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        // The default is derived from the key, which the requester could reuse.
+        params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
+        let public_key = SubjectPublicKeyInfo::from_der(public_key).map_err(ca::generation_error)?;
+        let issued = params.signed_by(&public_key, &ca::issuer(&self.pem())?);
+        Ok((issued.map_err(ca::generation_error)?.der().to_vec(), omitted))
+    }
+
+    fn pem(&self) -> CertificateAndKey {
+        CertificateAndKey { certificate: self.certificate.clone(), key: self.key.clone() }
+    }
+}
+
+impl std::fmt::Debug for AgentCa {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AgentCa").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Decides which names and addresses one requester gets, so that it cannot pass as another node towards HTTPS clients.
+#[derive(Debug, Clone)]
+pub struct CertificateNamePolicy {
+    /// The datacenter of the issuing server.
+    pub datacenter: DatacenterName,
+    /// The domain of the names in certificates, which is also that of the DNS interface.
+    pub domain: String,
+    /// The second domain of the DNS interface.
+    pub alt_domain: Option<String>,
+    /// The node that the requester was authorized for.
+    pub node: String,
+    /// Host names and addresses of servers and other members.
+    pub reserved: Vec<String>,
+    /// The source address of the request. It is allowed even if it is reserved, because nodes can share a host.
+    pub source: Option<IpAddr>,
+}
+
+impl CertificateNamePolicy {
+    fn allows(&self, name: &str) -> bool {
+        if let Ok(address) = name.parse::<IpAddr>().map(|address| address.to_canonical()) {
+            let is_other = |other: &String| other.parse::<IpAddr>().is_ok_and(|other| other.to_canonical() == address);
+            let is_own = self.source.is_some_and(|source| source.to_canonical() == address);
+            return is_own || address == std::net::Ipv4Addr::LOCALHOST || !self.reserved.iter().any(is_other);
+        }
+        let name = normalize_name(name);
+        // Wildcards are not valid DNS names.
+        if DnsName::try_from(name.as_str()).is_err() || name.ends_with('.') {
+            return false;
+        }
+        let datacenter = self.datacenter.as_str().to_lowercase();
+        let domains = [Some(&self.domain), self.alt_domain.as_ref()].into_iter().flatten();
+        let mut domains = domains.map(|domain| identity::normalize_domain(domain));
+        if let Some(labels) = domains.find_map(|domain| name.strip_suffix(&format!(".{domain}"))) {
+            let node = self.node.to_lowercase();
+            let is_own_node = labels == format!("{node}.node") || labels == format!("{node}.node.{datacenter}");
+            return labels == format!("client.{datacenter}") || is_own_node && !self.is_reserved(&node);
+        }
+        // Other datacenters may use another domain for `server.<dc>.<domain>`.
+        name == "localhost" || !name.starts_with("server.") && !self.is_reserved(&name)
+    }
+
+    /// A node's name is often the first label of its host's name.
+    fn is_reserved(&self, name: &str) -> bool {
+        let first_label = name.split('.').next().unwrap_or_default();
+        self.reserved.iter().any(|other| other.eq_ignore_ascii_case(name) || other.eq_ignore_ascii_case(first_label))
+    }
+}
+
+fn normalize_name(name: &str) -> String {
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_servers_and_other_nodes_are_not_allowed() {
+        let policy = CertificateNamePolicy {
+            datacenter: DatacenterName::new("dc1").unwrap(),
+            domain: "consul.".to_owned(),
+            alt_domain: Some("sd.example.".to_owned()),
+            node: "Web1".to_owned(),
+            reserved: ["s1", "registry.example.com", "10.0.0.1", "10.0.0.2"].map(str::to_owned).to_vec(),
+            source: Some([10, 0, 0, 2].into()),
+        };
+        let allowed =
+            "web1.example.com web1.node.consul WEB1.node.dc1.sd.example. client.dc1.consul localhost 10.0.0.2 fd00::7";
+        for name in allowed.split(' ') {
+            assert!(policy.allows(name), "{name}");
+        }
+        let omitted = "server.dc1.consul SERVER.dc1.consul. server.dc1.consul.. s1.server.dc1.consul server.dc2.other \
+                       client.dc2.consul cli.dc1.consul *.dc1.consul *.example.com consul.service.consul s1.node.consul \
+                       web1.node.dc2.consul consul.service.sd.example s1 S1.example.com registry.example.com 10.0.0.1 \
+                       ::ffff:10.0.0.1 10.0.0.1. a\0.example ";
+        for name in omitted.split(' ') {
+            assert!(!policy.allows(name), "{name}");
+        }
+        assert!(!CertificateNamePolicy { node: "s1".to_owned(), ..policy }.allows("s1.node.consul"));
+    }
+}

@@ -1,0 +1,273 @@
+//! TLS on a connection that has just been opened, from either side.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::server::NoServerSessionStorage;
+use rustls::{ClientConfig, ServerConfig};
+use rustls_pki_types::{DnsName, ServerName};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_util::either::Either;
+use tribune_core::{CallError, DatacenterName};
+
+use crate::call::NodeTls;
+use crate::listener::AcceptedStream;
+use crate::refusal;
+use crate::tls;
+use crate::tls::certificates::{CertificateMaterial, TlsCredentials, TlsError};
+use crate::tls::identity::{self, PeerIdentity, PeerRole};
+use crate::tls::verifier::{CertificateVerifier, ClientAuth};
+
+/// Ordinary HTTP.
+const ALPN_HTTP: [&[u8]; 2] = [ALPN_H2, ALPN_HTTP1];
+/// What a dialer offers.
+pub(crate) const ALPN_H2: &[u8] = b"h2";
+/// What it offers for a connection that carries one request at a time.
+pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// A reverse tunnel: the side that accepted the connection sends the requests.
+pub(crate) const ALPN_REVERSE: &[u8] = b"tribune-reverse";
+
+/// Longest time until a certificate ends that a timer is set for: no connection lives longer.
+const EXPIRY_TIMER_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// What every connection over TLS begins with.
+const HANDSHAKE_RECORD: u8 = 22;
+
+/// The TLS of an acceptor.
+pub(crate) struct AcceptorTls {
+    tls: TlsCredentials,
+    client_auth: ClientAuth,
+    accepts_reverse: bool,
+    /// The protocols that are spoken over it, by their names in handshakes.
+    protocols: Vec<&'static [u8]>,
+    cached_config: Mutex<Option<(Arc<CertificateMaterial>, Arc<ServerConfig>)>>,
+    timeout: Duration,
+}
+
+/// A connection after its handshake.
+pub(crate) struct SecuredConnection {
+    /// In a box: it is large, and each future that passes it on keeps room for it.
+    pub(crate) stream: Box<server::TlsStream<AcceptedStream>>,
+    pub(crate) identity: Option<PeerIdentity>,
+    pub(crate) is_reverse: bool,
+    /// Changes when certificates are loaded that this connection was not made with.
+    pub(crate) certificate_changes: watch::Receiver<u64>,
+}
+
+/// Why a handshake failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error("the handshake did not end in time")]
+    TimedOut,
+    /// One side refused the other.
+    #[error("{0}")]
+    Refused(String),
+    /// Whoever connected did not speak TLS, or went away: scanners and probes do that all day.
+    #[error("{0}")]
+    Failed(String),
+    #[error("no handshake is possible: {0}")]
+    NotConfigured(TlsError),
+}
+
+impl AcceptorTls {
+    pub(crate) fn new(tls: TlsCredentials, auth: ClientAuth, timeout: Duration) -> Result<Self, TlsError> {
+        let acceptor_tls = Self {
+            tls,
+            client_auth: auth,
+            accepts_reverse: false,
+            protocols: ALPN_HTTP.to_vec(),
+            cached_config: Mutex::new(None),
+            timeout,
+        };
+        // Whoever connects before a server has given this agent its certificate is refused.
+        if !acceptor_tls.tls.awaits_certificate() {
+            acceptor_tls.config()?;
+        }
+        Ok(acceptor_tls)
+    }
+
+    pub(crate) fn accept_reverse(&mut self) {
+        self.accepts_reverse = true;
+        *self.cached_config.get_mut() = None;
+    }
+
+    /// Instead of HTTP.
+    pub(crate) fn speak_only(&mut self, protocol: &'static [u8]) {
+        self.protocols = vec![protocol];
+        *self.cached_config.get_mut() = None;
+    }
+
+    /// Performs the handshake. Handshakes have no limit of their own: a client that begins one and does not go on holds
+    /// a connection permit, and is evicted first.
+    pub(crate) async fn accept_tls(&self, stream: AcceptedStream) -> Result<SecuredConnection, HandshakeError> {
+        let changes = self.tls.changes();
+        let acceptor = TlsAcceptor::from(self.config().map_err(HandshakeError::NotConfigured)?);
+        let accepting = timeout(self.timeout, acceptor.accept(stream).into_fallible());
+        let stream = match accepting.await.map_err(|_| HandshakeError::TimedOut)? {
+            Ok(stream) => stream,
+            Err((error, stream)) => {
+                // The other side shall read the reason, also when it does not speak TLS because nobody told it to.
+                if tls::error::tls_error(&error).is_some() {
+                    refusal::lingering_close(stream).await;
+                }
+                return Err(classify_error(&error));
+            }
+        };
+        let (_, session) = stream.get_ref();
+        let identity = session.peer_certificates().and_then(|it| self.client_auth.verified_identity(it, &self.tls));
+        let is_reverse = session.alpn_protocol() == Some(ALPN_REVERSE);
+        Ok(SecuredConnection { stream: Box::new(stream), identity, is_reverse, certificate_changes: changes })
+    }
+
+    /// The configuration for the certificates in force, made once for each set of them.
+    fn config(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        let current = self.tls.material();
+        let mut made = self.cached_config.lock();
+        if let Some((material, config)) = made.as_ref()
+            && Arc::ptr_eq(material, &current)
+        {
+            return Ok(Arc::clone(config));
+        }
+        let config = Arc::new(self.build_config(&current)?);
+        *made = Some((current, Arc::clone(&config)));
+        Ok(config)
+    }
+
+    fn build_config(&self, material: &Arc<CertificateMaterial>) -> Result<ServerConfig, TlsError> {
+        let nowhere = |key, why: &str| TlsError::new(key, "(not set)".as_ref(), why);
+        let Some(own) = material.own_certificate.clone() else {
+            return Err(nowhere("cert_file", "is needed to take TLS connections, and key_file with it"));
+        };
+        let versions = self.tls.min_version().rustls_versions();
+        let builder = ServerConfig::builder_with_provider(Arc::clone(self.tls.provider()))
+            .with_protocol_versions(versions)
+            .map_err(|error| nowhere("tls_min_version", &error.to_string()))?;
+        let builder = if self.client_auth != ClientAuth::None {
+            if material.authorities.is_empty() {
+                let why = "is needed to tell the certificates of those who connect from forged ones";
+                return Err(nowhere("ca_file", why));
+            }
+            let judge = CertificateVerifier::new(self.client_auth.clone(), &self.tls, Arc::clone(material));
+            builder.with_client_cert_verifier(Arc::new(judge))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let mut config = builder.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own)));
+        config.alpn_protocols = self.protocols.iter().map(|it| it.to_vec()).collect();
+        if self.accepts_reverse {
+            config.alpn_protocols.push(ALPN_REVERSE.to_vec());
+        }
+        // A resumed session would be let in on the strength of a certificate that may have ended since.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(config)
+    }
+}
+
+/// Whether a client speaks TLS, by the first byte that it sends. One that sends none in time is left to the handshake.
+pub(crate) async fn speaks_tls(stream: &AcceptedStream, timeout_after: Duration) -> bool {
+    let Either::Left(stream) = stream else { return true };
+    let mut first = [0];
+    match timeout(timeout_after, stream.peek(&mut first)).await {
+        Ok(Ok(1..)) => first[0] == HANDSHAKE_RECORD,
+        _ => true,
+    }
+}
+
+/// Tells refusals, which are worth a warning, from other failures.
+fn classify_error(error: &io::Error) -> HandshakeError {
+    match tls::error::tls_error(error) {
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            let why = tls::error::describe_certificate_error(why);
+            HandshakeError::Refused(format!("the certificate of the client is not accepted: {why}"))
+        }
+        Some(rustls::Error::NoCertificatesPresented) => {
+            let why = "the client showed no certificate; give it one of our CA with cert_file and key_file, or let servers \
+                       give certificates to client agents with auto_encrypt";
+            HandshakeError::Refused(why.to_owned())
+        }
+        Some(rustls::Error::AlertReceived(alert)) => {
+            let why = tls::error::describe_alert(*alert);
+            HandshakeError::Refused(format!("the client refused our certificate ({alert:?}): {why}"))
+        }
+        Some(rustls::Error::InvalidMessage(_)) => HandshakeError::Failed("the client does not speak TLS".to_owned()),
+        _ => HandshakeError::Failed(error.to_string()),
+    }
+}
+
+/// Resolves when the certificate of the other side is over, and with it the reason to believe it.
+pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
+    let left = |it: &PeerIdentity| it.expires.duration_since(SystemTime::now()).unwrap_or_default();
+    match identity.map(left).filter(|left| *left < EXPIRY_TIMER_MAX) {
+        Some(left) => tokio::time::sleep(left).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The client side of TLS. Gives the stream and the identity of the server.
+pub(crate) async fn connect_tls(
+    node_tls: &NodeTls,
+    stream: TcpStream,
+    (name, expected): (&str, Option<DatacenterName>),
+    alpn: &[u8],
+) -> Result<(client::TlsStream<TcpStream>, Option<PeerIdentity>), CallError> {
+    let name = match DnsName::try_from(name.to_owned()) {
+        Ok(name) => ServerName::DnsName(name),
+        Err(_) => ServerName::IpAddress(stream.peer_addr().map_err(connection_lost)?.ip().into()),
+    };
+    let tls = &node_tls.credentials;
+    let config = client_config(node_tls, expected.clone(), alpn)?;
+    let connector = TlsConnector::from(Arc::new(config));
+    let stream = connector.connect(name, stream).await.map_err(|error| tls::error::handshake_error(&error))?;
+    let (_, session) = stream.get_ref();
+    if session.alpn_protocol() != Some(alpn) {
+        let spoken = String::from_utf8_lossy(alpn).into_owned();
+        return Err(CallError::Refused(format!("it does not speak {spoken} there: another program listens")));
+    }
+    let shown = session.peer_certificates().and_then(<[_]>::first);
+    let identity = shown
+        .and_then(|it| identity::single_identity(identity::certificate_claims(it, tls.domain()), expected.as_ref()));
+    let identity = identity.or_else(|| tls.host_identity(shown?));
+    if identity.as_ref().is_some_and(|it| it.role == PeerRole::Client) {
+        let why = "a client agent's certificate is shown there, and only servers are asked";
+        return Err(CallError::Refused(why.to_owned()));
+    }
+    Ok((stream, identity))
+}
+
+fn connection_lost(error: io::Error) -> CallError {
+    CallError::NotSent(format!("the connection was gone at once: {error}"))
+}
+
+fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {
+    let tls = &node_tls.credentials;
+    let material = tls.material();
+    if material.authorities.is_empty() {
+        let why = "no CA is known here, so nobody's certificate can be accepted: set ca_file";
+        return Err(CallError::Refused(why.to_owned()));
+    }
+    let own = material.own_certificate.clone().filter(|_| !node_tls.is_anonymous);
+    if own.is_none() && !node_tls.is_anonymous && tls.rules().is_some_and(|rules| rules.awaits_certificate) {
+        let why = "no server has given this agent a certificate yet (auto_encrypt)";
+        return Err(CallError::NotSent(why.to_owned()));
+    }
+    let judge = CertificateVerifier::new(expected, tls, material);
+    let builder = ClientConfig::builder_with_provider(Arc::clone(tls.provider()))
+        .with_protocol_versions(tls.min_version().rustls_versions())
+        .map_err(|error| CallError::Refused(error.to_string()))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(judge));
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![alpn.to_vec()];
+    config.resumption = Resumption::disabled();
+    Ok(config)
+}

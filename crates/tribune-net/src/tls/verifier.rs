@@ -1,0 +1,317 @@
+//! Which certificates are believed: the chain to one of our CAs, its times and uses are checked by webpki, who the
+//! holder is by `identity.rs`. Both directions of a connection ask here.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tribune_core::DatacenterName;
+use tribune_trust::{CertificateUse, is_trusted_authority};
+
+use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
+use crate::tls::identity::{self, PeerIdentity, PeerRole};
+use crate::tls::issued_certificate;
+
+/// What an acceptor asks of those who connect.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientAuth {
+    /// No certificate.
+    None,
+    /// A certificate of our CAs, or none at all. Who shows none has no identity.
+    Optional,
+    /// Any certificate of our CAs, whatever it says its holder is.
+    Required,
+    /// One that says `server.<dc>.<domain>` or `client.<dc>.<domain>`, of this datacenter when one is given.
+    Node(Option<DatacenterName>),
+    /// One that says `server.<dc>.<domain>`, of this datacenter when one is given.
+    Server(Option<DatacenterName>),
+}
+
+impl ClientAuth {
+    /// Who the holder of a genuine certificate is.
+    pub(crate) fn identity(&self, certificate: &[u8], tls: &TlsCredentials) -> Option<PeerIdentity> {
+        let claims = identity::certificate_claims(certificate, tls.domain());
+        if claims.is_empty() && matches!(self, Self::Optional | Self::Node(Some(_))) {
+            return tls.host_identity(certificate);
+        }
+        match self {
+            Self::None => None,
+            Self::Optional | Self::Required => identity::single_identity(claims, None),
+            Self::Node(datacenter) => identity::single_identity(claims, datacenter.as_ref()),
+            Self::Server(datacenter) => {
+                let servers = claims.into_iter().filter(|it| it.role == PeerRole::Server).collect();
+                identity::single_identity(servers, datacenter.as_ref())
+            }
+        }
+    }
+
+    /// Who shows these certificates, behind a handshake that accepted them. Who may do without any is let in with one that
+    /// is not genuine too, which says nothing about its holder.
+    pub(crate) fn verified_identity(&self, shown: &[CertificateDer<'_>], tls: &TlsCredentials) -> Option<PeerIdentity> {
+        let (own, behind) = shown.split_first()?;
+        let is_genuine = || {
+            let verifier = CertificateVerifier::new(self.clone(), tls, tls.material());
+            verifier.verify_client_chain(own, behind, UnixTime::now()).is_ok()
+        };
+        if *self == Self::Optional && !is_genuine() {
+            return None;
+        }
+        self.identity(own, tls)
+    }
+
+    /// The identity that is missing, if one is needed.
+    fn missing_identity(&self, certificate: &[u8], tls: &TlsCredentials) -> Option<String> {
+        let (roles, datacenter) = match self {
+            Self::None | Self::Optional | Self::Required => return None,
+            Self::Node(datacenter) => ("server or client", datacenter),
+            Self::Server(datacenter) => ("server", datacenter),
+        };
+        let (wanted, domain) = (datacenter.as_ref().map_or("<dc>", DatacenterName::as_str), tls.domain());
+        let why = || {
+            let remedy = format!(
+                "the DNS name <role>.{wanted}.{domain} among its subject alternative names (`tribune tls cert create` \
+                 makes it)"
+            );
+            match datacenter.as_ref().and_then(|_| tls.describe_unknown_host(certificate)) {
+                Some(why) => format!("{why}: it needs the name of its node, or {remedy}"),
+                None => {
+                    format!("the certificate does not name its holder {roles} of one datacenter: it needs {remedy}")
+                }
+            }
+        };
+        self.identity(certificate, tls).is_none().then(why)
+    }
+}
+
+/// Verifies the certificates of servers (`W` is the datacenter whose server is expected, or `None` if anyone with a
+/// certificate of our CAs will do) and of clients ([`ClientAuth`]).
+pub(crate) struct CertificateVerifier<W> {
+    policy: W,
+    material: Arc<CertificateMaterial>,
+    tls: TlsCredentials,
+    /// The names of our CAs, told to clients that choose among several certificates.
+    ca_subjects: Vec<DistinguishedName>,
+}
+
+impl<W> CertificateVerifier<W> {
+    pub(crate) fn new(wanted: W, tls: &TlsCredentials, material: Arc<CertificateMaterial>) -> Self {
+        let hints = material.roots(SystemTime::now()).subjects();
+        Self { policy: wanted, material, tls: tls.clone(), ca_subjects: hints }
+    }
+
+    fn roots(&self, now: UnixTime) -> Result<Arc<RootCertStore>, Error> {
+        let now = system_time(now);
+        let roots = self.material.roots(now);
+        if roots.is_empty() {
+            return Err(rejection_error(self.material.explain_no_roots(now).to_owned()));
+        }
+        Ok(Arc::new(roots))
+    }
+
+    /// Whether a certificate is genuine, and its time and its uses allow its holder to be called.
+    fn verify_server_chain(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let certificate = ParsedCertificate::try_from(end_entity)?;
+        let algorithms = self.provider().signature_verification_algorithms.all;
+        let roots = self.roots(now)?;
+        let verified = rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &roots,
+            intermediates,
+            now,
+            algorithms,
+        );
+        verified.or_else(|refused| self.accept_authority(refused, (end_entity, CertificateUse::Server), now))
+    }
+
+    /// Accepts a certificate that was refused only because it is marked as one of a CA.
+    fn accept_authority(
+        &self,
+        refused: Error,
+        shown: (&CertificateDer<'_>, CertificateUse),
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let trusted = self.material.valid_authorities(system_time(now));
+        if is_trusted_authority(&refused, shown, trusted) { Ok(()) } else { Err(refused) }
+    }
+
+    fn provider(&self) -> &Arc<CryptoProvider> {
+        self.tls.provider()
+    }
+}
+
+impl<W> fmt::Debug for CertificateVerifier<W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CertificateVerifier").field("domain", &self.tls.domain()).finish_non_exhaustive()
+    }
+}
+
+impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify_server_chain(end_entity, intermediates, now)?;
+        if let Some(datacenter) = &self.policy {
+            let is_it = |claim: &PeerIdentity| {
+                claim.role == PeerRole::Server && identity::is_same_datacenter(&claim.datacenter, datacenter.as_str())
+            };
+            let claims = identity::certificate_claims(end_entity, self.tls.domain());
+            if !claims.iter().any(is_it) && !self.tls.host_identity(end_entity).as_ref().is_some_and(is_it) {
+                let name = identity::certificate_name(PeerRole::Server, datacenter, self.tls.domain());
+                let why = self.tls.describe_unknown_host(end_entity).filter(|_| claims.is_empty());
+                let why = why.unwrap_or_else(|| {
+                    "another node answers there, or its certificate was made for another role or datacenter".to_owned()
+                });
+                return Err(rejection_error(format!("the certificate does not carry the DNS name {name}: {why}")));
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider().signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider().signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
+    fn client_auth_mandatory(&self) -> bool {
+        match self.policy {
+            ClientAuth::Optional => false,
+            // Who has none yet is let in to ask for one.
+            ClientAuth::Node(_) => !self.tls.rules().is_some_and(|rules| rules.issues_certificates),
+            _ => true,
+        }
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.ca_subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if let Err(error) = self.verify_client_chain(end_entity, intermediates, now) {
+            // Who needs none may show a wrong one, like a client agent whose certificate has ended; a server needs its own.
+            let is_server =
+                || self.policy.identity(end_entity, &self.tls).is_some_and(|it| it.role == PeerRole::Server);
+            let is_needless = self.policy == ClientAuth::Optional && !is_server();
+            return if is_needless { Ok(ClientCertVerified::assertion()) } else { Err(error) };
+        }
+        match self.policy.missing_identity(end_entity, &self.tls) {
+            Some(why) => Err(rejection_error(why)),
+            None => Ok(ClientCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider().signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider().signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+impl CertificateVerifier<ClientAuth> {
+    /// Whether a certificate is genuine, and its time and its uses allow its holder to call us.
+    fn verify_client_chain(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let chain = WebPkiClientVerifier::builder_with_provider(self.roots(now)?, Arc::clone(self.provider()));
+        let chain = chain.build().map_err(|error| rejection_error(error.to_string()))?;
+        let verified = chain.verify_client_cert(end_entity, intermediates, now).map(drop);
+        let shown = (end_entity, CertificateUse::Client);
+        let verified = verified.or_else(|refused| self.accept_authority(refused, shown, now));
+        let Err(error) = verified else { return Ok(()) };
+        // Companies make most certificates for servers alone. Where none is asked for, as in Consul, those will do.
+        let is_of_server =
+            self.policy == ClientAuth::Optional && self.verify_server_chain(end_entity, intermediates, now).is_ok();
+        if is_of_server || self.is_issued(end_entity, intermediates, now) {
+            return Ok(());
+        }
+        // Its alert tells the client agent that it needs another one of a server, and not of its administrator.
+        let is_of_agent = error.to_string().contains("EndEntityUsedAsCa");
+        Err(if is_of_agent { CertificateError::ApplicationVerificationFailure.into() } else { error })
+    }
+
+    /// Whether a server of our datacenter has given this certificate to a client agent. That of the server comes next.
+    fn is_issued(&self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], now: UnixTime) -> bool {
+        let is_of_datacenter = matches!(self.policy, ClientAuth::Optional | ClientAuth::Node(Some(_)));
+        let rules = self.tls.rules().filter(|rules| rules.issues_certificates && is_of_datacenter);
+        let (Some(rules), Some((server, behind))) = (rules, intermediates.split_first()) else { return false };
+        let own = &rules.datacenter;
+        let identity = ClientAuth::Node(Some(own.clone())).identity(server, &self.tls);
+        identity.is_some_and(|identity| identity.role == PeerRole::Server)
+            && issued_certificate::is_issued_by(end_entity, server, (own, self.tls.domain()), now)
+            && self.verify_server_chain(server, behind, now).is_ok()
+    }
+}
+
+fn system_time(now: UnixTime) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(now.as_secs())
+}
+
+/// A refusal with a text of ours.
+fn rejection_error(why: String) -> Error {
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(CertificateRejection(why)))))
+}
+
+/// Why a genuine certificate will not do.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct CertificateRejection(String);

@@ -1,0 +1,154 @@
+//! Background refresh of hot cache entries: one blocking query per entry to the other side, and one heartbeat a second
+//! per datacenter, which tells how old the entries are.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+use tribune_core::DatacenterName;
+use tribune_net::{BodyError, CollectError};
+
+use crate::forward::cache::{ForwardCache, ForwardedResponse};
+use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::target::NodeCall;
+
+/// How long a blocking query waits: within this time it is noticed when a gateway has gone without closing its
+/// connections.
+pub(crate) const QUERY_WAIT: Duration = Duration::from_secs(30);
+/// Pause between heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a failed query; doubles with each further one.
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
+/// Longest pause after a failed query.
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(1500);
+/// Pause between two answers, so that an entry that changes all the time costs little.
+pub(crate) const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Owner of the tasks that keep entries fresh; they end with it.
+pub(crate) struct CacheRefresher {
+    transport: Arc<dyn DatacenterTransport>,
+    cache: Arc<Mutex<ForwardCache>>,
+    tasks: Mutex<RefreshTasks>,
+    entries_max: usize,
+    idle_max: Duration,
+}
+
+#[derive(Default)]
+struct RefreshTasks {
+    entries: JoinSet<()>,
+    /// The heartbeats to each datacenter. They end with the last entry of it.
+    heartbeats: HashMap<DatacenterName, Weak<AbortOnDropHandle<()>>>,
+}
+
+impl CacheRefresher {
+    pub(crate) fn new(
+        transport: Arc<dyn DatacenterTransport>,
+        cache: Arc<Mutex<ForwardCache>>,
+        config: &ForwardingConfig,
+    ) -> Self {
+        let (entries_max, idle_max) = (config.refreshed_max, config.idle_max);
+        Self { transport, cache, tasks: Mutex::default(), entries_max, idle_max }
+    }
+
+    /// Has an entry kept fresh from now on, unless it is already or there are too many.
+    pub(crate) fn start_refresh(&self, datacenter: &DatacenterName, forwarded: &ForwardedRequest, key: &Arc<str>) {
+        let mut tasks = self.tasks.lock();
+        while tasks.entries.try_join_next().is_some() {}
+        if tasks.entries.len() >= self.entries_max || !self.cache.lock().claim_refresh(key) {
+            return;
+        }
+        tasks.heartbeats.retain(|_, heartbeat| heartbeat.strong_count() > 0);
+        let heartbeat = tasks.heartbeats.get(datacenter).and_then(Weak::upgrade).unwrap_or_else(|| {
+            Arc::new(AbortOnDropHandle::new(tokio::spawn(send_heartbeats(self.transport.clone(), datacenter.clone()))))
+        });
+        tasks.heartbeats.insert(datacenter.clone(), Arc::downgrade(&heartbeat));
+        let refresher = EntryRefresher {
+            transport: self.transport.clone(),
+            cache: self.cache.clone(),
+            datacenter: datacenter.clone(),
+            forwarded: forwarded.clone(),
+            key: key.clone(),
+            idle_max: self.idle_max,
+            _heartbeat: heartbeat,
+        };
+        tasks.entries.spawn(refresher.run());
+    }
+}
+
+/// Pings a datacenter again and again.
+async fn send_heartbeats(transport: Arc<dyn DatacenterTransport>, datacenter: DatacenterName) {
+    loop {
+        let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read);
+        // What matters is whether an answer came, which the transport notes.
+        drop(transport.send(&datacenter, ping).await);
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+struct EntryRefresher {
+    transport: Arc<dyn DatacenterTransport>,
+    cache: Arc<Mutex<ForwardCache>>,
+    datacenter: DatacenterName,
+    forwarded: ForwardedRequest,
+    key: Arc<str>,
+    idle_max: Duration,
+    _heartbeat: Arc<AbortOnDropHandle<()>>,
+}
+
+impl EntryRefresher {
+    async fn run(self) {
+        let mut pause = BACKOFF_MIN;
+        // The answer has just come, and whatever changes from now on answers the query that is sent next.
+        self.cache.lock().set_live(&self.key, true, None);
+        loop {
+            let index = self.cache.lock().next_index(&self.key, self.idle_max, Instant::now());
+            let Some(index) = index else { return };
+            match self.query_newer(index).await {
+                Ok(answer) if answer.status == StatusCode::OK && answer.index.is_some() => {
+                    pause = BACKOFF_MIN;
+                    self.store_answer(answer);
+                    tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
+                }
+                Ok(answer) if answer.is_unavailable() => pause = self.back_off(pause).await,
+                Err(CollectError::TimedOut | CollectError::Broken(_)) => pause = self.back_off(pause).await,
+                Ok(_) | Err(CollectError::TooLong(_)) => {
+                    // It is no longer answered, or not in a way that can be kept: the last answer is no longer true.
+                    self.cache.lock().remove(&self.key);
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The other side does not answer: pauses, and gives the next, longer pause.
+    async fn back_off(&self, pause: Duration) -> Duration {
+        let last_contact = self.transport.last_contact(&self.datacenter);
+        self.cache.lock().set_live(&self.key, false, last_contact);
+        tokio::time::sleep(pause).await;
+        (pause * 2).min(BACKOFF_MAX)
+    }
+
+    fn store_answer(&self, answer: ForwardedResponse) {
+        let mut cache = self.cache.lock();
+        cache.refresh(&self.key, Arc::new(answer), Instant::now());
+        cache.set_live(&self.key, true, None);
+    }
+
+    async fn query_newer(&self, index: u64) -> Result<ForwardedResponse, CollectError<BodyError>> {
+        let mut forwarded = self.forwarded.clone();
+        forwarded.query = request::without_parameters(&forwarded.query, &["index", "wait"]);
+        forwarded.query = request::with_parameter(&forwarded.query, "index", &index.to_string());
+        forwarded.query = request::with_parameter(&forwarded.query, "wait", &format!("{}s", QUERY_WAIT.as_secs()));
+        // While it is open, heartbeats confirm the entry; a silent retry on another node would leave a gap.
+        (forwarded.kind, forwarded.hold) = (RequestKind::Watch(QUERY_WAIT), HoldPolicy::Never);
+        let sent = self.transport.send(&self.datacenter, forwarded).await;
+        collect_response(sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?).await
+    }
+}

@@ -1,0 +1,520 @@
+//! Answers to requests of clients: from the cache, fetched once for all who ask the same, or for this request alone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use http_body::Body;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tribune_api::headers::{self, CacheControl};
+use tribune_api::{ApiError, EntrySettings, QueryParameters};
+use tribune_core::DatacenterName;
+use tribune_core::acl::TokenSecret;
+use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
+
+use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
+use crate::forward::cache_refresher::CacheRefresher;
+use crate::forward::error::ForwardError;
+use crate::forward::repeated_reads::{CachedRead, RepeatedReads, RequestFingerprint};
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::response_body;
+use crate::forward::single_flight::{JoinPolicy, SingleFlight};
+
+/// See [`ForwardingConfig::hold_timeout`].
+pub(crate) const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+/// Longest answer that is shared or kept, in bytes; longer ones are streamed to each client.
+const ANSWER_BYTES_MAX: usize = 8 << 20;
+/// Most bytes of all answers that are being collected: beyond it they are streamed to each client, for clients that ask
+/// ever new questions could have any number under way.
+const COLLECTING_BYTES_MAX: usize = 128 << 20;
+const MEMORY_UNIT_BYTES: usize = 16 << 10;
+/// Within this time an answer that has begun must be here in full.
+const COLLECT_MAX: Duration = Duration::from_secs(30);
+/// Questions that may be answered from the cache; for others `?cached` has no meaning.
+const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
+/// Answers that are never shared between clients.
+const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
+/// What a client accepts that wants an answer without an end.
+const EVENT_STREAM: &str = "text/event-stream";
+/// Parameters that say how to answer, not what.
+const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
+
+/// Sends requests to other datacenters, or to the servers of our own.
+#[async_trait]
+pub(crate) trait DatacenterTransport: Send + Sync + 'static {
+    /// Sends the request to a datacenter and gives the answer.
+    async fn send(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError>;
+
+    /// When anything last came from there.
+    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
+
+    /// Returns a number that changes when a token is deleted or its rights in `datacenter` change, as far as this node
+    /// knows. `None` means that the cache must not be used for the token.
+    fn token_version(&self, _datacenter: &DatacenterName, _secret: &TokenSecret) -> Option<u64> {
+        Some(0)
+    }
+
+    /// Tries to look up a token that has no version.
+    async fn resolve_token(&self, _secret: &TokenSecret) {}
+}
+
+/// How answers are fetched and kept.
+#[derive(Debug, Clone)]
+pub struct ForwardingConfig {
+    /// Memory for kept answers, in bytes (default 64 MiB).
+    pub cache_bytes_max: usize,
+    /// How old an answer may be that is given because no newer one can be had, to clients that say nothing about it
+    /// (default 10 minutes).
+    pub stale_max: Duration,
+    /// Whether answers about the catalog and health are kept for such a moment even when nobody asked for the cache:
+    /// for a client agent, which has nothing else.
+    pub keeps_catalog_answers: bool,
+    /// Most entries that are kept fresh at a time (default 256).
+    pub refreshed_max: usize,
+    /// An entry that nobody uses for this long is no longer kept fresh (default 10 minutes).
+    pub idle_max: Duration,
+    /// How long a client agent holds and retries a request while none of its servers responds
+    /// (`performance.rpc_hold_timeout`; default 7 seconds).
+    pub hold_timeout: Duration,
+    /// With ACLs, how long a cached response is served as fresh without the other side confirming it, whatever the
+    /// client accepts (`acl.token_ttl`). `None` without ACLs, the default.
+    pub token_ttl: Option<Duration>,
+    /// Seed of the random choices: which of several like nodes is asked, and how long one stays ejected. Random by
+    /// default; a simulation sets it.
+    pub seed: u64,
+}
+
+impl Default for ForwardingConfig {
+    fn default() -> Self {
+        Self {
+            cache_bytes_max: 64 << 20,
+            stale_max: Duration::from_secs(600),
+            keeps_catalog_answers: false,
+            refreshed_max: 256,
+            idle_max: Duration::from_secs(600),
+            hold_timeout: HOLD_TIMEOUT_DEFAULT,
+            token_ttl: None,
+            seed: rand::random(),
+        }
+    }
+}
+
+/// Why there is no answer that could be shared.
+#[derive(Debug, Clone, PartialEq)]
+enum SharedFetchError {
+    Failure(ForwardError),
+    /// Longer than what is shared: to be streamed to each client.
+    TooLong,
+}
+
+type SharedFetch = Result<Arc<ForwardedResponse>, SharedFetchError>;
+
+/// Fetches answers from other nodes, for all clients of this one.
+pub(crate) struct ResponseFetcher {
+    transport: Arc<dyn DatacenterTransport>,
+    cache: Arc<Mutex<ForwardCache>>,
+    single_flight: SingleFlight<Arc<str>, SharedFetch>,
+    /// Room for answers that are being collected, in units of [`MEMORY_UNIT_BYTES`].
+    memory_permits: Arc<Semaphore>,
+    refresher: CacheRefresher,
+    repeated_reads: RepeatedReads,
+    config: ForwardingConfig,
+}
+
+/// What a request asks and which answers its client accepts.
+#[derive(Debug)]
+struct ShareableRequest {
+    key: Arc<str>,
+    /// The version of its token, which is a part of the key.
+    token_version: u64,
+    mode: FetchMode,
+    /// Whether an answer may be given when no newer one can be had.
+    allows_stale: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum FetchMode {
+    /// A new answer. One that must show every write before it joins only calls that have not started.
+    New(JoinPolicy),
+    /// A kept answer will do, within these bounds.
+    Cached(CacheControl),
+}
+
+impl ResponseFetcher {
+    pub(crate) fn new(transport: Arc<dyn DatacenterTransport>, config: ForwardingConfig) -> Self {
+        let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
+        let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);
+        let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
+        let (single_flight, repeated_reads) = (SingleFlight::new(), RepeatedReads::default());
+        Self { transport, cache, single_flight, memory_permits: room, refresher, repeated_reads, config }
+    }
+
+    /// The answer for a client from `datacenter`. With a fingerprint, the same request may be answered by
+    /// [`ResponseFetcher::answer_repeated`] from now on.
+    pub(crate) async fn answer(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        fingerprint: Option<RequestFingerprint>,
+    ) -> Response<RemoteBody> {
+        let forwarded = forwarded.with_wan_addresses(datacenter);
+        self.try_answer(datacenter, forwarded, fingerprint).await.unwrap_or_else(|failure| failure.to_response())
+    }
+
+    /// The answer to a request that was answered from the cache before, if nothing else is to be done for it: its token
+    /// has the same version, and a task keeps the answer fresh.
+    pub(crate) fn answer_repeated(&self, fingerprint: &RequestFingerprint) -> Option<Response<RemoteBody>> {
+        let read = self.repeated_reads.get(fingerprint)?;
+        let CachedRead { datacenter, key, token, token_version, control } = &*read;
+        if self.transport.token_version(datacenter, token) != Some(*token_version)
+            || !self.cache.lock().has_refresher(key)
+        {
+            return None;
+        }
+        self.fresh_answer(datacenter, key, control)
+    }
+
+    async fn try_answer(
+        &self,
+        datacenter: &DatacenterName,
+        mut forwarded: ForwardedRequest,
+        fingerprint: Option<RequestFingerprint>,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        // All that waits is in a box, so that an answer from the cache has no room for it.
+        let Some(question) = self.classify_request(datacenter, &forwarded).await? else {
+            return Box::pin(self.stream_response(datacenter, forwarded)).await;
+        };
+        match question.mode {
+            FetchMode::New(join) => Box::pin(self.answer_shared(datacenter, forwarded, question, join)).await,
+            FetchMode::Cached(control) => {
+                // What the client accepts is decided here; the other side is asked for what it has.
+                forwarded.headers.remove(header::CACHE_CONTROL);
+                let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
+                    return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
+                };
+                let ShareableRequest { key, token_version, .. } = question;
+                self.refresher.start_refresh(datacenter, &forwarded, &key);
+                if let Some(fingerprint) = fingerprint {
+                    let (datacenter, token) = (datacenter.clone(), forwarded.token());
+                    self.repeated_reads
+                        .insert(fingerprint, CachedRead { datacenter, key, token, token_version, control });
+                }
+                Ok(response)
+            }
+        }
+    }
+
+    /// For one client alone: the body is streamed.
+    async fn stream_response(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let response = self.transport.send(datacenter, forwarded).await?;
+        let (mut head, body) = response.into_parts();
+        head.headers = request::strip_hop_headers(head.headers);
+        Ok(Response::from_parts(head, response_body::limited_body(body)))
+    }
+
+    /// For all who ask the same.
+    async fn answer_shared(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        question: ShareableRequest,
+        join: JoinPolicy,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        match self.fetch_shared(datacenter, &forwarded, &question, join).await {
+            Ok(answer) => Ok(build_response(&answer)),
+            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
+            Err(SharedFetchError::Failure(failure)) if question.allows_stale => {
+                let any_age = CacheControl::default();
+                self.last_good_answer(datacenter, &question.key, &any_age).ok_or(failure)
+            }
+            Err(SharedFetchError::Failure(failure)) => Err(failure),
+        }
+    }
+
+    /// A kept answer, where the client accepts it.
+    fn fresh_answer(
+        &self,
+        datacenter: &DatacenterName,
+        key: &str,
+        control: &CacheControl,
+    ) -> Option<Response<RemoteBody>> {
+        let last_contact = self.transport.last_contact(datacenter);
+        let control = self.fresh_within(*control);
+        let (answer, age) = self.cache.lock().get_fresh(key, &control, Instant::now(), last_contact)?;
+        metrics::counter!("tribune.wan.cache_hits").increment(1);
+        Some(cache_hit(&answer, age))
+    }
+
+    /// Limits the age that a client accepts to `token_ttl`: its permissions may have changed since.
+    fn fresh_within(&self, control: CacheControl) -> CacheControl {
+        let Some(token_ttl) = self.config.token_ttl else { return control };
+        CacheControl { max_age: Some(control.max_age.unwrap_or(DEFAULT_AGE_MAX).min(token_ttl)), ..control }
+    }
+
+    /// A new answer for a client that accepts kept ones.
+    async fn answer_and_keep(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+        question: ShareableRequest,
+        control: CacheControl,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        metrics::counter!("tribune.wan.cache_misses").increment(1);
+        match self.fetch_shared(datacenter, &forwarded, &question, JoinPolicy::Any).await {
+            Ok(answer) if answer.is_unavailable() => Ok(self
+                .last_good_answer(datacenter, &question.key, &control)
+                .unwrap_or_else(|| build_response(&answer))),
+            // The server reached nobody and answered from its cache, not knowing what this client accepts.
+            Ok(answer) if !answer.age.is_zero() => {
+                self.last_good_answer(datacenter, &question.key, &control).ok_or(ForwardError::Unreachable)
+            }
+            Ok(answer) => {
+                if answer.status == StatusCode::OK {
+                    self.refresher.start_refresh(datacenter, &forwarded, &question.key);
+                }
+                Ok(cache_miss(build_response(&answer)))
+            }
+            Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await.map(cache_miss),
+            Err(SharedFetchError::Failure(failure)) => {
+                self.last_good_answer(datacenter, &question.key, &control).ok_or(failure)
+            }
+        }
+    }
+
+    /// The last good answer, when no newer one can be had.
+    fn last_good_answer(
+        &self,
+        datacenter: &DatacenterName,
+        key: &str,
+        control: &CacheControl,
+    ) -> Option<Response<RemoteBody>> {
+        let (answer, age) = self.fallback(datacenter, key, control)?;
+        metrics::counter!("tribune.wan.stale_answers").increment(1);
+        let mut response = cache_hit(&answer, age);
+        let behind = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        response.headers_mut().insert(headers::LAST_CONTACT, HeaderValue::from(behind));
+        response.headers_mut().insert(headers::KNOWN_LEADER, HeaderValue::from_static("false"));
+        Some(response)
+    }
+
+    /// The cached response that the client accepts if no server responds.
+    fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
+        let (last_contact, age_max) = (self.transport.last_contact(datacenter), self.config.stale_max);
+        self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
+    }
+
+    /// Fetches an answer for all who ask the same; it is kept before anybody has it, if it is to be kept.
+    async fn fetch_shared(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: &ForwardedRequest,
+        question: &ShareableRequest,
+        join: JoinPolicy,
+    ) -> SharedFetch {
+        let key = question.key.clone();
+        let accepts = match question.mode {
+            FetchMode::Cached(control) => Some(control),
+            FetchMode::New(_) => None,
+        };
+        let is_kept = question.allows_stale || accepts.is_some();
+        let cache = is_kept.then(|| self.cache.clone());
+        let has_fallback = is_kept && self.fallback(datacenter, &key, &accepts.unwrap_or_default()).is_some();
+        let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
+        let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
+        let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
+        let (room, fresh) = (self.memory_permits.clone(), accepts.map(|control| self.fresh_within(control)));
+        // Those who wait for something newer wait with others who know as much.
+        let flight_key: Arc<str> = match forwarded.kind {
+            RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query).into(),
+            // A caller with a fallback must not join a request that is held.
+            RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
+            RequestKind::Read | RequestKind::Write => key.clone(),
+        };
+        let call = move || async move {
+            // Another call may have filled the cache since the caller looked.
+            if let (Some(cache), Some(control)) = (&cache, fresh) {
+                let last_contact = transport.last_contact(&datacenter);
+                let kept = cache.lock().get_fresh(&key, &control, Instant::now(), last_contact);
+                if let Some((answer, _)) = kept {
+                    return Ok(answer);
+                }
+            }
+            let answer = fetch_response(&*transport, &datacenter, &forwarded, &room).await?;
+            match cache {
+                Some(cache) if answer.status == StatusCode::OK => {
+                    cache.lock().insert(&key, answer.clone(), Instant::now())
+                }
+                // A rejection or a 404 supersedes the cached response.
+                Some(cache) if !answer.is_unavailable() => drop(cache.lock().remove(&key)),
+                Some(_) | None => {}
+            }
+            Ok(answer)
+        };
+        self.single_flight.run(&flight_key, join, call).await
+    }
+
+    /// What the request asks, if the answer may be shared at all.
+    async fn classify_request(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: &ForwardedRequest,
+    ) -> Result<Option<ShareableRequest>, ForwardError> {
+        let path = forwarded.target.path();
+        let unshared = UNSHARED_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let accepted = forwarded.headers.get(header::ACCEPT);
+        let is_endless = accepted.is_some_and(|accepted| accepted.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
+        if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
+            return Ok(None);
+        }
+        let query = QueryParameters::parse(&forwarded.query)?;
+        let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
+        let waits = matches!(forwarded.kind, RequestKind::Wait(_));
+        let accepts_cached = wants_cached && may_be_cached && forwarded.entry_settings().use_cache && !waits;
+        let is_discovery =
+            self.config.keeps_catalog_answers && may_be_cached && !waits && !query.has_flag("consistent");
+        let token = forwarded.token();
+        let mut version = self.transport.token_version(datacenter, &token);
+        if version.is_none() && (accepts_cached || is_discovery) {
+            self.transport.resolve_token(&token).await;
+            version = self.transport.token_version(datacenter, &token);
+        }
+        let mode = if accepts_cached && version.is_some() {
+            FetchMode::Cached(cache_control(&forwarded.headers)?)
+        } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
+            FetchMode::New(JoinPolicy::Any)
+        } else {
+            FetchMode::New(JoinPolicy::NotStarted)
+        };
+        let token_version = version.unwrap_or_default();
+        let key = cache_key(datacenter, token_version, forwarded, &query, matches!(mode, FetchMode::Cached(_)));
+        Ok(Some(ShareableRequest { key, token_version, mode, allows_stale: is_discovery && version.is_some() }))
+    }
+}
+
+fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
+    match headers.get(header::CACHE_CONTROL).map(HeaderValue::to_str) {
+        None => Ok(CacheControl::default()),
+        Some(Ok(text)) => CacheControl::parse(text),
+        Some(Err(_)) => Err(ApiError::bad_request("Invalid Cache-Control header.")),
+    }
+}
+
+/// Everything the answer depends on. The order of parameters of different names is none of that. What is kept for a
+/// token is found no more when its version has changed.
+fn cache_key(
+    datacenter: &DatacenterName,
+    token_version: u64,
+    forwarded: &ForwardedRequest,
+    query: &QueryParameters,
+    is_cached: bool,
+) -> Arc<str> {
+    let mut pairs: Vec<(&str, &str)> = query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
+    pairs.sort_by_key(|(name, _)| *name);
+    let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
+    let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
+    // Whoever shows another token gets another answer. A key holds no secret.
+    let token = Sha256::digest(forwarded.token().expose_secret());
+    let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
+    let namespace = text(header(headers::NAMESPACE));
+    // Elsewhere it changes nothing, and clients behind a proxy share their answers.
+    let path = forwarded.target.path();
+    let place = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
+    // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
+    let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
+        forwarded.entry_settings();
+    let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
+    // Answers from a cache on the other side are not mixed with others.
+    let caller = format!("{token:x} {token_version:x}");
+    format!(
+        "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{settings:?}\n{is_cached}"
+    )
+    .into()
+}
+
+/// Fetches an answer in full, if there is room for it. A read that breaks off is asked for once more.
+async fn fetch_response(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: &ForwardedRequest,
+    room: &Semaphore,
+) -> SharedFetch {
+    let mut again = true;
+    loop {
+        let response = transport.send(datacenter, forwarded.clone()).await.map_err(SharedFetchError::Failure)?;
+        let bytes = response.body().size_hint().upper().map_or(ANSWER_BYTES_MAX, |bytes| bytes as usize);
+        let places = u32::try_from(bytes.div_ceil(MEMORY_UNIT_BYTES)).unwrap_or(u32::MAX);
+        let Ok(_places) = room.try_acquire_many(places) else { return Err(SharedFetchError::TooLong) };
+        match collect_response(response).await {
+            Ok(answer) => return Ok(Arc::new(answer)),
+            Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
+            Err(reason) if again => {
+                again = false;
+                tracing::debug!(%datacenter, %reason, "an answer broke off");
+            }
+            Err(reason) => {
+                let text = format!("rpc error making call: the answer broke off ({reason}); ask again");
+                return Err(SharedFetchError::Failure(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)));
+            }
+        }
+    }
+}
+
+/// Takes in an answer. What is kept is a copy: the parts of a message lie in buffers of the connection that are much
+/// larger, and would hold on to them.
+pub(crate) async fn collect_response(
+    response: Response<RemoteBody>,
+) -> Result<ForwardedResponse, CollectError<BodyError>> {
+    let (head, body) = response.into_parts();
+    let body = collect_body(body, ANSWER_BYTES_MAX, COLLECT_MAX).await?;
+    let body = Bytes::copy_from_slice(&body);
+    let mut headers = request::strip_hop_headers(head.headers);
+    headers.values_mut().for_each(|value| *value = copy_value(value));
+    let index = headers.get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+    let age = read_age(&headers);
+    Ok(ForwardedResponse { status: head.status, headers, body, index, age })
+}
+
+fn copy_value(value: &HeaderValue) -> HeaderValue {
+    let copied = HeaderValue::from_bytes(value.as_bytes());
+    copied.unwrap_or_else(|_| HeaderValue::from_static(""))
+}
+
+/// How old an answer is by its own account.
+pub(crate) fn read_age(headers: &HeaderMap) -> Duration {
+    let seconds = headers.get(headers::AGE).and_then(|value| value.to_str().ok()?.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(0))
+}
+
+fn build_response(answer: &ForwardedResponse) -> Response<RemoteBody> {
+    let mut response = Response::new(response_body::full_body(Bytes::clone(&answer.body)));
+    *response.status_mut() = answer.status;
+    response.headers_mut().clone_from(&answer.headers);
+    response
+}
+
+fn cache_hit(answer: &ForwardedResponse, age: Duration) -> Response<RemoteBody> {
+    let mut response = build_response(answer);
+    response.headers_mut().insert(headers::CACHE, HeaderValue::from_static("HIT"));
+    response.headers_mut().insert(headers::AGE, HeaderValue::from(age.as_secs()));
+    response
+}
+
+fn cache_miss(mut response: Response<RemoteBody>) -> Response<RemoteBody> {
+    response.headers_mut().insert(headers::CACHE, HeaderValue::from_static("MISS"));
+    response.headers_mut().remove(headers::AGE);
+    response
+}

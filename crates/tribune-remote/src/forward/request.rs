@@ -1,0 +1,545 @@
+//! A request as it is forwarded: whether it may be retried, which of its headers go along, how its query is written.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, request};
+use http_body::Body;
+use tokio::time::Instant;
+use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
+use tribune_api::query_parameters::{PercentEncoded, WaitLimits, may_name, routed_path};
+use tribune_api::session::SessionCreateRequest;
+use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
+use tribune_core::acl::TokenSecret;
+use tribune_core::prepared_query::NEAR_AGENT;
+use tribune_core::{Authority, DatacenterName};
+pub(crate) use tribune_net::RequestKind;
+use tribune_net::{BalancedRequest, CollectError, collect_body};
+
+use crate::forward::error::ForwardError;
+use crate::forward::origin_header::write_origin;
+use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
+
+/// The datacenters a request has come through, separated by commas, the first one first.
+pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");
+/// The datacenter whose gateway gave an answer.
+pub(crate) const FROM_HEADER: HeaderName = HeaderName::from_static("x-tribune-from");
+/// The token of whoever asks.
+const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
+/// Stands for a token that no header can hold: nobody's, which is not the same as none.
+const NO_TOKEN: &str = "invalid";
+/// What the headers begin with that only nodes send to one another.
+const INTERNAL_PREFIX: &str = "x-tribune-";
+
+/// Longest request body that is passed on, in bytes. What is too long for its purpose is refused where it arrives.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// Within this time a request body must have arrived.
+const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Creates a session, by default for the node at which the request entered.
+const SESSION_CREATE_PATH: &str = "/v1/session/create";
+/// Whole states are sent here, in both directions.
+const SNAPSHOT_PATH: &str = "/v1/snapshot";
+/// What happened, which is waited for without an index.
+const HISTORY_PATH: &str = "/v1/tribune/history";
+/// Longest state that is passed on, in bytes; the HTTP server takes no longer ones either.
+const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
+/// How long making, sending or restoring a state may take.
+const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
+/// How long an answer may take from a node that is reachable.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a reachable server may take to resolve a token. Without a leader it gives up after 1.5 seconds.
+const AUTHORIZE_TIME_MAX: Duration = Duration::from_millis(1800);
+/// What a blocking query may take beyond its wait; servers add up to a sixteenth themselves.
+const WAIT_GRACE: Duration = Duration::from_secs(10);
+/// Most header fields of a request that is passed on.
+pub(crate) const HEADER_FIELDS_MAX: usize = 100;
+
+/// What a client is told whose request is not for the API.
+const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'";
+
+/// Questions whose answers show addresses.
+const PATHS_WITH_ADDRESSES: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/internal/query/"];
+
+/// Headers that concern one connection only (RFC 9110, 7.6.1), or that are written anew for the next.
+static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
+    header::CONNECTION,
+    header::HOST,
+    header::CONTENT_LENGTH,
+    header::TRANSFER_ENCODING,
+    header::TE,
+    header::TRAILER,
+    header::UPGRADE,
+    header::EXPECT,
+    header::PROXY_AUTHORIZATION,
+    HeaderName::from_static("keep-alive"),
+];
+
+/// A request that can be sent, and sent again.
+#[derive(Debug, Clone)]
+pub(crate) struct ForwardedRequest {
+    pub(crate) method: Method,
+    pub(crate) target: RequestTarget,
+    /// Without the question mark.
+    pub(crate) query: String,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+    pub(crate) kind: RequestKind,
+    /// The agent at which a client's request entered. `None` for calls between nodes, and for requests that a
+    /// datacenter of an earlier version has sent.
+    pub(crate) origin: Option<Arc<OriginAgent>>,
+    pub(crate) hold: HoldPolicy,
+}
+
+/// Whether a client agent holds and retries a request while none of its servers responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HoldPolicy {
+    /// For the hold timeout. For API requests, whose failure the application would have to handle.
+    Always,
+    /// Only while the servers may be paused: not if they refuse connections, have been declared failed, or have been
+    /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
+    /// long outage.
+    WhilePaused,
+    /// The caller has a fallback, or must learn of every gap.
+    Never,
+}
+
+impl ForwardedRequest {
+    /// A request for `target` whose body has been collected.
+    fn new(target: RequestTarget, head: request::Parts, body: Bytes) -> Result<Self, ForwardError> {
+        if head.headers.len() > HEADER_FIELDS_MAX {
+            let text = format!("a request with more than {HEADER_FIELDS_MAX} header fields is not passed on");
+            return Err(ForwardError::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
+        }
+        let raw = head.uri.query().unwrap_or_default();
+        let query = QueryParameters::parse(raw)?;
+        let kind = request_kind(&head, &query)?;
+        let origin = head.extensions.get().cloned();
+        let mut headers = move_token(&query, strip_hop_headers(head.headers));
+        // The agent has checked which web page sent the request. Ports between nodes reject requests of any page.
+        headers.remove(header::ORIGIN);
+        let query = if query.get("token").is_some() { without_parameters(raw, &["token"]) } else { raw.to_owned() };
+        Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
+    }
+
+    /// A request of our own to another node.
+    pub(crate) fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
+        let (target, query) = (RequestTarget::Call(call), String::new());
+        Self {
+            method: Method::POST,
+            target,
+            query,
+            headers: HeaderMap::new(),
+            body,
+            kind,
+            origin: None,
+            hold: HoldPolicy::WhilePaused,
+        }
+    }
+
+    /// Sends the token of whoever asks along, and no other.
+    #[must_use]
+    pub(crate) fn on_authority_of(mut self, authority: &Authority) -> Self {
+        self.headers.remove(TOKEN_HEADER);
+        let secret = authority.secret().and_then(|secret| HeaderValue::from_str(secret.expose_secret()).ok());
+        if let Some(mut secret) = secret {
+            secret.set_sensitive(true);
+            self.headers.insert(TOKEN_HEADER, secret);
+        }
+        self
+    }
+
+    /// Returns the settings of the agent at which the request entered.
+    pub(crate) fn entry_settings(&self) -> EntrySettings {
+        self.origin.as_ref().map(|origin| origin.settings).unwrap_or_default()
+    }
+
+    /// The token that it shows, or that of whoever shows none.
+    pub(crate) fn token(&self) -> TokenSecret {
+        let shown = self.headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
+        shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+    }
+
+    /// How long its answer may take from a node that is reachable.
+    fn answer_timeout(&self) -> Duration {
+        match self.kind {
+            RequestKind::Wait(wait) | RequestKind::Watch(wait) => wait + wait / 16 + WAIT_GRACE,
+            RequestKind::Write if self.target.path() == SNAPSHOT_PATH => SNAPSHOT_TIME_MAX,
+            RequestKind::Read if self.target.node_call() == Some(NodeCall::Authorize) => AUTHORIZE_TIME_MAX,
+            RequestKind::Read | RequestKind::Write => ANSWER_TIME_MAX,
+        }
+    }
+
+    /// Notes that the request has come through `datacenter`.
+    #[must_use]
+    pub(crate) fn via(mut self, datacenter: &DatacenterName) -> Self {
+        let before = self.headers.get(VIA_HEADER).and_then(|value| value.to_str().ok());
+        let all = match before {
+            Some(before) => format!("{before},{datacenter}"),
+            None => datacenter.to_string(),
+        };
+        if let Ok(value) = HeaderValue::from_str(&all) {
+            self.headers.insert(VIA_HEADER, value);
+        }
+        self
+    }
+
+    /// Notes again what the request has come through, which was removed with the headers of nodes.
+    #[must_use]
+    pub(crate) fn restore_via(mut self, via: &[String]) -> Self {
+        if let Ok(value) = HeaderValue::from_str(&via.join(",")) {
+            self.headers.insert(VIA_HEADER, value);
+        }
+        self
+    }
+
+    /// Addresses the request to `datacenter` in its query, unless it is already.
+    #[must_use]
+    pub(crate) fn with_datacenter(mut self, datacenter: &DatacenterName) -> Self {
+        if named_datacenter(&self.query).is_none() {
+            self.query = with_parameter(&self.query, "dc", datacenter.as_str());
+        }
+        self
+    }
+
+    /// Replaces `near=_agent`, which only the agent of the client can resolve, by its name; removes it without one.
+    #[must_use]
+    pub(crate) fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
+        let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some(NEAR_AGENT);
+        if may_name(&self.query, "near") && QueryParameters::parse(&self.query).is_ok_and(is_agent) {
+            self.query = without_parameters(&self.query, &["near"]);
+            if let Some(name) = agent {
+                self.query = with_parameter(&self.query, "near", name);
+            }
+        }
+        self
+    }
+
+    /// Names the origin in the body of a new session that has no node, for servers of earlier versions, which ignore
+    /// the origin and would use their own node.
+    #[must_use]
+    fn with_session_node(mut self) -> Self {
+        if self.method == Method::PUT
+            && routed_path(self.target.path()) == SESSION_CREATE_PATH
+            && let Some(origin) = &self.origin
+            && let Some(body) = SessionCreateRequest::with_default_node(&self.body, &origin.node)
+        {
+            self.body = body.into();
+        }
+        self
+    }
+
+    /// Asks `datacenter` for WAN addresses, if the response has any, and the request entered in another datacenter at
+    /// an agent that translates addresses.
+    #[must_use]
+    pub(crate) fn with_wan_addresses(mut self, datacenter: &DatacenterName) -> Self {
+        let translates =
+            |origin: &OriginAgent| origin.settings.translates_addresses && origin.datacenter != *datacenter;
+        if !self.origin.as_deref().is_some_and(translates) {
+            return self;
+        }
+        let path = routed_path(self.target.path());
+        let has_addresses = PATHS_WITH_ADDRESSES.iter().any(|prefix| path.starts_with(prefix));
+        if self.method == Method::GET && has_addresses {
+            self.query = with_parameter(
+                &without_parameters(&self.query, &[ADDRESSES_PARAMETER]),
+                ADDRESSES_PARAMETER,
+                WAN_ADDRESSES,
+            );
+        }
+        self
+    }
+
+    /// The request to send, with a path as its URI.
+    pub(crate) fn to_request(&self) -> Result<Request<Bytes>, ForwardError> {
+        let target = match self.query.as_str() {
+            "" => self.target.path().to_owned(),
+            query => format!("{}?{query}", self.target.path()),
+        };
+        let unusable = || ForwardError::refused(StatusCode::BAD_REQUEST, "the request has no usable path");
+        let uri: Uri = target.parse().map_err(|_| unusable())?;
+        let mut request = Request::new(self.body.clone());
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = uri;
+        request.headers_mut().clone_from(&self.headers);
+        if let Some(origin) = &self.origin {
+            write_origin(request.headers_mut(), origin);
+        }
+        Ok(request)
+    }
+
+    /// The same for a balancer.
+    pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
+        let (request, answer_timeout) = (self.to_request()?, self.answer_timeout());
+        Ok(BalancedRequest { request, kind: self.kind, answer_timeout, begun: Instant::now(), with_wait })
+    }
+}
+
+/// A copy of a blocking query with another `wait` parameter. One that has none is left as it is.
+fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
+    let mut request = request.clone();
+    let raw = request.uri().query().unwrap_or_default();
+    if !QueryParameters::parse(raw).is_ok_and(|query| query.get_non_empty("wait").is_some()) {
+        return request;
+    }
+    // Zero would select the default wait.
+    let query = with_parameter(&without_parameters(raw, &["wait"]), "wait", &format!("{}ms", wait.as_millis().max(1)));
+    if let Ok(uri) = format!("{}?{query}", request.uri().path()).parse() {
+        *request.uri_mut() = uri;
+    }
+    request
+}
+
+/// The ping of a node in datacenter `own`.
+pub(crate) fn ping_request(own: &DatacenterName) -> Request<Bytes> {
+    let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read).via(own);
+    // It has a usable path.
+    ping.to_request().unwrap_or_default()
+}
+
+/// Makes one of a client's request, whose body is collected within limits. It can only be for the HTTP API.
+pub(crate) async fn from_client_request(
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+) -> Result<ForwardedRequest, ForwardError> {
+    match ApiPath::new(request.uri().path()) {
+        Some(path) => Ok(collect_request(RequestTarget::Api(path), request).await?.with_session_node()),
+        None => Err(ForwardError::refused(StatusCode::NOT_FOUND, NOT_API)),
+    }
+}
+
+/// Makes one of a request for `target`, whose body is collected within limits.
+pub(crate) async fn collect_request(
+    target: RequestTarget,
+    request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
+) -> Result<ForwardedRequest, ForwardError> {
+    let (head, body) = request.into_parts();
+    let (bytes_max, time_max) = match head.uri.path() {
+        SNAPSHOT_PATH => (SNAPSHOT_BYTES_MAX, SNAPSHOT_TIME_MAX),
+        _ => (REQUEST_BYTES_MAX, REQUEST_BODY_TIMEOUT),
+    };
+    let body = collect_body(body, bytes_max, time_max).await.map_err(|error| match error {
+        CollectError::TooLong(_) => {
+            let text = format!("Request body too large, max size: {bytes_max} bytes");
+            ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
+        }
+        CollectError::TimedOut => ForwardError::refused(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+        CollectError::Broken(reason) => ApiError::body_not_received(&reason).into(),
+    })?;
+    ForwardedRequest::new(target, head, body)
+}
+
+fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<RequestKind, ForwardError> {
+    if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
+        return Ok(RequestKind::Write);
+    }
+    if head.uri.path() == SNAPSHOT_PATH {
+        // Made for whoever asks, so nobody else is asked as well while it takes its time.
+        return Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX));
+    }
+    let follows_history = head.uri.path() == HISTORY_PATH && query.get_non_empty("wait").is_some();
+    let waits = follows_history
+        || query.get_non_empty("index").is_some_and(|index| index != "0")
+        || query.get_non_empty("hash").is_some();
+    if !waits {
+        return Ok(RequestKind::Read);
+    }
+    // How long it waits that does not say so is known to the other side only.
+    let limits = WaitLimits::default();
+    Ok(RequestKind::Wait(query.parse_wait(WaitLimits { default: limits.max, ..limits })?))
+}
+
+/// Removes the headers that concern only one connection, and those that only nodes may send.
+pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
+    let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
+    let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && name != headers::POLICY_WARNINGS;
+    let stays_here = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
+    let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
+    for name in removed {
+        headers.remove(name);
+    }
+    headers
+}
+
+/// The datacenters a request has come through.
+pub(crate) fn read_via(headers: &HeaderMap) -> Vec<String> {
+    let all = headers.get_all(VIA_HEADER).iter().filter_map(|value| value.to_str().ok());
+    all.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
+}
+
+/// The token of a request of a client.
+pub(crate) fn request_token<'a>(query: &'a QueryParameters, headers: &'a HeaderMap) -> Option<&'a str> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    headers::find_token(query, text(headers::TOKEN), text("authorization"))
+}
+
+/// Leaves the token of a request, wherever it stood, in one header that is never logged.
+fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
+    let is_unreadable = headers.get(TOKEN_HEADER).is_some_and(|value| value.to_str().is_err());
+    let shown = request_token(query, &headers).or(is_unreadable.then_some(NO_TOKEN));
+    let value = shown.map(|token| HeaderValue::from_str(token).unwrap_or(HeaderValue::from_static(NO_TOKEN)));
+    headers.remove(TOKEN_HEADER);
+    let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    if headers::find_token(&QueryParameters::default(), None, authorization).is_some() {
+        headers.remove(header::AUTHORIZATION);
+    }
+    if let Some(mut value) = value {
+        value.set_sensitive(true);
+        headers.insert(TOKEN_HEADER, value);
+    }
+    headers
+}
+
+/// The datacenter that a query names.
+pub(crate) fn named_datacenter(raw: &str) -> Option<String> {
+    QueryParameters::parse(raw).ok()?.get_non_empty("dc").map(str::to_owned)
+}
+
+/// The query without the parameters of these names, however they are escaped; the others stay as they are.
+pub(crate) fn without_parameters(raw: &str, names: &[&str]) -> String {
+    let kept = raw.split('&').filter(|part| {
+        let decoded = QueryParameters::parse(part).unwrap_or_default();
+        !decoded.pairs().any(|(name, _)| names.contains(&name))
+    });
+    kept.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
+}
+
+/// The query with one parameter more, whose name needs no escapes.
+pub(crate) fn with_parameter(raw: &str, name: &str, value: &str) -> String {
+    let mark = if raw.is_empty() { "" } else { "&" };
+    format!("{raw}{mark}{name}={}", PercentEncoded(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, ErrorKind};
+
+    use futures::stream;
+    use http_body::Frame;
+    use http_body_util::{Full, StreamBody};
+    use tribune_core::NodeName;
+
+    use super::*;
+
+    fn parcel(request: Request<()>) -> Result<ForwardedRequest, ForwardError> {
+        let target = RequestTarget::from_path(request.uri().path()).unwrap();
+        ForwardedRequest::new(target, request.into_parts().0, Bytes::new())
+    }
+
+    fn origin(settings: EntrySettings) -> Arc<OriginAgent> {
+        let (node, datacenter) = (NodeName::new("agent").unwrap(), DatacenterName::new("dc1").unwrap());
+        Arc::new(OriginAgent { node, datacenter, settings })
+    }
+
+    #[tokio::test]
+    async fn a_new_session_names_its_node_for_servers_of_earlier_versions() {
+        let request = Request::put("/v1/session/create").extension(origin(EntrySettings::default()));
+        let forwarded = from_client_request(request.body(Full::new(Bytes::new())).unwrap()).await.unwrap();
+        assert_eq!(forwarded.body, r#"{"Node":"agent"}"#);
+    }
+
+    #[test]
+    fn what_may_be_repeated_follows_from_the_request() {
+        let kind = |method: &str, uri: &str| {
+            parcel(Request::builder().method(method).uri(uri).body(()).unwrap()).map(|forwarded| forwarded.kind)
+        };
+        assert_eq!(kind("GET", "/v1/kv/a"), Ok(RequestKind::Read));
+        assert_eq!(kind("GET", "/v1/kv/a?index=0"), Ok(RequestKind::Read));
+        assert_eq!(kind("GET", "/v1/kv/a?index=7&wait=10s"), Ok(RequestKind::Wait(Duration::from_secs(10))));
+        // How long the other side waits then is its own affair: at most ten minutes.
+        assert_eq!(kind("GET", "/v1/event/list?index=7"), Ok(RequestKind::Wait(Duration::from_secs(600))));
+        assert_eq!(
+            kind("GET", "/v1/tribune/history?after=7.0&wait=10s"),
+            Ok(RequestKind::Wait(Duration::from_secs(10)))
+        );
+        assert_eq!(kind("GET", "/v1/tribune/history?after=7.0"), Ok(RequestKind::Read));
+        assert_eq!(kind("PUT", "/v1/kv/a?index=7"), Ok(RequestKind::Write));
+        assert_eq!(kind("DELETE", "/v1/kv/a"), Ok(RequestKind::Write));
+        assert_eq!(kind("GET", "/v1/snapshot?stale"), Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX)));
+        let refused = kind("GET", "/v1/kv/a?index=7&wait=x").unwrap_err();
+        assert_eq!(refused, ForwardError::refused(StatusCode::BAD_REQUEST, "Invalid wait time"));
+    }
+
+    #[test]
+    fn headers_of_one_hop_and_of_nodes_stay_behind() {
+        let request = Request::get("/v1/kv/a")
+            .header("host", "h")
+            .header("connection", "close, x-mine")
+            .header("x-mine", "1")
+            .header("x-tribune-via", "dc9")
+            .header("x-tribune-failure", "unknown")
+            .header("x-consul-token", "secret")
+            .header("accept-encoding", "gzip")
+            .body(())
+            .unwrap();
+        let forwarded = parcel(request).unwrap();
+        let mut names: Vec<&str> = forwarded.headers.keys().map(HeaderName::as_str).collect();
+        names.sort_unstable();
+        assert_eq!(names, ["accept-encoding", "x-consul-token"]);
+    }
+
+    #[test]
+    fn the_way_is_written_down() {
+        let dc = |name: &str| DatacenterName::new(name).unwrap();
+        let forwarded = parcel(Request::get("/v1/kv/a").body(()).unwrap()).unwrap();
+        let forwarded = forwarded.via(&dc("dc1")).via(&dc("dc2"));
+        assert_eq!(read_via(&forwarded.headers), ["dc1", "dc2"]);
+    }
+
+    #[test]
+    fn queries_are_changed_where_they_must_be_only() {
+        assert_eq!(without_parameters("a=%20b&%64c=x&dc=y&&index", &["dc", "index"]), "a=%20b");
+        assert_eq!(with_parameter("a", "dc", "d c&2"), "a&dc=d%20c%262");
+        let to = DatacenterName::new("dc2").unwrap();
+        let addressed = |uri: &str| {
+            let forwarded = parcel(Request::get(uri).body(()).unwrap()).unwrap();
+            forwarded.with_datacenter(&to).to_request().unwrap().uri().to_string()
+        };
+        assert_eq!(addressed("/v1/kv/a%2fb?x"), "/v1/kv/a%2fb?x&dc=dc2");
+        assert_eq!(addressed("/v1/kv/a?dc=DC2"), "/v1/kv/a?dc=DC2");
+        assert_eq!(addressed("/v1/kv/a"), "/v1/kv/a?dc=dc2");
+        let local = |uri: &str, agent: Option<&str>| {
+            parcel(Request::get(uri).body(()).unwrap()).unwrap().resolve_near_agent(agent).query
+        };
+        assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", Some("n 1")), "stale&near=n%201");
+        assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", None), "stale");
+        assert_eq!(local("/v1/catalog/nodes?near=n2", Some("n1")), "near=n2");
+    }
+
+    #[test]
+    fn addresses_for_others_are_asked_for_where_there_are_any() {
+        let asked = |method: Method, uri: &str| {
+            let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
+            let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
+            parcel(request).unwrap().with_wan_addresses(&DatacenterName::new("dc2").unwrap()).query
+        };
+        assert_eq!(asked(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
+        assert_eq!(asked(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");
+        assert_eq!(asked(Method::GET, "/v1/kv/a?dc=dc2"), "dc=dc2");
+        assert_eq!(asked(Method::PUT, "/v1/catalog/register?dc=dc2"), "dc=dc2");
+    }
+
+    #[test]
+    fn too_many_headers_are_refused() {
+        let mut request = Request::get("/v1/kv/a");
+        for at in 0..=HEADER_FIELDS_MAX {
+            request = request.header(format!("x-{at}"), "v");
+        }
+        let refused = parcel(request.body(()).unwrap()).unwrap_err();
+        assert!(matches!(refused, ForwardError::Refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, _)));
+    }
+
+    #[tokio::test]
+    async fn a_body_that_was_given_up_says_why() {
+        for (kind, status) in [
+            (ErrorKind::TimedOut, StatusCode::REQUEST_TIMEOUT),
+            (ErrorKind::QuotaExceeded, StatusCode::TOO_MANY_REQUESTS),
+            (ErrorKind::ConnectionReset, StatusCode::BAD_REQUEST),
+        ] {
+            let body = StreamBody::new(stream::iter([Err::<Frame<Bytes>, _>(io::Error::from(kind))]));
+            let refused = from_client_request(Request::put("/v1/kv/a").body(body).unwrap()).await.unwrap_err();
+            assert!(matches!(refused, ForwardError::Refused(told, _) if told == status), "{refused:?}");
+        }
+    }
+}

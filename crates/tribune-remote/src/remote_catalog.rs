@@ -1,0 +1,120 @@
+//! The catalog of a datacenter for nodes that do not have it: other datacenters for a server, all of them for a client
+//! agent, which asks its servers.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::Instant;
+use tribune_core::{
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoldedName, Index, ReadConsistency,
+    State, Topic,
+};
+
+use crate::catalog_cache::{CatalogCache, CatalogSlice, SliceKey, request_slice, state_from_records};
+use crate::forward::error::ForwardError;
+use crate::forward::request::RequestKind;
+use crate::forward::target::NodeCall;
+use crate::rpc::{self, CallErrorMessage, SliceRequest, SliceResponse};
+
+/// The catalog of one datacenter. Stale reads are answered from the cache, whose slices are kept fresh while they are
+/// used; everything else is asked for each time.
+#[derive(Clone)]
+pub struct RemoteCatalog {
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) cache: CatalogCache,
+}
+
+impl RemoteCatalog {
+    fn key(&self, topic: &Topic, authority: &Authority) -> SliceKey {
+        SliceKey::of_topic(&self.datacenter, topic, authority)
+    }
+}
+
+#[async_trait]
+impl Catalog for RemoteCatalog {
+    fn at_hand(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
+        Some(self.cache.peek(&self.key(topic, authority))?.records.state)
+    }
+
+    fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
+        self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.is_current)
+    }
+
+    async fn read(
+        &self,
+        topic: &Topic,
+        consistency: ReadConsistency,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        match consistency {
+            ReadConsistency::Stale => Ok(self.cache.get(self.key(topic, authority)).await?.state),
+            ReadConsistency::Default => {
+                let transport = self.cache.transport();
+                let fetched =
+                    request_slice(transport, &self.key(topic, authority), topic, Index(0), Duration::ZERO, true)
+                        .await?;
+                Ok(fetched?.records.state)
+            }
+            ReadConsistency::Consistent => {
+                Err(CallError::Refused("a slice is not confirmed by a majority: ask over HTTP".to_owned()))
+            }
+        }
+    }
+
+    async fn wait_for_change(
+        &self,
+        topic: &Topic,
+        after: Index,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        let until = Instant::now() + wait;
+        // Zero is answered at once; one is the first index there is.
+        let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
+        loop {
+            let wait = until.saturating_duration_since(Instant::now());
+            let transport = self.cache.transport();
+            let fetched = request_slice(transport, &self.key(topic, authority), topic, known, wait, false).await?;
+            let CatalogSlice { index, records, .. } = fetched?;
+            if records.state.index_of(topic) > after || Instant::now() >= until {
+                return Ok(records.state);
+            }
+            // Whoever asks for a node that does not exist is told of changes of all nodes.
+            known = index;
+        }
+    }
+
+    /// Not cached: any change of the catalog could change the result, and most addresses are asked for only once.
+    async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
+        // A server of an earlier version ignores the address and returns this topic's slice, which is empty.
+        let topic = Topic::Service(FoldedName::new(""));
+        let request = SliceRequest { topic, index: Index(0), wait_ms: 0, fresh: false, address: Some(address) };
+        let (transport, kind) = (self.cache.transport(), RequestKind::Read);
+        let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
+        let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;
+        state_from_records(response?.records)
+    }
+
+    /// Sent once. Only the servers of the agent's own datacenter accept it.
+    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
+        let (transport, kind) = (self.cache.transport(), RequestKind::Write);
+        let called =
+            rpc::call_server(transport, &self.datacenter, NodeCall::Propose, &command, kind, authority).await?;
+        let (answer, _): (Result<_, CallErrorMessage>, _) = called;
+        answer.map_err(CallError::from)
+    }
+}
+
+impl From<ForwardError> for CallError {
+    fn from(failure: ForwardError) -> Self {
+        match failure {
+            ForwardError::OutcomeUnknown(reason) => Self::Unknown(reason),
+            ForwardError::Refused(..) | ForwardError::UnknownDatacenter => Self::Refused(failure.to_string()),
+            ForwardError::Unreachable | ForwardError::NotFederated { .. } | ForwardError::NoServers => {
+                Self::NotSent(failure.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Classifies a call that a server forwards, which decides whether it is retried and how long it may take.
+
+use std::time::Duration;
+
+use tribune_core::Index;
+
+use super::{AclCopyRequest, PreparedQueryRequest, SliceRequest, SummaryRequest, WAIT_MAX, decode_message};
+use crate::forward::request::RequestKind;
+use crate::forward::target::NodeCall;
+
+/// The kind of a forwarded call, with how long it may wait.
+pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
+    let wait_ms = match call {
+        NodeCall::Slice => {
+            decode_message::<SliceRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
+        }
+        NodeCall::Summary => {
+            decode_message::<SummaryRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
+        }
+        NodeCall::Query => {
+            decode_message::<PreparedQueryRequest>(body).ok().filter(|it| it.known.is_some()).map(|it| it.wait_ms)
+        }
+        NodeCall::AclCopy => {
+            return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
+        }
+        NodeCall::Ping | NodeCall::Authorize => None,
+        NodeCall::Propose => return RequestKind::Write,
+    };
+    wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))
+}

@@ -1,0 +1,123 @@
+//! Serves `/rpc/slice`: the part of the catalog that one topic needs, now or once it has changed for the caller.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tribune_core::state::View;
+use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
+
+use super::{
+    CallErrorMessage, RpcService, SliceRequest, SliceResponse, WAIT_MAX, bounded_response, encode_message,
+    leaderless_error, refuse_caller, result_response,
+};
+use crate::forward::error::ForwardError;
+use crate::forward::response_body::RemoteBody;
+
+/// From so many bytes on a slice is encoded once for all who ask for it.
+const SHARED_SLICE_BYTES_MIN: usize = 64 << 10;
+/// How many of those are kept.
+const SHARED_SLICES_MAX: usize = 4;
+
+/// The last long slices, so that one that many callers wait for is encoded once.
+#[derive(Default)]
+pub(super) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Bytes>>)>>);
+
+/// Everything that an encoded slice depends on.
+#[derive(PartialEq)]
+struct SharedSliceKey {
+    authority: Authority,
+    topic: Topic,
+    state_index: Index,
+    rights_index: Index,
+}
+
+impl RpcService {
+    pub(super) async fn answer_slice(
+        &self,
+        request: SliceRequest,
+        caller: Authority,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        if !request.topic.is_of_catalog() {
+            let text = "a slice holds only nodes, services and checks: use the HTTP API";
+            return Err(ForwardError::refused(StatusCode::BAD_REQUEST, text));
+        }
+        let read = match self.read_slice(&request, caller).await {
+            Ok(read) => read,
+            Err(error) => return refuse_caller(error),
+        };
+        match request.address {
+            Some(address) => {
+                let records = read.state.view(&read.authority).address_slice(address);
+                result_response(Ok(SliceResponse { index: Index(0), records }))
+            }
+            None => Box::pin(self.encode_slice(request.topic, read)).await,
+        }
+    }
+
+    /// Returns the state to take a slice from, and the caller's rights as of that state.
+    async fn read_slice(&self, request: &SliceRequest, caller: Authority) -> Result<WatchOutcome, AuthorizeError> {
+        let (catalog, authorizer) = (&*self.catalog, &*self.authorizer);
+        let (state, consistency) = match request.fresh {
+            true => (catalog.read(&request.topic, ReadConsistency::Default, &caller).await?, ReadConsistency::Default),
+            false => (catalog.at_hand(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
+        };
+        let authority = if caller.predates(&state) { authorizer.renew(&caller).await? } else { caller };
+        let topics = &slice_topics(&request.topic, state.view(&authority));
+        if request.index == Index(0) || topics.visible_index(state.view(&authority)) > request.index {
+            return Ok(WatchOutcome { state, authority });
+        }
+        drop(state);
+        let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+        Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
+    }
+
+    async fn encode_slice(&self, topic: Topic, read: WatchOutcome) -> Result<Response<RemoteBody>, ForwardError> {
+        let WatchOutcome { state, authority } = read;
+        let is_long = state.estimated_bytes(&topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
+        let shared = is_long.then(|| {
+            let (state_index, rights_index) = (state.index(), authority.rights_index(&state));
+            let (authority, topic) = (authority.clone(), topic.clone());
+            self.shared_slices.cell(SharedSliceKey { authority, topic, state_index, rights_index })
+        });
+        let response = move || {
+            let view = state.view(&authority);
+            SliceResponse { index: slice_topics(&topic, view).visible_index(view), records: view.slice(&topic) }
+        };
+        let Some(shared) = shared else { return result_response(Ok(response())) };
+        let encode = async || {
+            let encoding = tokio::task::spawn_blocking(move || encode_message(&Ok::<_, CallErrorMessage>(response())));
+            encoding.await.unwrap_or(Err(ForwardError::Unreachable))
+        };
+        bounded_response(shared.get_or_try_init(encode).await?.clone())
+    }
+}
+
+impl SharedSlices {
+    /// Returns the cell that holds the encoded slice.
+    fn cell(&self, key: SharedSliceKey) -> Arc<OnceCell<Bytes>> {
+        let mut slices = self.0.lock();
+        if let Some((_, cell)) = slices.iter().find(|(known, _)| *known == key) {
+            return Arc::clone(cell);
+        }
+        if slices.len() == SHARED_SLICES_MAX {
+            slices.pop_front();
+        }
+        let cell = Arc::<OnceCell<Bytes>>::default();
+        slices.push_back((key, Arc::clone(&cell)));
+        cell
+    }
+}
+
+/// Returns the topics that a slice changes with. A name that no node has may be a node's id, which any change of nodes
+/// can affect.
+fn slice_topics(topic: &Topic, view: View<'_>) -> WatchedTopics {
+    WatchedTopics::new(match topic {
+        Topic::Node(key) if view.node(key.as_str()).is_none() => Topic::Nodes,
+        topic => topic.clone(),
+    })
+}

@@ -1,0 +1,127 @@
+//! What a client agent asks the servers of its datacenter.
+
+pub(crate) mod authorizer;
+mod server_transport;
+mod token_aware_transport;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Request, Response, Uri};
+use http_body::Body;
+use tokio::time::Instant;
+use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName};
+use tribune_net::{EndpointDiscovery, NodeTransport};
+
+use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
+use crate::forward::repeated_reads::RequestFingerprint;
+use crate::forward::request;
+use crate::forward::response_body::RemoteBody;
+use crate::remote_catalog::RemoteCatalog;
+use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
+use crate::uplink::server_transport::ServerTransport;
+use crate::uplink::token_aware_transport::TokenAwareTransport;
+use crate::wan::dc_layer::remote_datacenter;
+
+/// How long an uncached DNS question waits for servers that pause: just under the five seconds of resolvers.
+const SLICE_FETCH_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// A client agent's access to its servers. Clones are cheap and share everything.
+#[derive(Clone)]
+pub struct Uplink {
+    node: NodeName,
+    transport: Arc<ServerTransport>,
+    fetcher: Arc<ResponseFetcher>,
+    catalogs: CatalogCache,
+    authorizer: Arc<dyn Authorizer>,
+}
+
+impl Uplink {
+    /// The uplink of the agent `node` in datacenter `own`, whose servers discovery names as gateways of `own`. Answers
+    /// about the catalog and health are kept for when no server can be reached.
+    pub fn new(
+        (own, node): (DatacenterName, NodeName),
+        transport: Arc<dyn NodeTransport>,
+        discovery: Arc<dyn EndpointDiscovery>,
+        config: ForwardingConfig,
+    ) -> Self {
+        let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
+        Self::build(node, servers.clone(), servers, Arc::new(NoAccessControl), config)
+    }
+
+    /// The same for a datacenter with ACLs.
+    pub fn with_access_control(
+        (own, node): (DatacenterName, NodeName),
+        transport: Arc<dyn NodeTransport>,
+        discovery: Arc<dyn EndpointDiscovery>,
+        config: ForwardingConfig,
+        acl: UplinkAuthorizerConfig,
+    ) -> Self {
+        let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
+        let authorizer = Arc::new(UplinkAuthorizer::new(servers.clone(), acl));
+        let transport = Arc::new(TokenAwareTransport { servers: servers.clone(), authorizer: authorizer.clone() });
+        Self::build(node, servers, transport, authorizer, ForwardingConfig { token_ttl: Some(acl.token_ttl), ..config })
+    }
+
+    fn build(
+        node: NodeName,
+        servers: Arc<ServerTransport>,
+        transport: Arc<dyn DatacenterTransport>,
+        authorizer: Arc<dyn Authorizer>,
+        config: ForwardingConfig,
+    ) -> Self {
+        let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
+        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
+        let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
+        Self { node, transport: servers, fetcher, catalogs: CatalogCache::new(transport, catalog_config), authorizer }
+    }
+
+    /// Whether a request is for another datacenter, and not for this agent whatever datacenter it names.
+    pub fn is_for_remote(&self, uri: &Uri) -> bool {
+        remote_datacenter(&self.transport.own, uri).is_some()
+    }
+
+    /// Answers a request of the API as a server does.
+    pub async fn answer<B>(&self, request: Request<B>) -> Response<RemoteBody>
+    where
+        B: Body<Data = bytes::Bytes>,
+        B::Error: std::error::Error + 'static,
+    {
+        let fingerprint = RequestFingerprint::of(&self.transport.own, &request);
+        if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
+            return response;
+        }
+        let named = remote_datacenter(&self.transport.own, request.uri());
+        let forwarded = match request::from_client_request(request).await {
+            Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
+            Err(failure) => return failure.to_response(),
+        };
+        match named.map(|name| DatacenterName::new(name.to_lowercase())) {
+            None => self.fetcher.answer(&self.transport.own, forwarded, fingerprint).await,
+            Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded, fingerprint).await,
+            Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
+        }
+    }
+
+    /// The catalog of this datacenter, as its servers have it.
+    pub fn catalog(&self) -> RemoteCatalog {
+        self.catalogs.catalog(self.transport.own.clone())
+    }
+
+    /// The catalogs of this and all other datacenters, for DNS.
+    pub fn catalog_cache(&self) -> CatalogCache {
+        self.catalogs.clone()
+    }
+
+    /// Returns the authorizer for the clients of this agent, which asks the servers.
+    pub fn authorizer(&self) -> Arc<dyn Authorizer> {
+        self.authorizer.clone()
+    }
+
+    /// When anything last came from a server; `None` when nothing ever did.
+    pub fn last_contact(&self) -> Option<Instant> {
+        self.transport.last_contact(&self.transport.own)
+    }
+}

@@ -1,0 +1,287 @@
+//! Tells a client agent what the bearer of a token may do: the servers know, and their answers are kept for a while.
+//!
+//! ```text
+//!   known, and younger than token_ttl ─▶ as it is
+//!   else ask a server ─▶ answers in time ─▶ as it says, and kept
+//!                     ─▶ nobody does     ─▶ down_policy
+//! ```
+//!
+//! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
+//! leader.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use moka::ops::compute::Op;
+use moka::sync::Cache;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, LogThrottle, Timestamp, TokenAuthority};
+
+use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::target::NodeCall;
+use crate::rpc::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
+use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
+
+/// How many tokens are kept. An agent has a few clients, but anybody may show it made-up tokens; those are not kept.
+const TOKENS_MAX: u64 = 4096;
+
+/// How many tokens are asked for behind the backs of their bearers at once.
+const REFRESHES_MAX: usize = 64;
+
+/// Shortest time between two checks of the token of a waiting request, for a very short `token_ttl`.
+const RECHECK_PAUSE: Duration = Duration::from_millis(500);
+
+/// How often in a minute the log tells that nobody could be asked.
+const OUTAGE_LINES_MAX: u32 = 2;
+
+/// What decides while no server can be asked (`acl.down_policy`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DownPolicy {
+    /// What was known last; for a token that was never seen, the default policy.
+    #[default]
+    ExtendCache,
+    /// The same, and what was known last also counts while a server is being asked.
+    AsyncCache,
+    /// Nothing is allowed.
+    Deny,
+    /// Everything is allowed.
+    Allow,
+}
+
+impl DownPolicy {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::ExtendCache, Self::AsyncCache, Self::Deny, Self::Allow];
+
+    /// Its name in the configuration.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::ExtendCache => "extend-cache",
+            Self::AsyncCache => "async-cache",
+            Self::Deny => "deny",
+            Self::Allow => "allow",
+        }
+    }
+}
+
+/// How a client agent authorizes.
+#[derive(Debug, Clone, Copy)]
+pub struct UplinkAuthorizerConfig {
+    /// What holds where no rule does, as long as no server has said so.
+    pub default_policy: DefaultPolicy,
+    /// What decides while no server can be asked.
+    pub down_policy: DownPolicy,
+    /// How long an answer of a server counts.
+    pub token_ttl: Duration,
+}
+
+/// Authorizes the clients of a client agent.
+pub(crate) struct UplinkAuthorizer {
+    servers: Arc<ServerTokens>,
+    config: UplinkAuthorizerConfig,
+    refreshes: Mutex<JoinSet<()>>,
+    outage_log: Mutex<LogThrottle<Instant>>,
+}
+
+/// What the servers have said.
+struct ServerTokens {
+    transport: Arc<ServerTransport>,
+    known: Cache<TokenSecret, KnownAuthority>,
+    /// Since when every response has been that there is no leader.
+    leaderless_since: Mutex<Option<Instant>>,
+    next_version: AtomicU64,
+}
+
+#[derive(Clone)]
+struct KnownAuthority {
+    authority: Authority,
+    /// When a server was asked for it.
+    asked: Instant,
+    /// When a server was last asked, whether it responded or not.
+    attempted: Instant,
+    /// Differs from that of any other rights that the token has had.
+    version: u64,
+}
+
+impl KnownAuthority {
+    fn is_valid(&self) -> bool {
+        let Authority::Token(token) = &self.authority else { return true };
+        token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires)
+    }
+}
+
+impl ServerTokens {
+    /// Resolves a token, and retries during an election: a server needs a leader to decide on a token that it does not
+    /// have. A request is retried for at most the hold timeout, and not at all once every response for that long has
+    /// been that there is no leader.
+    async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
+        let started = Instant::now();
+        loop {
+            let result = self.ask(secret, hold).await;
+            if !matches!(&result, Err(AuthorizeError::Call(error)) if *error == leaderless_error()) {
+                *self.leaderless_since.lock() = None;
+                return result;
+            }
+            let since = started.min(*self.leaderless_since.lock().get_or_insert(started));
+            if hold == HoldPolicy::Never || since.elapsed() >= self.transport.hold_timeout {
+                return result;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn ask(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
+        let (bearer, asked) = (Authority::Bearer(secret.clone()), Instant::now());
+        let body = encode_message(&()).map_err(CallError::from)?;
+        let call = ForwardedRequest::node_call(NodeCall::Authorize, body, RequestKind::Read).on_authority_of(&bearer);
+        let answer = send_call(&*self.transport, &self.transport.own, ForwardedRequest { hold, ..call }).await;
+        let (answer, _): (Result<AuthorizeResponse, CallErrorMessage>, _) =
+            answer.map_err(|error| CallError::NotSent(error.to_string()))?;
+        let authority = answer.map_err(CallError::from)?.into_authority(secret);
+        match &authority {
+            Ok(authority) => self.store(secret, authority, asked),
+            Err(_) => self.known.invalidate(secret),
+        }
+        authority
+    }
+
+    fn store(&self, secret: &TokenSecret, authority: &Authority, asked: Instant) {
+        self.known.entry_by_ref(secret).and_upsert_with(|old| {
+            let same = old.map(moka::Entry::into_value).filter(|old| old.authority == *authority);
+            let version = same.map_or_else(|| self.next_version.fetch_add(1, Ordering::Relaxed), |old| old.version);
+            KnownAuthority { authority: authority.clone(), asked, attempted: asked, version }
+        });
+    }
+}
+
+impl UplinkAuthorizer {
+    pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
+        let (known, next_version) = (Cache::new(TOKENS_MAX), AtomicU64::new(1));
+        let servers = Arc::new(ServerTokens { transport, known, leaderless_since: Mutex::default(), next_version });
+        Self {
+            servers,
+            config,
+            refreshes: Mutex::default(),
+            outage_log: Mutex::new(LogThrottle::per_minute(OUTAGE_LINES_MAX)),
+        }
+    }
+
+    /// Returns the version under which responses are cached for a token, or `None` if the cache must not be used: the
+    /// token was never resolved, was rejected, has expired, or is older than `token_ttl` under `down_policy = "deny"`.
+    pub(crate) fn token_version(&self, secret: &TokenSecret) -> Option<u64> {
+        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        if known.asked.elapsed() >= self.config.token_ttl {
+            if self.config.down_policy == DownPolicy::Deny {
+                return None;
+            }
+            self.refresh(secret, &known);
+        }
+        Some(known.version)
+    }
+
+    /// Asks a server about a token once, without holding the request.
+    pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
+        // After a failure the token has no version, which is all that the caller needs to know.
+        let _ = self.servers.ask(secret, HoldPolicy::Never).await;
+    }
+
+    /// Checks a token after a request with it has failed with "ACL not found", which may also be about another token or
+    /// come from another datacenter. The token is forgotten unless a server confirms it.
+    pub(crate) async fn confirm_rejection(&self, secret: &TokenSecret) {
+        if *secret != TokenSecret::ANONYMOUS
+            && self.servers.known.contains_key(secret)
+            && self.servers.ask(secret, HoldPolicy::Never).await.is_err()
+        {
+            self.servers.known.invalidate(secret);
+        }
+    }
+
+    /// Asks a server in the background, at most once in `token_ttl`.
+    fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority) {
+        if known.attempted.elapsed() < self.config.token_ttl {
+            return;
+        }
+        let mut refreshes = self.refreshes.lock();
+        while refreshes.try_join_next().is_some() {}
+        if refreshes.len() >= REFRESHES_MAX {
+            return;
+        }
+        // Must not bring back a token that has just been rejected.
+        self.servers.known.entry_by_ref(secret).and_compute_with(|current| match current {
+            Some(current) => Op::Put(KnownAuthority { attempted: Instant::now(), ..current.into_value() }),
+            None => Op::Nop,
+        });
+        let (servers, secret) = (Arc::clone(&self.servers), secret.clone());
+        refreshes.spawn(async move {
+            // Without a response, the first request after another `token_ttl` asks again.
+            let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;
+        });
+    }
+
+    /// What counts while no server answers.
+    fn decide_alone(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        let policy = match self.config.down_policy {
+            DownPolicy::Deny => DefaultPolicy::Deny,
+            DownPolicy::Allow => DefaultPolicy::Allow,
+            DownPolicy::ExtendCache | DownPolicy::AsyncCache => match self.servers.known.get(secret) {
+                Some(known) if known.is_valid() => return Ok(known.authority),
+                Some(_) => return Err(AuthorizeError::UnknownToken),
+                None => self.config.default_policy,
+            },
+        };
+        let rights = Arc::new(Rights::new(policy, []));
+        Ok(Authority::Token(Arc::new(TokenAuthority::configured(secret.clone(), rights))))
+    }
+}
+
+#[async_trait]
+impl Authorizer for UplinkAuthorizer {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(self.config.default_policy)
+    }
+
+    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+        let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
+        if known.asked.elapsed() >= self.config.token_ttl {
+            if self.config.down_policy != DownPolicy::AsyncCache {
+                return None;
+            }
+            self.refresh(secret, &known);
+        }
+        Some(known.authority)
+    }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let Authority::Token(token) = authority else { return std::future::pending().await };
+        loop {
+            let age = self.servers.known.get(&token.secret).map_or(Duration::MAX, |known| known.asked.elapsed());
+            sleep(self.config.token_ttl.saturating_sub(age).max(RECHECK_PAUSE)).await;
+            if self.authorize(&token.secret).await.as_ref() != Ok(authority) {
+                return;
+            }
+        }
+    }
+
+    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        if let Some(authority) = self.at_hand(secret) {
+            return Ok(authority);
+        }
+        let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
+        let has_fallback = extends_cache && self.servers.known.contains_key(secret);
+        let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
+        let why = match self.servers.resolve(secret, hold).await {
+            Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
+            decided => return decided,
+        };
+        if self.outage_log.lock().admit((), Instant::now()).is_some() {
+            let policy = self.config.down_policy.as_str();
+            warn!(reason = %why, down_policy = policy, "no server could be asked what a token allows");
+        }
+        self.decide_alone(secret)
+    }
+}

@@ -1,0 +1,134 @@
+//! A client agent's transport to the servers of its datacenter. It holds and retries requests while no server responds;
+//! only requests between datacenters fail fast.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use http::Response;
+use metrics::Counter;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout_at};
+use tribune_core::{CallError, DatacenterName};
+use tribune_net::{BalancedRequest, Balancer, CONTACT_TIMEOUT, EndpointDiscovery, NodeTransport, RequestKind};
+
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, HOLD_TIMEOUT_DEFAULT, read_age};
+use crate::forward::request::{self, ForwardedRequest, HoldPolicy};
+use crate::forward::response_body::RemoteBody;
+
+/// Most requests that are held at a time. Further ones fail at once, which bounds memory during an outage.
+const HELD_REQUESTS_MAX: usize = 16_384;
+/// Least time between two attempts, for a server that answers pings but no requests.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Sends requests to any server of our own datacenter, which forwards those for others.
+pub(crate) struct ServerTransport {
+    pub(crate) own: DatacenterName,
+    balancer: Balancer,
+    discovery: Arc<dyn EndpointDiscovery>,
+    pub(crate) hold_timeout: Duration,
+    hold_permits: Semaphore,
+    requests: Counter,
+}
+
+impl ServerTransport {
+    pub(crate) fn new(
+        own: DatacenterName,
+        transport: Arc<dyn NodeTransport>,
+        discovery: Arc<dyn EndpointDiscovery>,
+        config: &ForwardingConfig,
+    ) -> Self {
+        Self {
+            balancer: Balancer::new(transport, request::ping_request(&own), config.seed),
+            own,
+            discovery,
+            hold_timeout: config.hold_timeout,
+            hold_permits: Semaphore::new(HELD_REQUESTS_MAX),
+            requests: metrics::counter!("client.rpc"),
+        }
+    }
+
+    /// Sends a request, and again after each `NotSent` for as long as it may be held. A write that may have been
+    /// processed ends with `Unknown` and is never sent again.
+    async fn send_with_hold(
+        &self,
+        datacenter: &DatacenterName,
+        request: &BalancedRequest,
+        hold: HoldPolicy,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let mut first_failure = None;
+        loop {
+            let servers = self.discovery.gateways(&self.own);
+            let mut contact_timeout = CONTACT_TIMEOUT + self.balancer.latency_allowance(&servers);
+            if *datacenter != self.own {
+                // The server has a timeout of its own for the other datacenter, and says when that has expired.
+                contact_timeout += CONTACT_TIMEOUT;
+            }
+            let sent = Instant::now();
+            let error = match self.balancer.send(&servers, request, contact_timeout).await {
+                Err(error @ CallError::NotSent(_)) => error,
+                result => return result,
+            };
+            // A blocking query that was open again has met another outage.
+            let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() < wait);
+            if has_time_left && sent.elapsed() > contact_timeout {
+                first_failure = None;
+            }
+            let until = self.hold_deadline(hold, *first_failure.get_or_insert_with(Instant::now));
+            let (Some(until), Ok(_permit)) = (until, self.hold_permits.try_acquire()) else { return Err(error) };
+            let reachable = async {
+                sleep(RETRY_PAUSE).await;
+                self.balancer.wait_until_reachable(|| self.discovery.gateways(&self.own)).await;
+            };
+            timeout_at(until, Box::pin(reachable)).await.map_err(|_| error)?;
+        }
+    }
+
+    /// Until when a request is held that first failed at `failed`.
+    fn hold_deadline(&self, hold: HoldPolicy, failed: Instant) -> Option<Instant> {
+        let servers = self.discovery.gateways(&self.own);
+        let since = match hold {
+            HoldPolicy::Always if !servers.is_empty() => failed,
+            HoldPolicy::WhilePaused if self.discovery.has_live_gateway(&self.own) => {
+                self.balancer.silent_since(&servers)?.min(failed)
+            }
+            HoldPolicy::Always | HoldPolicy::WhilePaused | HoldPolicy::Never => return None,
+        };
+        Some(since + self.hold_timeout)
+    }
+}
+
+#[async_trait]
+impl DatacenterTransport for ServerTransport {
+    async fn send(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        self.requests.increment(1);
+        let forwarded = if *datacenter == self.own { forwarded } else { forwarded.with_datacenter(datacenter) };
+        let mut request = forwarded.to_balanced()?;
+        // The servers hold requests too, and the usual timeout covers only the default.
+        request.answer_timeout += self.hold_timeout.saturating_sub(HOLD_TIMEOUT_DEFAULT);
+        match self.send_with_hold(datacenter, &request, forwarded.hold).await {
+            Ok(response) => match ForwardError::from_response(&response) {
+                Some(failure) => Err(failure),
+                None => {
+                    // A server of our own may have answered for another datacenter from its cache.
+                    let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
+                    if *datacenter == self.own || is_live {
+                        self.balancer.note_contact(datacenter);
+                    }
+                    Ok(response)
+                }
+            },
+            Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
+            Err(CallError::NotSent(_) | CallError::Refused(_)) => Err(ForwardError::NoServers),
+        }
+    }
+
+    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.balancer.last_contact(datacenter)
+    }
+}

@@ -1,0 +1,64 @@
+//! Connects a client agent's caches with what it knows about tokens, so that the caches follow `acl.token_ttl` and
+//! `acl.down_policy` and serve nothing to a token that a server has rejected.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use http::{Response, StatusCode};
+use http_body::Body;
+use tokio::time::Instant;
+use tribune_api::acl::ACL_NOT_FOUND;
+use tribune_core::DatacenterName;
+use tribune_core::acl::TokenSecret;
+use tribune_net::collect_body;
+
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::DatacenterTransport;
+use crate::forward::request::ForwardedRequest;
+use crate::forward::response_body::{RemoteBody, full_body};
+use crate::uplink::authorizer::UplinkAuthorizer;
+use crate::uplink::server_transport::ServerTransport;
+
+/// How long the few bytes of a rejection may take to arrive after its head.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The transport of a client agent with ACLs.
+pub(crate) struct TokenAwareTransport {
+    pub(crate) servers: Arc<ServerTransport>,
+    pub(crate) authorizer: Arc<UplinkAuthorizer>,
+}
+
+#[async_trait]
+impl DatacenterTransport for TokenAwareTransport {
+    async fn send(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let token = forwarded.token();
+        let response = self.servers.send(datacenter, forwarded).await?;
+        let is_short = response.body().size_hint().exact() == Some(ACL_NOT_FOUND.len() as u64);
+        if response.status() != StatusCode::FORBIDDEN || !is_short {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let text = collect_body(body, ACL_NOT_FOUND.len(), REJECTION_TIMEOUT).await.unwrap_or_default();
+        if text == ACL_NOT_FOUND {
+            self.authorizer.confirm_rejection(&token).await;
+        }
+        Ok(Response::from_parts(head, full_body(text)))
+    }
+
+    fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.servers.last_contact(datacenter)
+    }
+
+    fn token_version(&self, _: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
+        self.authorizer.token_version(secret)
+    }
+
+    async fn resolve_token(&self, secret: &TokenSecret) {
+        self.authorizer.try_resolve(secret).await;
+    }
+}

@@ -1,0 +1,99 @@
+//! What the tokens of this datacenter's clients are worth in other datacenters, as far as that is known here.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use http::StatusCode;
+use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
+use tribune_core::state::AccessScope;
+use tribune_core::{Authority, Catalog, DatacenterName, State, Timestamp, TokenAuthority, Topic};
+
+use crate::forward::error::ForwardError;
+
+/// Looks at the tokens of this datacenter.
+pub(crate) struct OutboundTokens {
+    catalog: Arc<dyn Catalog>,
+}
+
+impl OutboundTokens {
+    /// The tokens in this catalog.
+    pub(crate) fn new(catalog: Arc<dyn Catalog>) -> Self {
+        Self { catalog }
+    }
+
+    fn state(&self) -> Option<Arc<State>> {
+        self.catalog.at_hand(&Topic::Acl, &Authority::Unrestricted)
+    }
+
+    /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any token
+    /// of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
+    ///
+    /// Fails while this server has no state to decide with.
+    pub(crate) fn shown_in(
+        &self,
+        datacenter: &DatacenterName,
+        secret: TokenSecret,
+    ) -> Result<TokenSecret, ForwardError> {
+        if secret == TokenSecret::ANONYMOUS {
+            return Ok(secret);
+        }
+        let no_state = || ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER);
+        let state = self.state().ok_or_else(no_state)?;
+        Ok(if is_withheld(&state, datacenter, &secret) { TokenSecret::ANONYMOUS } else { secret })
+    }
+
+    /// Returns whether a datacenter may relay requests. A relay sees their tokens and can forge the responses.
+    pub(crate) fn may_relay(&self, datacenter: &DatacenterName) -> bool {
+        self.state().is_some_and(|state| state.acl().trusts(datacenter))
+    }
+
+    /// A number that changes when the token does, or what its bearer may do in `datacenter`: what is kept of answers
+    /// ends with that.
+    pub(crate) fn standing(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
+        let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
+        let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
+        let caller = authorize_in(&state, &secret, (datacenter, DefaultPolicy::Deny));
+        caller.map_or(1, |caller| caller.rights.digest())
+    }
+}
+
+/// Returns whether the token must not be sent to `datacenter`.
+fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret) -> bool {
+    let Some(token) = state.acl().token_by_secret(secret) else { return false };
+    let is_valid = || token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
+    (token.is_local || !state.acl().trusts(datacenter)) && is_valid()
+}
+
+/// Whether a caller may see a service in another datacenter, by the copies of tokens and policies that are here.
+pub(crate) fn may_read_service_elsewhere(
+    state: &State,
+    caller: &Authority,
+    scope: (&DatacenterName, DefaultPolicy),
+    service: &str,
+) -> bool {
+    match caller {
+        Authority::Unrestricted | Authority::Anonymous => true,
+        Authority::Bearer(_) => false,
+        Authority::Token(token) => {
+            let secret =
+                if is_withheld(state, scope.0, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
+            let there = authorize_in(state, secret, scope);
+            there.is_some_and(|there| there.rights.allows(Resource::Service, service, Access::Read))
+        }
+    }
+}
+
+/// What the bearer of a token may do in a datacenter, by the tokens and policies that are here; `None` when there is no
+/// such token. The policy is what holds there where no rule does.
+pub(crate) fn authorize_in(
+    state: &State,
+    secret: &TokenSecret,
+    (datacenter, default): (&DatacenterName, DefaultPolicy),
+) -> Option<TokenAuthority> {
+    state.authorize(
+        secret,
+        &AccessScope { datacenter: datacenter.clone(), default },
+        Timestamp::from(SystemTime::now()),
+    )
+}

@@ -1,0 +1,182 @@
+//! What a client agent goes by when it is shown a token: its servers, and its configuration while none answers.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
+use tokio::time::Instant;
+use tribune_core::acl::{Access, AccessLevel, AclId, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+use tribune_core::{Authority, AuthorizeError, Authorizer, CallError, NodeName, TokenAuthority};
+use tribune_remote::{DownPolicy, ForwardingConfig, RpcService, Uplink, UplinkAuthorizerConfig};
+
+use crate::world::{Link, Shelf, World, dc};
+
+const ACCESSOR: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
+const TTL: Duration = Duration::from_secs(30);
+
+/// A server that knows the token `known`, which may do this to `web`.
+#[derive(Clone)]
+struct Server(Arc<Mutex<Option<AccessLevel>>>);
+
+#[async_trait]
+impl Authorizer for Server {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(DefaultPolicy::Deny)
+    }
+
+    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+        let level = self.0.lock().unwrap().filter(|_| secret.expose_secret() == "known")?;
+        let rules = [Rule::exact(Resource::Service, "web", level), Rule::prefix(Resource::Node, "", AccessLevel::Read)];
+        let (accessor, rights) = (AclId::new(ACCESSOR).ok(), Arc::new(Rights::new(DefaultPolicy::Deny, &rules)));
+        let secret = secret.clone();
+        Some(Authority::Token(Arc::new(TokenAuthority { accessor, ..TokenAuthority::configured(secret, rights) })))
+    }
+
+    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
+    }
+
+    async fn wait_for_change(&self, _: &Authority) {
+        std::future::pending().await
+    }
+}
+
+/// A server that has no leader until this time, and therefore cannot tell whether any token exists.
+struct Electing(Instant);
+
+#[async_trait]
+impl Authorizer for Electing {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(DefaultPolicy::Deny)
+    }
+
+    fn at_hand(&self, _: &TokenSecret) -> Option<Authority> {
+        None
+    }
+
+    async fn authorize(&self, _: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        if Instant::now() < self.0 {
+            return Err(CallError::NotSent("No cluster leader".to_owned()).into());
+        }
+        Err(AuthorizeError::UnknownToken)
+    }
+
+    async fn wait_for_change(&self, _: &Authority) {
+        std::future::pending().await
+    }
+}
+
+fn agent(down_policy: DownPolicy, default_policy: DefaultPolicy) -> (World, Server, Arc<dyn Authorizer>) {
+    let server = Server(Arc::new(Mutex::new(Some(AccessLevel::Write))));
+    let (world, authorizer) = agent_of(Arc::new(server.clone()), down_policy, default_policy);
+    (world, server, authorizer)
+}
+
+fn agent_of(
+    server: Arc<dyn Authorizer>,
+    down_policy: DownPolicy,
+    default_policy: DefaultPolicy,
+) -> (World, Arc<dyn Authorizer>) {
+    let world = World::default();
+    let rpc = RpcService::new(server, dc("dc1"), Arc::new(Shelf::default()), None);
+    world.put("dc1", "a", move |request: Request<Bytes>| {
+        let rpc = rpc.clone();
+        async move { rpc.answer_call(request.map(Full::new)).await }
+    });
+    let (roads, roster) = (world.roads("dc1"), world.roster("dc1"));
+    let own = (dc("dc1"), NodeName::new("n").unwrap());
+    let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
+    (world, Uplink::with_access_control(own, roads, roster, ForwardingConfig::default(), config).authorizer())
+}
+
+/// Whether the bearer may write `web`.
+async fn ask(authorizer: &Arc<dyn Authorizer>, secret: &str) -> Result<bool, AuthorizeError> {
+    let authority = authorizer.authorize(&TokenSecret::new(secret)).await;
+    authority.map(|authority| authority.allows(Resource::Service, "web", Access::Write))
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_counts_for_a_while_and_names_the_token() {
+    let (world, server, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "known").await, Ok(true));
+    let asked = world.sent().len();
+    *server.0.lock().unwrap() = Some(AccessLevel::Read);
+    assert_eq!((ask(&authorizer, "known").await, world.sent().len()), (Ok(true), asked));
+    tokio::time::sleep(TTL).await;
+    assert_eq!(ask(&authorizer, "known").await, Ok(false));
+    let known = authorizer.at_hand(&TokenSecret::new("known")).unwrap();
+    let refused = known.require(Resource::Service, "web", Access::Write).unwrap_err().to_string();
+    assert!(refused.contains(ACCESSOR), "{refused}");
+    *server.0.lock().unwrap() = None;
+    tokio::time::sleep(TTL).await;
+    assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
+    assert!(authorizer.at_hand(&TokenSecret::new("known")).is_none());
+}
+
+/// Section 17 of the specification as a table.
+#[tokio::test(start_paused = true)]
+async fn the_configuration_decides_while_no_server_answers() {
+    use DefaultPolicy::{Allow, Deny};
+    for (policy, default, known, unknown) in [
+        (DownPolicy::ExtendCache, Deny, true, false),
+        (DownPolicy::ExtendCache, Allow, true, true),
+        (DownPolicy::AsyncCache, Deny, true, false),
+        (DownPolicy::Deny, Allow, false, false),
+        (DownPolicy::Allow, Deny, true, true),
+    ] {
+        for link in [Link::Cut, Link::Closed, Link::OneWay] {
+            let (world, _, authorizer) = agent(policy, default);
+            assert_eq!(ask(&authorizer, "known").await, Ok(true));
+            world.link("dc1", link);
+            tokio::time::sleep(TTL).await;
+            let begun = Instant::now();
+            let of_known = ask(&authorizer, "known").await;
+            let is_held = link != Link::Closed && matches!(policy, DownPolicy::Deny | DownPolicy::Allow);
+            assert_eq!(begun.elapsed() >= Duration::from_secs(2), is_held, "{policy:?} {link:?}");
+            let decided = (of_known, ask(&authorizer, "unknown").await);
+            assert_eq!(decided, (Ok(known), Ok(unknown)), "{policy:?} {default:?} {link:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_waits_for_what_is_asked_behind_their_back() {
+    let (_, server, authorizer) = agent(DownPolicy::AsyncCache, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "known").await, Ok(true));
+    *server.0.lock().unwrap() = None;
+    tokio::time::sleep(TTL).await;
+    assert_eq!(ask(&authorizer, "known").await, Ok(true));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_token_is_resolved_after_a_pause() {
+    let (world, _, authorizer) = agent(DownPolicy::ExtendCache, DefaultPolicy::Deny);
+    world.link("dc1", Link::Cut);
+    let heal = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        world.link("dc1", Link::Up(Duration::ZERO));
+    };
+    assert_eq!(tokio::join!(ask(&authorizer, "known"), heal).0, Ok(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn down_policy_does_not_apply_during_an_election() {
+    let server = Electing(Instant::now() + Duration::from_secs(5));
+    let (_world, authorizer) = agent_of(Arc::new(server), DownPolicy::Allow, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "made-up").await, Err(AuthorizeError::UnknownToken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_are_held_only_at_the_start_of_a_long_time_without_a_leader() {
+    let server = Electing(Instant::now() + Duration::from_secs(60));
+    let (world, authorizer) = agent_of(Arc::new(server), DownPolicy::Deny, DefaultPolicy::Deny);
+    assert_eq!(ask(&authorizer, "first").await, Ok(false));
+    let sent = world.sent().len();
+    assert!(sent > 1, "the first token was not retried");
+    assert_eq!((ask(&authorizer, "second").await, world.sent().len()), (Ok(false), sent + 1));
+}

@@ -1,0 +1,135 @@
+//! A client agent moves its reads and blocking queries to a server that has a leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
+use tokio::time::{Instant, sleep};
+use tribune_api::QueryParameters;
+use tribune_api::query_parameters::WaitLimits;
+use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
+use tribune_remote::{ForwardingConfig, RpcService, Uplink};
+
+use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read};
+
+/// Two servers, each with its own state. API requests wait for their `wait` and return the name of the server.
+struct Servers {
+    world: World,
+    states: BTreeMap<&'static str, Arc<Shelf>>,
+    uplink: Uplink,
+}
+
+impl Servers {
+    /// The agent prefers `near`.
+    async fn start() -> Self {
+        let world = World::default();
+        let states = BTreeMap::from(["near", "far"].map(|name| (name, Arc::new(Shelf::default()))));
+        for (&name, state) in &states {
+            state.register("web", "n1");
+            let rpc = RpcService::new(Arc::new(NoAccessControl), dc("dc1"), state.clone(), None);
+            world.put("dc1", name, move |request: Request<Bytes>| {
+                let rpc = rpc.clone();
+                async move {
+                    let mut response = if request.uri().path().starts_with("/rpc/") {
+                        rpc.answer_call(request.map(Full::new)).await
+                    } else {
+                        let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();
+                        sleep(query.parse_wait(WaitLimits { default: Duration::ZERO, ..Default::default() }).unwrap())
+                            .await;
+                        answer(name)
+                    };
+                    rpc.add_leader_hint(&mut response);
+                    response
+                }
+            });
+        }
+        world.link("far", Link::Up(Duration::from_millis(50)));
+        let own = (dc("dc1"), NodeName::new("agent").unwrap());
+        let uplink = Uplink::new(own, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+        let servers = Self { world, states, uplink };
+        while servers.answering("/v1/kv/a").await != "near" {}
+        servers
+    }
+
+    fn set_leader(&self, server: &str, has_leader: bool) {
+        *self.states[server].refuses.lock().unwrap() = (!has_leader).then(no_leader);
+    }
+
+    async fn answering(&self, uri: &str) -> String {
+        read(self.uplink.answer(get(uri)).await).await.2
+    }
+
+    /// Runs `faults` during a blocking query of a minute. Returns the server that answered and the number of attempts.
+    async fn wait_through(&self, faults: impl Future<Output = ()>) -> (String, usize) {
+        let (begun, before) = (Instant::now(), self.world.sent().len());
+        let faults = async {
+            sleep(Duration::from_secs(10)).await;
+            faults.await;
+        };
+        let (server, ()) = tokio::join!(self.answering("/v1/kv/a?stale&index=7&wait=60s"), faults);
+        assert_eq!(begun.elapsed().as_secs(), 60, "moving changed the length of the wait");
+        (server, self.world.sent().len() - before)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_leaves_a_server_without_a_leader() {
+    let servers = Servers::start().await;
+    assert_eq!(servers.wait_through(async { servers.set_leader("near", false) }).await, ("far".into(), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_leaves_a_silent_server() {
+    let servers = Servers::start().await;
+    assert_eq!(servers.wait_through(async { servers.world.link("near", Link::Cut) }).await, ("far".into(), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_stays_until_another_server_has_a_leader() {
+    let servers = Servers::start().await;
+    let lose_leader = || ["near", "far"].into_iter().for_each(|server| servers.set_leader(server, false));
+    assert_eq!(servers.wait_through(async { lose_leader() }).await, ("near".into(), 1));
+    let elect = async {
+        sleep(Duration::from_secs(30)).await;
+        servers.set_leader("far", true);
+    };
+    assert_eq!(servers.wait_through(elect).await, ("far".into(), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_reads_prefer_a_server_with_a_leader() {
+    let servers = Servers::start().await;
+    servers.set_leader("near", false);
+    for _ in 0..30 {
+        assert_eq!(servers.answering("/v1/kv/a?stale").await, "far");
+        sleep(Duration::from_secs(1)).await;
+    }
+    servers.set_leader("far", false);
+    let before = servers.world.sent().len();
+    for _ in 0..30 {
+        assert!(servers.states.contains_key(&*servers.answering("/v1/kv/a?stale").await));
+    }
+    assert!(servers.world.sent().len() - before <= 31, "reads are sent twice although no server has a leader");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cached_slice_follows_the_server_with_a_leader() {
+    let servers = Servers::start().await;
+    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    let instances = async || {
+        let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
+        state.unwrap().view(&authority).instances("web").count()
+    };
+    assert_eq!(instances().await, 1);
+    sleep(Duration::from_secs(1)).await;
+    servers.set_leader("near", false);
+    servers.states["far"].register("web", "n2");
+    sleep(Duration::from_secs(3)).await;
+    for _ in 0..100 {
+        assert_eq!(instances().await, 2);
+        sleep(Duration::from_secs(1)).await;
+    }
+}

@@ -1,0 +1,208 @@
+//! Kept slices: what DNS answers from where there is no catalog.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::Router;
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
+use tribune_core::{Authority, CallError, Catalog, FoldedName, ReadConsistency, State, Topic};
+use tribune_remote::{CatalogCache, CatalogCacheConfig, Forwarder, RpcService};
+
+use crate::world::{Link, Shelf, World, answer, dc};
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn web() -> Topic {
+    Topic::Service(FoldedName::new("web"))
+}
+
+fn world() -> (World, Arc<Shelf>, Forwarder) {
+    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_server("dc2", "a", shelf.clone(), inner);
+    // A gateway answers only datacenters it knows.
+    world.put_echo("dc1", "home", Duration::ZERO);
+    let forwarder = world.forwarder("dc1");
+    (world, shelf, forwarder)
+}
+
+fn instances(state: &State, service: &str) -> usize {
+    state.view(&Authority::unrestricted()).instances(service).count()
+}
+
+/// How many instances of `web` a kept slice of dc2 has, fetched if there is none.
+async fn count(slices: &CatalogCache) -> Result<usize, CallError> {
+    let catalog = slices.catalog(dc("dc2"));
+    let state = catalog.read(&web(), ReadConsistency::Stale, &Authority::anonymous()).await?;
+    Ok(instances(&state, "web"))
+}
+
+fn peek(slices: &CatalogCache) -> Option<Arc<State>> {
+    slices.catalog(dc("dc2")).at_hand(&web(), &Authority::anonymous())
+}
+
+/// Whether nothing is known, not even that there is nothing.
+fn is_away<T>(counted: Result<T, CallError>) -> bool {
+    matches!(counted, Err(CallError::NotSent(_) | CallError::Unknown(_)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slice_is_fetched_once_and_followed() {
+    let (world, shelf, forwarder) = world();
+    shelf.register("web", "n1");
+    shelf.register("db", "n2");
+    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
+    assert!(peek(&slices).is_none());
+    let all = futures::future::join_all((0..200).map(|_| count(&slices))).await;
+    assert!(all.iter().all(|count| *count == Ok(1)));
+    let state = peek(&slices).unwrap();
+    assert_eq!(instances(&state, "db"), 0);
+    tokio::time::sleep(secs(1)).await;
+    assert_eq!(world.sent().len(), 2, "one question and one that waits");
+    shelf.register("web", "n3");
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(instances(&peek(&slices).unwrap(), "web"), 2);
+    tokio::time::sleep(secs(300)).await;
+    let (now, later) = (peek(&slices).unwrap(), peek(&slices).unwrap());
+    assert!(Arc::ptr_eq(&now, &later), "what has not changed is the same");
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_of_different_authority_never_share_a_slice() {
+    let (_world, shelf, forwarder) = world();
+    shelf.register("web", "n1");
+    let catalog = forwarder.catalog_cache(CatalogCacheConfig::default()).catalog(dc("dc2"));
+    let (client, node) = (Authority::anonymous(), Authority::unrestricted());
+    let (topic, stale) = (web(), ReadConsistency::Stale);
+    let asked = futures::join!(catalog.read(&topic, stale, &client), catalog.read(&topic, stale, &client));
+    assert!(Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()));
+    assert!(catalog.at_hand(&topic, &client).is_some() && catalog.at_hand(&topic, &node).is_none());
+    let asked = futures::join!(catalog.read(&Topic::Nodes, stale, &client), catalog.read(&Topic::Nodes, stale, &node));
+    assert!(!Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()), "not even while both are asked for");
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_the_other_side_is_away_the_last_good_slice_answers() {
+    let (world, shelf, forwarder) = world();
+    shelf.register("web", "n1");
+    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
+    assert_eq!(count(&slices).await, Ok(1));
+    world.link("dc2", Link::Cut);
+    for _ in 0..9 {
+        tokio::time::sleep(secs(60)).await;
+        assert_eq!(count(&slices).await, Ok(1));
+    }
+    tokio::time::sleep(secs(120)).await;
+    assert!(is_away(count(&slices).await));
+    shelf.register("web", "n2");
+    world.link("dc2", Link::Up(Duration::from_millis(1)));
+    tokio::time::sleep(secs(5)).await;
+    assert_eq!(count(&slices).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_cannot_be_had_is_told_in_time() {
+    let (world, _, forwarder) = world();
+    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
+    let fetch = |name: &'static str| {
+        let catalog = slices.catalog(dc(name));
+        async move { catalog.read(&web(), ReadConsistency::Stale, &Authority::anonymous()).await }
+    };
+    assert!(matches!(fetch("dc9").await, Err(CallError::Refused(_))));
+    world.link("dc2", Link::Up(secs(60)));
+    let begun = tokio::time::Instant::now();
+    assert!(is_away(fetch("dc2").await));
+    assert!(begun.elapsed() <= secs(3));
+}
+
+/// It would say that there are no instances.
+#[tokio::test(start_paused = true)]
+async fn a_server_without_data_is_passed_over() {
+    let (world, blank, _) = world();
+    blank.is_blank.store(true, Ordering::Relaxed);
+    // Whoever asks for the first time prefers neither.
+    let ask = async || count(&world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default())).await;
+    assert!(is_away(ask().await));
+    let shelf = Arc::new(Shelf::default());
+    shelf.register("web", "n1");
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_server("dc2", "b", shelf, inner);
+    for _ in 0..20 {
+        assert_eq!(ask().await, Ok(1));
+    }
+    assert!(world.sent().iter().filter(|sent| sent.to == "a").count() > 1, "it was asked too");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slices_are_bounded_and_let_go_when_unused() {
+    let (world, shelf, forwarder) = world();
+    shelf.register("web", "n1");
+    let config = CatalogCacheConfig { entries_max: 10, idle_max: secs(60), ..CatalogCacheConfig::default() };
+    let slices = forwarder.catalog_cache(config);
+    for at in 0..50 {
+        let topic = Topic::Service(FoldedName::new(&format!("s{at}")));
+        let catalog = slices.catalog(dc("dc2"));
+        catalog.read(&topic, ReadConsistency::Stale, &Authority::anonymous()).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(slices.size().0, 10);
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert_eq!(world.open(), 10, "a slice that was let go is no longer asked about");
+    tokio::time::sleep(secs(120)).await;
+    assert_eq!(slices.size(), (0, 0));
+    let before = world.sent().len();
+    tokio::time::sleep(secs(600)).await;
+    assert_eq!(world.sent().len(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_get_slices_of_other_datacenters_from_their_servers() {
+    let (world, shelf, forwarder) = world();
+    shelf.register("web", "n1");
+    let rpc = RpcService::new(
+        Arc::new(tribune_core::NoAccessControl),
+        dc("dc1"),
+        Arc::new(Shelf::default()),
+        Some(forwarder),
+    );
+    world.put("dc1-agents", "server", move |request: Request<Bytes>| {
+        let rpc = rpc.clone();
+        async move { rpc.answer_call(request.map(Full::new)).await }
+    });
+    let agent = tribune_core::NodeName::new("agent-1").unwrap();
+    let (roads, roster) = (world.roads("dc1"), world.roster("dc1-agents"));
+    let uplink = tribune_remote::Uplink::new((dc("dc1-agents"), agent), roads, roster, Default::default());
+    assert_eq!(count(&uplink.catalog_cache()).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_no_slice_is_never_taken_for_one() {
+    type MakeBody = fn() -> tribune_net::RemoteBody;
+    let bad: [(&str, MakeBody); 4] = [
+        ("garbage", || tribune_net::remote_body(Full::new(Bytes::from_static(b"\xc1\xff\x00")))),
+        ("half", || {
+            let half = http_body::Frame::data(Bytes::from_static(b"\x81\xa2Ok"));
+            let pieces = [Ok(half), Err(tribune_net::BodyError::new("gone"))];
+            tribune_net::remote_body(http_body_util::StreamBody::new(futures::stream::iter(pieces)))
+        }),
+        ("endless", || {
+            let silence = futures::stream::pending::<Result<http_body::Frame<Bytes>, tribune_net::BodyError>>();
+            tribune_net::remote_body(http_body_util::StreamBody::new(silence))
+        }),
+        ("too long", || tribune_net::remote_body(Full::new(Bytes::from(vec![0; 33 << 20])))),
+    ];
+    for (what, body) in bad {
+        let world = World::default();
+        world.put("dc2", "a", move |_: Request<Bytes>| async move { http::Response::new(body()) });
+        let slices = world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default());
+        let begun = tokio::time::Instant::now();
+        assert!(is_away(count(&slices).await), "{what}");
+        assert!(begun.elapsed() <= secs(3), "{what}");
+        assert_eq!(slices.size(), (0, 0), "{what}");
+    }
+}

@@ -1,0 +1,253 @@
+//! The same ways over real connections: mutual TLS, HTTP/2, and what comes out of the other end.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, ReadConsistency, Topic};
+use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
+use tribune_net::{
+    Acceptor, AcceptorLimits, ClientAuth, DiscoveredEndpoint, EndpointDiscovery, NodeClient, NodeEndpoint,
+    TlsCredentials, TlsFiles, TwoWayTransport,
+};
+use tribune_remote::{CatalogCacheConfig, Forwarder, ForwardingConfig, Gateway, RpcService};
+
+use crate::world::{Shelf, ask, dc, get, read};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+const UNREACHABLE: &str = "Remote DC has no server currently reachable";
+
+fn server(ca: &CertificateAndKey, datacenter: &str) -> TlsCredentials {
+    let request = CertificateRequest::new(CertificateHolder::Server, dc(datacenter), "consul");
+    let own = ca::issue_certificate(ca, &request).unwrap();
+    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{:x}", rand::random::<u64>()));
+    std::fs::create_dir(&folder).unwrap();
+    let written = |name: &str, text: &str| {
+        std::fs::write(folder.join(name), text).unwrap();
+        Some(folder.join(name))
+    };
+    let files = TlsFiles {
+        ca_file: written("ca.pem", &ca.certificate),
+        cert_file: written("cert.pem", &own.certificate),
+        key_file: written("key.pem", &own.key),
+        ..TlsFiles::default()
+    };
+    let credentials = TlsCredentials::load(&files, "consul").unwrap();
+    std::fs::remove_dir_all(folder).unwrap();
+    credentials
+}
+
+/// Every datacenter with the address of its one server.
+#[derive(Clone)]
+struct Book(Vec<(DatacenterName, SocketAddr)>);
+
+impl EndpointDiscovery for Book {
+    fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
+        let there = self.0.iter().filter(|(name, _)| name == datacenter);
+        let candidate = |(datacenter, address): &(DatacenterName, SocketAddr)| DiscoveredEndpoint {
+            name: datacenter.to_string(),
+            endpoint: NodeEndpoint { address: *address, datacenter: datacenter.clone() },
+            round_trip: None,
+        };
+        there.map(candidate).collect()
+    }
+
+    fn datacenters(&self) -> Vec<DatacenterName> {
+        self.0.iter().map(|(datacenter, _)| datacenter.clone()).collect()
+    }
+}
+
+/// Says what it was asked; under `/v1/kv/large` twenty megabytes.
+async fn api(request: Request<Body>) -> Vec<u8> {
+    let uri = request.uri().to_string();
+    let token = request.headers().get("x-consul-token").map_or("none", |token| token.to_str().unwrap()).to_owned();
+    let body = request.into_body().collect().await.unwrap().to_bytes();
+    match uri.as_str() {
+        "/v1/kv/large?dc=dc2" => vec![b'x'; 20 << 20],
+        _ => format!("{uri} {token} {}", String::from_utf8_lossy(&body)).into_bytes(),
+    }
+}
+
+fn gateway(own: &str, tls: &TlsCredentials, book: Book, desk: Arc<Shelf>) -> Router {
+    let road = Arc::new(NodeClient::tls(tls.clone(), true));
+    let forwarder =
+        Forwarder::new((dc(own), Arc::new(Shelf::default())), road, Arc::new(book), ForwardingConfig::default());
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), desk, Some(forwarder.clone()));
+    Gateway::router(dc(own), Router::new().fallback(api), rpc, forwarder)
+}
+
+struct Server {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl Server {
+    async fn start(listener: TcpListener, tls: TlsCredentials, book: Book, desk: Arc<Shelf>) -> Self {
+        let gateway = gateway("dc2", &tls, book, desk);
+        let acceptor =
+            Acceptor::new(listener, AcceptorLimits::for_nodes()).with_tls(tls, ClientAuth::Server(None)).unwrap();
+        let (stop, stopped) = oneshot::channel();
+        let task = tokio::spawn(acceptor.serve(gateway, async {
+            let _ = stopped.await;
+        }));
+        Self { stop, task }
+    }
+
+    async fn stop(self) {
+        let _ = self.stop.send(());
+        tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap();
+    }
+}
+
+async fn listener() -> TcpListener {
+    TcpListener::bind("127.0.0.1:0").await.unwrap()
+}
+
+/// An address where connections are refused, and where nobody else can listen as long as the socket is held.
+fn nobody() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+/// The first answer that comes from dc2: on a machine that stalls, a living gateway counts as dead for a moment.
+async fn reach(forwarder: &Forwarder, request: impl Fn() -> Request<Full<Bytes>>) -> (u16, String) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let (status, _, body) = read(forwarder.answer(&dc("dc2"), request()).await).await;
+        if (status, body.as_str()) != (500, UNREACHABLE) || Instant::now() > deadline {
+            return (status, body);
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn requests_travel_over_mutual_tls() {
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
+    let there = listener().await;
+    let (_nobody, closed) = nobody();
+    let book = Book(vec![(dc("dc1"), closed), (dc("dc2"), there.local_addr().unwrap()), (dc("dc3"), closed)]);
+    let desk = Arc::new(Shelf::default());
+    desk.register("web", "n1");
+    let server_dc2 = Server::start(there, server(&ca, "dc2"), book.clone(), desk).await;
+    let road = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
+    let forwarder = Forwarder::new(
+        (dc("dc1"), Arc::new(Shelf::default())),
+        road,
+        Arc::new(book.clone()),
+        ForwardingConfig::default(),
+    );
+
+    let question = || {
+        let mut request = get("/v1/kv/a%2fb?dc=dc2&raw");
+        request.headers_mut().insert("x-consul-token", "secret".parse().unwrap());
+        request
+    };
+    let (status, body) = reach(&forwarder, question).await;
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/a%2fb?dc=dc2&raw secret "));
+    let write = || Request::put("/v1/kv/a").body(Full::new(Bytes::from_static(b"value"))).unwrap();
+    let (status, body) = reach(&forwarder, write).await;
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/a?dc=dc2 none value"));
+    let (status, body) = reach(&forwarder, || get("/v1/kv/large")).await;
+    assert_eq!((status, body.len()), (200, 20 << 20));
+    let (status, _, body) = ask(&forwarder, "dc3", "/v1/kv/a").await;
+    assert_eq!((status, body.as_str()), (500, UNREACHABLE));
+
+    let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
+    let (web, authority) = (Topic::Service(FoldedName::new("web")), Authority::anonymous());
+    let deadline = Instant::now() + PATIENCE;
+    let state = loop {
+        match slices.catalog(dc("dc2")).read(&web, ReadConsistency::Stale, &authority).await {
+            Err(CallError::NotSent(_) | CallError::Unknown(_)) if Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            fetched => break fetched.unwrap(),
+        }
+    };
+    assert_eq!(state.view(&authority).instances("web").count(), 1);
+
+    // A stranger with a certificate of our CA, and one who says it is a server of a datacenter that is ours.
+    for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "this is datacenter dc2 already")] {
+        let road = Arc::new(NodeClient::tls(server(&ca, name), true));
+        let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
+        let own = if name == "dc2" { dc("dc1") } else { dc(name) };
+        let stranger =
+            Forwarder::new((own, Arc::new(Shelf::default())), road, Arc::new(known), ForwardingConfig::default());
+        let (status, body) = reach(&stranger, || get("/v1/kv/a")).await;
+        assert_eq!(status, 403, "{body}");
+        assert!(body.contains(text), "{body}");
+    }
+    let other_ca = ca::create_ca(&CaRequest::default()).unwrap();
+    let road = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
+    let stranger =
+        Forwarder::new((dc("dc1"), Arc::new(Shelf::default())), road, Arc::new(book), ForwardingConfig::default());
+    let (status, _, body) = ask(&stranger, "dc2", "/v1/kv/a").await;
+    assert_eq!((status, body.as_str()), (500, UNREACHABLE));
+    drop((forwarder, slices, stranger));
+    server_dc2.stop().await;
+}
+
+/// The gateway of dc2 is behind a wall that lets nobody in, so it opens a connection to dc1 and is asked on that.
+#[tokio::test]
+async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opened() {
+    let ca = ca::create_ca(&CaRequest::default()).unwrap();
+    let home = listener().await;
+    let (_wall, closed) = nobody();
+    let book = Book(vec![(dc("dc1"), home.local_addr().unwrap()), (dc("dc2"), closed)]);
+    let road = TwoWayTransport::new(NodeClient::tls(server(&ca, "dc1"), true));
+    let acceptor = Acceptor::new(home, AcceptorLimits::for_nodes()).with_reverse(road.clone());
+    let acceptor = acceptor.with_tls(server(&ca, "dc1"), ClientAuth::Server(None)).unwrap();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let nobody = tower::service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))) });
+    let home = tokio::spawn(acceptor.serve(nobody, async {
+        let _ = stopped.await;
+    }));
+    let forwarder = Forwarder::new(
+        (dc("dc1"), Arc::new(Shelf::default())),
+        Arc::new(road.clone()),
+        Arc::new(book.clone()),
+        Default::default(),
+    );
+    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+
+    let tls = server(&ca, "dc2");
+    let gateway = gateway("dc2", &tls, book.clone(), Arc::default());
+    let back = NodeClient::tls(tls, true).open_reverse(&book.gateways(&dc("dc1"))[0].endpoint).await.unwrap();
+    let (leave, left) = oneshot::channel::<()>();
+    let serving = tokio::spawn(back.serve(gateway, async {
+        let _ = left.await;
+    }));
+    let found = async {
+        while ask(&forwarder, "dc2", "/v1/kv/a").await.0 != 200 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, found).await.unwrap();
+    assert_eq!(road.connected_datacenters(), [dc("dc2")]);
+    let (status, body) = reach(&forwarder, || get("/v1/kv/b")).await;
+    assert_eq!((status, body.as_str()), (200, "/v1/kv/b?dc=dc2 none "));
+    leave.send(()).unwrap();
+    tokio::time::timeout(PATIENCE, serving).await.unwrap().unwrap().unwrap();
+    let gone = async {
+        while !road.connected_datacenters().is_empty() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, gone).await.unwrap();
+    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
+    stop.send(()).unwrap();
+    tokio::time::timeout(PATIENCE, home).await.unwrap().unwrap();
+}

@@ -1,0 +1,311 @@
+//! What tokens of one datacenter are worth in others, and who is told secrets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use bytes::Bytes;
+use http::Request;
+use http_body_util::Full;
+use tribune_core::acl::{
+    AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission, DefaultPolicy, Grants,
+    Resource, Rule, TokenSecret,
+};
+use tribune_core::dns::DnsSubject;
+use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
+use tribune_core::state::AccessScope;
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, Command, FoldedName, ReadConsistency, RemoteLookup,
+    Timestamp, Topic,
+};
+use tribune_remote::{DcLayer, Forwarder, PreparedQueryExecutor, RpcService, ServiceSummaries};
+
+use crate::world::{Link, Shelf, World, answer, dc, get, read};
+
+fn id(number: u32) -> AclId {
+    AclId::new(&format!("{number:08x}-0000-4000-8000-000000000000")).unwrap()
+}
+
+/// Denies by default, and knows the tokens of a datacenter.
+struct Guard(&'static str, Arc<Shelf>);
+
+#[async_trait]
+impl Authorizer for Guard {
+    fn default_policy(&self) -> Option<DefaultPolicy> {
+        Some(DefaultPolicy::Deny)
+    }
+
+    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+        let scope = AccessScope { datacenter: dc(self.0), default: DefaultPolicy::Deny };
+        Some(Authority::Token(Arc::new(self.1.newest().authorize(secret, &scope, Timestamp(0))?)))
+    }
+
+    async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
+    }
+
+    async fn wait_for_change(&self, authority: &Authority) {
+        let Authority::Token(token) = authority else { return std::future::pending().await };
+        while self.at_hand(&token.secret).as_ref() == Some(authority) {
+            let seen = self.1.newest().index_of(&Topic::Acl);
+            self.1.wait_for_change(&Topic::Acl, seen, Duration::from_secs(60), authority).await.unwrap();
+        }
+    }
+}
+
+/// Stores a policy to see services, and a token for it of the same number.
+fn put_reader(shelf: &Shelf, number: u32, secret: &str, datacenters: &[&str], is_local: bool) {
+    let policy = AclPolicy {
+        id: id(number),
+        name: format!("policy-{number}").into(),
+        description: String::new(),
+        text: String::new(),
+        rules: [Resource::Service, Resource::Node].map(|it| Rule::prefix(it, "", AccessLevel::Read)).into(),
+        datacenters: datacenters.iter().copied().map(Into::into).collect(),
+    };
+    let token = AclToken {
+        accessor: id(number),
+        secret: TokenSecret::new(secret).into(),
+        description: String::new(),
+        roles: Vec::new(),
+        grants: Grants { policies: vec![id(number)], ..Grants::default() },
+        is_local,
+        auth_method: None,
+        created: Timestamp(0),
+        expires: None,
+    };
+    change(shelf, vec![AclObject::Policy(policy), AclObject::Token(token)], Vec::new());
+}
+
+fn change(shelf: &Shelf, put: Vec<AclObject>, removed: Vec<AclKey>) {
+    assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Copy { put, removed }))).is_change());
+}
+
+/// Admits a datacenter by name, with `dc1` as the primary.
+fn admit(shelf: &Shelf, name: &str) {
+    let admission = DatacenterAdmission { datacenter: dc(name), token: None };
+    assert!(shelf.apply(&Command::Acl(Box::new(AclChange::Admit { primary: dc("dc1"), admission }))).is_change());
+}
+
+fn forwarder(world: &World, home: &Arc<Shelf>) -> Forwarder {
+    Forwarder::new((dc("dc1"), home.clone()), world.roads("dc1"), world.roster("dc1"), Default::default())
+}
+
+fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
+    let mut request = get(uri);
+    request.headers_mut().insert("x-consul-token", secret.parse().unwrap());
+    request
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_token_is_not_shown_elsewhere() {
+    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    world.put_echo("dc2", "a", Duration::ZERO);
+    put_reader(&home, 1, "global", &[], false);
+    put_reader(&home, 2, "local", &[], true);
+    let forwarder = forwarder(&world, &home);
+    let bearer = |secret: &str| {
+        let mut request = get("/v1/kv/a");
+        request.headers_mut().insert("authorization", format!("Bearer {secret}").parse().unwrap());
+        request
+    };
+    for (request, shown) in [
+        (with_token("/v1/kv/a", "global"), Some("global")),
+        (with_token("/v1/kv/a", "local"), None),
+        (with_token("/v1/kv/a", "of dc2"), Some("of dc2")),
+        (get("/v1/kv/a?token=global&raw"), Some("global")),
+        (get("/v1/kv/a?token=local&raw"), None),
+        (bearer("global"), Some("global")),
+        (bearer("local"), None),
+        // It is nobody's token, which is not the same as none.
+        (get("/v1/kv/a?token=a%0A"), Some("invalid")),
+    ] {
+        forwarder.answer(&dc("dc2"), request).await;
+        let sent = world.sent().pop().unwrap();
+        let header = sent.headers.get("x-consul-token").map(|value| value.to_str().unwrap());
+        assert_eq!(header, shown, "{}", sent.uri);
+        assert!(!sent.uri.contains("token") && !sent.headers.contains_key("authorization"), "{sent:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_kept_for_a_token_ends_with_it() {
+    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    // With an index, so that it is kept fresh.
+    world.put("dc2", "a", |_| async {
+        let mut response = answer("");
+        response.headers_mut().insert("x-consul-index", 1.into());
+        response
+    });
+    put_reader(&home, 1, "global", &[], false);
+    let forwarder = forwarder(&world, &home);
+    let ask_with = async |secret| {
+        let request = with_token("/v1/catalog/nodes?cached", secret);
+        read(forwarder.answer(&dc("dc2"), request).await).await.1["x-cache"].to_str().unwrap().to_owned()
+    };
+    let ask = async || ask_with("global").await;
+    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
+    assert_eq!(ask_with("another").await, "MISS");
+    change(&home, Vec::new(), vec![AclKey::Policy(id(1))]);
+    assert_eq!([ask().await, ask().await, ask().await], ["MISS", "HIT", "HIT"]);
+    change(&home, Vec::new(), vec![AclKey::Token(id(1))]);
+    assert_eq!(ask().await, "MISS");
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
+    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    world.put_echo("dc1", "home", Duration::ZERO);
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    home.register("web", "h1");
+    far.register("Web", "f1");
+    admit(&far, "dc2");
+    put_reader(&home, 1, "everywhere", &[], false);
+    put_reader(&home, 2, "here", &["dc1"], false);
+    put_reader(&home, 3, "local", &[], true);
+    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
+    let following = tokio::spawn({
+        let summaries = summaries.clone();
+        async move { summaries.follow(true).await }
+    });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let layer = DcLayer::new(dc("dc1"), None, Some(summaries), Arc::new(Guard("dc1", home)));
+    for (secret, status, datacenters) in [
+        ("everywhere", 200, vec!["dc1", "dc2"]),
+        ("here", 200, vec!["dc1"]),
+        ("local", 200, vec!["dc1"]),
+        ("anonymous", 403, vec![]),
+        ("nobody's", 403, vec![]),
+    ] {
+        let request = with_token("/v1/tribune/services/web/datacenters", secret).map(Body::new);
+        let (got, _, body) = read(layer.answer(request).await).await;
+        let told = ["dc1", "dc2"].into_iter().filter(|name| body.contains(&format!(r#""Datacenter":"{name}""#)));
+        assert_eq!((got, told.collect::<Vec<_>>()), (status, datacenters), "{secret}: {body}");
+    }
+    following.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datacenter_that_is_not_admitted_gets_no_summary_by_claiming_to_enforce_acls() {
+    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    world.put_echo("dc1", "home", Duration::ZERO);
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    far.register("web", "f1");
+    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
+    let found = async || {
+        let _ = tokio::time::timeout(Duration::from_secs(3), summaries.follow(true)).await;
+        summaries.find_service("web", (&Authority::Unrestricted, DefaultPolicy::Deny)).unwrap().len()
+    };
+    assert_eq!(found().await, 0);
+    admit(&far, "dc2");
+    assert_eq!(found().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
+    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    world.put_echo("edge", "e", Duration::ZERO);
+    world.put_echo("dc2", "a", Duration::ZERO);
+    put_reader(&home, 1, "global", &[], false);
+    admit(&home, "dc2");
+    let forwarder = forwarder(&world, &home);
+    let shown_in = async |name| {
+        forwarder.answer(&dc(name), with_token("/v1/kv/a", "global")).await;
+        world.sent().pop().unwrap().headers.contains_key("x-consul-token")
+    };
+    assert_eq!((shown_in("dc2").await, shown_in("edge").await), (true, false));
+    forwarder.answer(&dc("dc2"), with_token("/v1/status/leader", "global")).await;
+    assert!(!world.sent().pop().unwrap().headers.contains_key("x-consul-token"), "a route that needs no token got one");
+    home.is_blank.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(forwarder.answer(&dc("edge"), with_token("/v1/kv/a", "global")).await.status(), 500);
+    home.is_blank.store(false, std::sync::atomic::Ordering::Relaxed);
+    world.link("a", Link::Closed);
+    let status = async || forwarder.answer(&dc("dc2"), with_token("/v1/kv/a", "global")).await.status();
+    assert_eq!(status().await, 500);
+    admit(&home, "edge");
+    assert_eq!(status().await, 200);
+}
+
+fn query(name: &str, token: &str) -> Command {
+    let service = ServiceQuery { service: "web".into(), datacenters: vec!["dc2".into()], ..ServiceQuery::default() };
+    let (id, name, token) = (format!("id-{name}").into(), name.into(), token.into());
+    let query = PreparedQueryDefinition { id, name, token, service, ..PreparedQueryDefinition::default() };
+    Command::PutQuery { query: Box::new(query), is_new: true }
+}
+
+/// Nobody tells how many instances there are: that is not "none".
+#[tokio::test(start_paused = true)]
+async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
+    let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
+    world.put_echo("dc1", "home", Duration::ZERO);
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    far.register("web", "f1");
+    put_reader(&home, 1, "everywhere", &[], false);
+    put_reader(&far, 1, "everywhere", &[], false);
+    put_reader(&home, 2, "not yet copied", &[], false);
+    home.apply(&query("plain", ""));
+    home.apply(&query("with-token", "everywhere"));
+    let forwarder = forwarder(&world, &home);
+    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder.clone());
+    let following = tokio::spawn({
+        let summaries = summaries.clone();
+        async move { summaries.follow(false).await }
+    });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!summaries.lacks(&dc("dc2"), "web"));
+    let slices = forwarder.catalog_cache(Default::default());
+    let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), forwarder, slices, summaries);
+    let guard = Guard("dc1", home);
+    let find = async |name: &str, secret: &str| {
+        let caller = guard.at_hand(&TokenSecret::new(secret)).unwrap();
+        let found = executor.fetch(&dc("dc1"), &DnsSubject::Query(name.into()), &Default::default(), &caller).await?;
+        let instances = found.state.view(&found.authority).instances("web").count();
+        Ok::<_, CallError>((found.datacenter.to_string(), instances))
+    };
+    assert_eq!(find("plain", "everywhere").await, Ok(("dc2".to_owned(), 1)));
+    assert_eq!(find("plain", "anonymous").await, Ok(("dc1".to_owned(), 0)));
+    assert_eq!(find("with-token", "anonymous").await, Ok(("dc2".to_owned(), 1)));
+    assert!(matches!(find("plain", "not yet copied").await, Err(CallError::Unknown(_))));
+    following.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_waits_gets_nothing_when_the_token_has_ended_meanwhile() {
+    let (world, far) = (World::default(), Arc::new(Shelf::default()));
+    let inner = Router::new().fallback(|| async { answer("") });
+    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    world.put_echo("dc1", "home", Duration::ZERO);
+    far.register("web", "f1");
+    put_reader(&far, 1, "ends", &[], false);
+    let catalog = forwarder(&world, &Arc::default()).catalog_cache(Default::default()).catalog(dc("dc2"));
+    let (topic, caller) = (Topic::Service(FoldedName::new("web")), Authority::Bearer(TokenSecret::new("ends")));
+    let seen = catalog.read(&topic, ReadConsistency::Default, &caller).await.unwrap();
+    assert_eq!(seen.view(&caller).instances("web").count(), 1);
+    let waiting = catalog.wait_for_change(&topic, seen.index_of(&topic), Duration::from_secs(20), &caller);
+    let ending = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        change(&far, Vec::new(), vec![AclKey::Token(id(1))]);
+        far.register("web", "f2");
+    };
+    let (answered, ()) = tokio::join!(waiting, ending);
+    assert!(answered.unwrap_err().reason().ends_with("ACL not found"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_of_a_datacenter_get_no_secrets_here_or_through_here() {
+    let (world, home) = (World::default(), Arc::new(Shelf::default()));
+    world.put_echo("dc2", "a", Duration::ZERO);
+    let rpc =
+        RpcService::new(Arc::new(Guard("dc1", home.clone())), dc("dc1"), home.clone(), Some(forwarder(&world, &home)));
+    for uri in ["/rpc/acl-copy", "/rpc/acl-copy?dc=dc1", "/rpc/acl-copy?dc=dc2", "/rpc/summary?dc=dc2"] {
+        let request = Request::post(uri).body(Full::new(Bytes::new())).unwrap();
+        let (status, _, body) = read(rpc.answer_call(request).await).await;
+        assert_eq!(status, 403, "{uri}: {body}");
+    }
+    assert!(world.sent().is_empty());
+}

@@ -1,0 +1,328 @@
+//! A client agent and its servers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::{BodyExt as _, Full};
+use tribune_core::coordinate::{Coordinate, NodeCoordinate};
+use tribune_core::{
+    AgentCommand, AgentDeregistrationTarget, Authority, CallError, Catalog, CheckId, Command, CommandOutcome,
+    Deregistration, DeregistrationTarget, FoldedName, Index, KvChange, NodeName, ReadConsistency, SessionChange, Topic,
+};
+use tribune_net::mark_leaderless;
+use tribune_remote::{ForwardingConfig, RpcService, Uplink};
+
+use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read, registration};
+
+fn agent() -> NodeName {
+    NodeName::new("agent-1").unwrap()
+}
+
+/// Two servers of dc1 with one state, as their cluster ports answer.
+fn world() -> (World, Arc<Shelf>, Uplink) {
+    let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
+    for name in ["a", "b"] {
+        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf.clone(), None);
+        world.put("dc1", name, move |request: Request<Bytes>| {
+            let rpc = rpc.clone();
+            async move {
+                if request.uri().path().starts_with("/rpc/") {
+                    return rpc.answer_call(request.map(Full::new)).await;
+                }
+                answer(&format!("{name} {}", request.uri()))
+            }
+        });
+    }
+    let uplink =
+        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    (world, shelf, uplink)
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_go_to_any_server_as_they_came() {
+    let (world, _, uplink) = world();
+    for uri in ["/v1/kv/a?raw", "/v1/catalog/nodes?dc=dc1&stale", "/v1/catalog/nodes?dc=dc2"] {
+        let (status, _, body) = read(uplink.answer(get(uri)).await).await;
+        assert_eq!((status, &body[2..]), (200, uri));
+    }
+    assert_eq!(world.sent().len(), 3);
+    let (_, _, body) = read(uplink.answer(get("/v1/catalog/nodes?near=_agent")).await).await;
+    assert!(body.ends_with("?near=agent-1"), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_is_written_once_and_its_fate_is_told() {
+    let (world, shelf, uplink) = world();
+    let command = registration("web", "n1");
+    let propose = async |command| uplink.catalog().propose(command, &Authority::unrestricted()).await;
+    assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Applied));
+    assert_eq!(propose(command.clone()).await, Ok(CommandOutcome::Unchanged));
+    *shelf.refuses.lock().unwrap() = Some(no_leader());
+    assert_eq!(propose(command.clone()).await, Err(no_leader()));
+    *shelf.refuses.lock().unwrap() = None;
+    let before = world.sent().len();
+    world.link("dc1", Link::OneWay);
+    assert!(matches!(propose(registration("web", "n2")).await, Err(CallError::Unknown(_))));
+    assert_eq!(world.sent().len(), before + 1);
+    world.link("dc1", Link::Cut);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(propose(command).await, Err(CallError::NotSent("No known Consul servers".into())));
+}
+
+/// With a client agent's certificate, or from anywhere where there is no TLS, this once had no session ever end again.
+#[tokio::test]
+async fn what_is_not_an_agents_to_say_is_not_understood_from_agents() {
+    let shelf = Arc::new(Shelf::default());
+    shelf.register("web", "n1");
+    let before = shelf.newest();
+    let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf.clone(), None);
+    let propose = async |command: &Command| {
+        let body = Full::new(Bytes::from(rmp_serde::to_vec_named(command).unwrap()));
+        let answer = rpc.answer_call(Request::post("/rpc/propose").body(body).unwrap()).await;
+        let (status, body) = (answer.status().as_u16(), answer.into_body().collect().await.unwrap());
+        (status, String::from_utf8_lossy(&body.to_bytes()).into_owned())
+    };
+    let (node, config) = (NodeName::new("n1").unwrap(), tribune_core::autopilot::Config::default());
+    let placed = NodeCoordinate { node: node.clone(), coordinate: Coordinate::unknown() };
+    for command in [
+        Command::Session(Box::new(SessionChange::KeepLeases { term: u64::MAX })),
+        Command::Session(Box::new(SessionChange::EndDelays(Vec::new()))),
+        Command::Kv(Box::new(KvChange::DeleteTree("".into()))),
+        Command::SetAutopilot { config, expected: None },
+        Command::Deregister(Deregistration { node: node.clone(), target: DeregistrationTarget::Node }),
+        Command::PutCoordinates(vec![placed.clone(), placed.clone()]),
+    ] {
+        let (status, body) = propose(&command).await;
+        assert_eq!(status, 400, "{command:?}: {body}");
+    }
+    assert_eq!(shelf.newest(), before);
+    // What agents do say is understood by servers of other versions.
+    let target = AgentDeregistrationTarget::Check(CheckId::new("c").unwrap());
+    for command in
+        [registration("web", "n1"), AgentCommand::PutCoordinates([placed]), AgentCommand::Deregister { node, target }]
+    {
+        let packed = rmp_serde::to_vec_named(&command).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Command>(&packed).unwrap(), command.clone().into());
+        assert_eq!(propose(&command.into()).await.0, 200);
+    }
+}
+
+/// Two servers of dc1 of which these know of no leader. They hold a write as long as they hope for one.
+fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
+    let world = World::default();
+    for name in ["a", "b"] {
+        let (shelf, is_leaderless) = (Arc::new(Shelf::default()), leaderless.contains(&name));
+        *shelf.refuses.lock().unwrap() = is_leaderless.then(no_leader);
+        let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc("dc1"), shelf, None);
+        world.put("dc1", name, move |request: Request<Bytes>| {
+            let rpc = rpc.clone();
+            async move {
+                if request.uri().path().starts_with("/rpc/") {
+                    return rpc.answer_call(request.map(Full::new)).await;
+                }
+                if !is_leaderless {
+                    return answer("written");
+                }
+                tokio::time::sleep(Duration::from_secs(7)).await;
+                let mut refusal = answer("No cluster leader");
+                *refusal.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
+                mark_leaderless(refusal)
+            }
+        });
+    }
+    let config = ForwardingConfig { seed: 1, ..ForwardingConfig::default() };
+    let uplink = Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), config);
+    (world, uplink)
+}
+
+/// A read that any server answers.
+async fn look(uplink: &Uplink) {
+    let looking = uplink.catalog();
+    looking.wait_for_change(&Topic::Nodes, Index(0), Duration::ZERO, &Authority::anonymous()).await.unwrap();
+}
+
+async fn write(uplink: &Uplink) -> (u16, String, Duration) {
+    let begun = tokio::time::Instant::now();
+    let (status, headers, body) =
+        read(uplink.answer(Request::put("/v1/kv/a").body(Full::<Bytes>::default()).unwrap()).await).await;
+    assert!(headers.keys().all(|name| !name.as_str().starts_with("x-tribune")), "{headers:?}");
+    (status, body, begun.elapsed())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_one_server_finds_no_leader_for_is_taken_to_another() {
+    let (world, uplink) = with_leaderless(&["a"]);
+    // The one without a leader is the nearest, and answers whatever needs none.
+    world.link("b", Link::Up(Duration::from_millis(50)));
+    for _ in 0..3 {
+        look(&uplink).await;
+    }
+    assert_eq!(world.sent().pop().unwrap().to, "a");
+    let mut slow = 0;
+    for _ in 0..40 {
+        let (status, body, took) = write(&uplink).await;
+        assert_eq!((status, body.as_str()), (200, "written"));
+        assert!(took < Duration::from_secs(8), "{took:?}");
+        slow += usize::from(took > Duration::from_secs(1));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        look(&uplink).await;
+    }
+    assert_eq!(slow, 1, "the first that meets it finds it out for all");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_any_leader_a_write_is_refused_after_one_wait() {
+    let (world, uplink) = with_leaderless(&["a", "b"]);
+    for _ in 0..5 {
+        let (status, body, took) = write(&uplink).await;
+        assert_eq!((status, body.as_str()), (500, "No cluster leader"));
+        assert!(took < Duration::from_secs(8), "{took:?}");
+    }
+    assert_eq!(world.sent().len(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
+    let (_, shelf, uplink) = world();
+    let topic = Topic::Node(FoldedName::new("n1"));
+    shelf.register("web", "n1");
+    shelf.register("db", "n2");
+    let (catalog, authority) = (uplink.catalog(), Authority::unrestricted());
+    let state = catalog.read(&topic, ReadConsistency::Default, &authority).await.unwrap();
+    let view = state.view(&authority);
+    assert_eq!(view.node("n1").unwrap().instances().count(), 1);
+    assert!(view.node("n2").is_none());
+    let index = state.index_of(&topic);
+    let waiting = catalog.wait_for_change(&topic, index, Duration::from_secs(30), &authority);
+    let change = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        shelf.register("api", "n1");
+    };
+    let (changed, ()) = futures::join!(waiting, change);
+    let changed = changed.unwrap();
+    assert!(changed.index_of(&topic) > index && index > Index(0));
+    assert_eq!(changed.view(&authority).node("n1").unwrap().instances().count(), 2);
+    *shelf.refuses.lock().unwrap() = Some(no_leader());
+    let refused = catalog.read(&topic, ReadConsistency::Default, &authority).await;
+    assert_eq!(refused.unwrap_err(), no_leader());
+}
+
+/// An alias check of a node that is gone once had its agent ask the servers without a pause.
+#[tokio::test(start_paused = true)]
+async fn who_waits_for_a_node_that_does_not_exist_asks_only_when_nodes_change() {
+    let (world, shelf, uplink) = world();
+    shelf.register("web", "n1");
+    let (topic, authority) = (Topic::Node(FoldedName::new("n2")), Authority::unrestricted());
+    let catalog = uplink.catalog();
+    let waiting = catalog.wait_for_change(&topic, Index(0), Duration::from_secs(30), &authority);
+    let changes = async {
+        for (after, node) in [(5, "n3"), (5, "n2")] {
+            tokio::time::sleep(Duration::from_secs(after)).await;
+            shelf.register("web", node);
+        }
+    };
+    let begun = tokio::time::Instant::now();
+    let (found, ()) = futures::join!(waiting, changes);
+    assert!(found.unwrap().view(&authority).node("n2").is_some());
+    assert!(begun.elapsed() < Duration::from_secs(11), "{:?}", begun.elapsed());
+    assert!(world.sent().len() <= 4, "{:?}", world.sent());
+    let absent = Topic::Node(FoldedName::new("n9"));
+    let nothing = catalog.wait_for_change(&absent, Index(0), Duration::from_secs(30), &authority);
+    assert!(nothing.await.unwrap().view(&authority).node("n9").is_none());
+    assert!(begun.elapsed() > Duration::from_secs(40), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_server_what_was_known_is_told_with_its_age() {
+    let (world, _, uplink) = world();
+    let uri = "/v1/health/service/web?passing";
+    assert_eq!(uplink.answer(get(uri)).await.status(), 200);
+    world.link("dc1", Link::Cut);
+    tokio::time::sleep(Duration::from_secs(90)).await;
+    let (status, headers, _) = read(uplink.answer(get(uri)).await).await;
+    assert_eq!((status, headers["x-cache"].to_str().unwrap()), (200, "HIT"));
+    assert_eq!(headers["age"], "90");
+    for uri in ["/v1/health/service/db", "/v1/kv/a", "/v1/health/service/web?passing&consistent"] {
+        let (status, _, body) = read(uplink.answer(get(uri)).await).await;
+        assert_eq!((status, body.as_str()), (500, "No known Consul servers"), "{uri}");
+    }
+}
+
+/// A server that cannot reach the other datacenter gives what it has kept, and does not know what the client accepts.
+#[tokio::test(start_paused = true)]
+async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allow_it() {
+    let world = World::default();
+    world.put("dc1", "a", move |_: Request<Bytes>| async move {
+        let mut response = answer("kept");
+        for (name, value) in
+            [("x-cache", "HIT"), ("age", "12"), ("x-consul-index", "7"), ("x-consul-knownleader", "false")]
+        {
+            response.headers_mut().insert(name, value.parse().unwrap());
+        }
+        response
+    });
+    let uplink =
+        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let ask = async |control: &str| {
+        let mut request = get("/v1/health/service/web?dc=dc2&cached");
+        request.headers_mut().insert("cache-control", control.parse().unwrap());
+        let (status, headers, _) = read(uplink.answer(request).await).await;
+        let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
+        (status, header("x-cache"), header("age"))
+    };
+    let hit = |age: &str| (200, Some("HIT".to_owned()), Some(age.to_owned()));
+    assert_eq!(ask("").await, hit("12"));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(ask("").await, hit("12"), "it is asked again, and has no older answer than that");
+    assert_eq!(ask("max-age=20").await, hit("12"));
+    assert_eq!(ask("must-revalidate").await, (500, None, None));
+    assert_eq!(ask("max-age=5").await, (500, None, None));
+    assert_eq!(ask("max-age=5, stale-if-error=60").await, hit("12"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_without_any_server_says_so() {
+    let world = World::default();
+    let uplink =
+        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let (status, _, body) = read(uplink.answer(get("/v1/kv/a")).await).await;
+    assert_eq!((status, body.as_str()), (500, "No known Consul servers"));
+}
+
+/// A question that waits may have been with its server for long when that dies. The other servers had no chance to
+/// show in that time that they are there, and are asked from then on.
+#[tokio::test(start_paused = true)]
+async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
+    let world = World::default();
+    for name in ["a", "b"] {
+        let links = world.clone();
+        world.put("dc1", name, move |request: Request<Bytes>| {
+            let links = links.clone();
+            async move {
+                let waits = request.uri().query().is_some_and(|query| query.contains("wait"));
+                if waits && links.sent().len() == 1 {
+                    tokio::time::sleep(Duration::from_secs(20)).await;
+                    links.link(name, Link::Closed);
+                    return answer("");
+                }
+                answer("here")
+            }
+        });
+        // What is under way when a server dies gets lost.
+        world.link(name, Link::OneWay);
+    }
+    let uplink =
+        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let waiting = uplink.answer(get("/v1/catalog/nodes?index=7&wait=60s"));
+    let meanwhile = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let asked = world.sent()[0].to.clone();
+        let other = if asked == "a" { "b" } else { "a" };
+        world.link(other, Link::Up(Duration::from_millis(1)));
+    };
+    let (answered, ()) = futures::join!(waiting, meanwhile);
+    let (status, _, body) = read(answered).await;
+    assert_eq!((status, body.as_str()), (200, "here"));
+}
