@@ -1,5 +1,5 @@
-//! As `single_node`, but with two instances, and found through DNS: what an application does that knows nothing
-//! of this registry. The DNS server is expected at 127.0.0.1:8600; `TRIBUNE_DNS_ADDR` names another.
+//! Registers two instances, as in `single_node`, and resolves them through DNS, as an application without registry
+//! support would. The DNS server defaults to 127.0.0.1:8600; set `TRIBUNE_DNS_ADDR` to use another.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tribune_client::agent::ServiceDefinition;
 use tribune_examples::connect;
 
-/// Largest answer that comes without EDNS, in bytes.
+/// Maximum size of a DNS response without EDNS, in bytes.
 const ANSWER_BYTES_MAX: usize = 512;
 
 #[tokio::main]
@@ -31,12 +31,12 @@ async fn main() -> anyhow::Result<()> {
         client.deregister_service(&format!("shop-{port}")).await?;
     }
     for (target, port) in resolved? {
-        println!("DNS says: {target} port {port}");
+        println!("SRV record: {target} port {port}");
     }
     Ok(())
 }
 
-/// Asks for the SRV records of `name`.
+/// Queries the SRV records of `name`.
 async fn resolve(name: &str, server: &str) -> anyhow::Result<Vec<(String, u16)>> {
     let mut query = Message::query();
     query.add_query(Query::query(Name::from_ascii(name)?, RecordType::SRV));
@@ -46,7 +46,7 @@ async fn resolve(name: &str, server: &str) -> anyhow::Result<Vec<(String, u16)>>
     let mut bytes = [0; ANSWER_BYTES_MAX];
     let length = timeout(Duration::from_secs(2), socket.recv(&mut bytes))
         .await
-        .with_context(|| format!("no DNS server answers at {server}"))??;
+        .with_context(|| format!("no response from the DNS server at {server}"))??;
     let answer = Message::from_vec(&bytes[..length])?;
     let mut found = Vec::new();
     for record in &answer.answers {

@@ -1,4 +1,4 @@
-//! One agent, one service: register it, renew its check, find it, remove it. Start here.
+//! Registers a service with one agent, renews its check, discovers it and deregisters it. Start here.
 //!
 //! ```text
 //! cargo run --release -- agent -dev                               # in one terminal
@@ -16,7 +16,7 @@ use tribune_examples::connect;
 async fn main() -> anyhow::Result<()> {
     let client = connect().await?;
 
-    // A check that the service renews itself; it turns critical when that stops for ten seconds.
+    // A TTL check: the service must renew it, or it turns critical after ten seconds.
     let mut alive = AgentCheckDefinition { id: "hello-alive".into(), ..AgentCheckDefinition::default() };
     alive.probe.ttl = Some(Duration::from_secs(10));
     let hello = ServiceDefinition {
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
     client.register_service(&hello).await?;
     println!("registered {} on port {}", hello.name, hello.port);
 
-    // Clients do not get it before its check passes. A watch tells when the catalog has the result.
+    // Clients only discover the instance once its check passes. The watch reports when the catalog has the result.
     let mut changes = client.watch(health::service("hello").passing());
     client.update_ttl_check("hello-alive", HealthStatus::Passing, "all is well").await?;
     while let Some(change) = changes.next().await {
@@ -44,6 +44,6 @@ async fn main() -> anyhow::Result<()> {
     }
 
     client.deregister_service("hello").await?;
-    println!("removed");
+    println!("deregistered");
     Ok(())
 }

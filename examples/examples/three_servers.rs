@@ -1,11 +1,12 @@
-//! As `watch_service`, but with three servers behind one client: while one of them is away, the next one answers.
+//! Like `watch_service`, but with one client for three servers: when a server is down, the client fails over to the
+//! next.
 //!
 //! ```text
-//! cargo run --release -- demo                                     # in one terminal: the key l kills the leader
+//! cargo run --release -- demo                                     # in one terminal; press l to kill the leader
 //! cargo run -p tribune-examples --example three_servers           # in another
 //! ```
 //!
-//! Other servers are named as arguments, in the order in which they are to be asked.
+//! To use other servers, pass their addresses as arguments in order of preference.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tribune_client::{AgentAddress, Client, Config, ResponseSource, health, statu
 
 /// The three servers of the demo's first datacenter.
 const DEMO: [&str; 3] = ["127.0.0.1:8500", "127.0.0.1:8510", "127.0.0.1:8520"];
-/// How often it asks, a second apart.
+/// Number of queries, sent one second apart.
 const QUERIES: u32 = 10;
 
 #[tokio::main]
@@ -24,11 +25,14 @@ async fn main() -> anyhow::Result<()> {
     let addresses = texts.iter().map(|text| text.parse()).collect::<Result<Vec<AgentAddress>, _>>()?;
     let client = Client::new(Config { addresses, ..Config::default() })?;
     let peers = client.query(&status::peers()).await.with_context(|| {
-        format!("none of {} answers; start `cargo run --release -- demo`, or name servers", texts.join(", "))
+        format!(
+            "no response from any of {}; start `cargo run --release -- demo`, or pass server addresses",
+            texts.join(", ")
+        )
     })?;
-    println!("servers of the datacenter: {}", peers.value.join(", "));
+    println!("servers in the datacenter: {}", peers.value.join(", "));
 
-    // Reads are repeated at the next server when one fails, so nothing is to be done about that here.
+    // The client retries a failed read on the next server, so no failover code is needed here.
     let (web, leader) = (health::service("web").passing(), status::leader());
     for _ in 0..QUERIES {
         let found = client.query(&web).await?;
@@ -36,10 +40,10 @@ async fn main() -> anyhow::Result<()> {
         let freshness = match found.source {
             ResponseSource::Agent => String::new(),
             ResponseSource::LastKnown { age } => {
-                format!(" (no server answers; as of {} s ago)", age.as_secs())
+                format!(" (no server reachable; cached {} s ago)", age.as_secs())
             }
         };
-        println!("{} instances of web at index {}, {leads} leads{freshness}", found.value.len(), found.index);
+        println!("{} instances of web at index {}, leader {leads}{freshness}", found.value.len(), found.index);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())

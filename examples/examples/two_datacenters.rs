@@ -1,6 +1,6 @@
-//! As `watch_service`, but across datacenters: a service is used where it is near, and elsewhere while no instance
-//! here is healthy. Ends by itself after the changes that it makes; with a name as argument it follows that service
-//! until it is stopped.
+//! Like `watch_service`, but across datacenters: prefers local instances and fails over to another datacenter while
+//! none of them is healthy. Exits after making a few changes of its own; given a service name as an argument, watches
+//! that service until interrupted.
 //!
 //! ```text
 //! cargo run --release -- demo                                     # in one terminal
@@ -14,7 +14,7 @@ use tribune_examples::connect;
 
 type Instances = Vec<health::HealthEntry>;
 
-/// A service of the demo that only its second datacenter has.
+/// A demo service that runs only in the second datacenter.
 const BILLING: &str = "billing";
 
 #[tokio::main]
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
     let mut here = client.watch(health::service(BILLING).passing());
     follow(&client, BILLING, &mut here).await?;
 
-    println!("an instance comes up here");
+    println!("registering a local instance");
     let nearby = ServiceDefinition {
         name: BILLING.into(),
         id: "billing-nearby".into(),
@@ -39,19 +39,19 @@ async fn main() -> anyhow::Result<()> {
     client.register_service(&nearby).await?;
     follow(&client, BILLING, &mut here).await?;
 
-    println!("and goes away again");
+    println!("deregistering the local instance");
     client.deregister_service("billing-nearby").await?;
     follow(&client, BILLING, &mut here).await
 }
 
-/// Waits for the next change here, and says where the service is to be used now.
+/// Waits for the next local change and prints the instances to use from now on.
 async fn follow(client: &Client, name: &str, here: &mut Watch<Instances>) -> anyhow::Result<()> {
     let Some(change) = here.next().await else { return Ok(()) };
     let own = match change {
         Ok(answer) => answer.value,
-        // The agents here are away: other datacenters cannot be asked through them either.
+        // The local agents are unreachable, so other datacenters cannot be queried through them either.
         Err(error) => {
-            println!("nothing new for now: {error}");
+            println!("watch failed: {error}");
             return Ok(());
         }
     };
@@ -66,19 +66,19 @@ async fn follow(client: &Client, name: &str, here: &mut Watch<Instances>) -> any
     Ok(())
 }
 
-/// The nearest other datacenter with healthy instances.
+/// Returns the nearest remote datacenter that has healthy instances.
 async fn find_elsewhere(client: &Client, name: &str) -> Result<Option<(String, Instances)>, Error> {
     let own = client.query(&agent::info()).await?.value.config.datacenter;
-    // Nearest first, as seen from the agent.
+    // The agent sorts datacenters nearest first.
     for datacenter in client.query(&catalog::datacenters()).await?.value {
         if datacenter == own {
             continue;
         }
         let query = health::service(name).passing().datacenter(&datacenter);
         match client.query(&query).await.and_then(tribune_client::ApiQueryResponse::require_fresh) {
-            Ok(found) if found.is_empty() => println!("{datacenter} has none either"),
+            Ok(found) if found.is_empty() => println!("{datacenter} has no healthy instance either"),
             Ok(found) => return Ok(Some((datacenter, found))),
-            Err(error) => println!("{datacenter} cannot be asked: {error}"),
+            Err(error) => println!("failed to query {datacenter}: {error}"),
         }
     }
     Ok(None)

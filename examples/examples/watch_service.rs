@@ -1,5 +1,5 @@
-//! As `single_node`, but seen from the other side: follows a service and tells of every change. Ends by itself
-//! after the changes that it makes; with a name as argument it follows that service until it is stopped.
+//! The consumer side of `single_node`: watches a service and prints every change. Exits after making a few changes of
+//! its own; given a service name as an argument, watches that service until interrupted.
 //!
 //! ```text
 //! cargo run -p tribune-examples --example watch_service -- web
@@ -39,9 +39,9 @@ async fn print_instances(name: &str, changes: &mut Watch<Instances>) {
     match changes.next().await {
         Some(Ok(answer)) => {
             let ports: Vec<u16> = answer.value.iter().map(|entry| entry.service.port).collect();
-            println!("index {}: {name} is offered on ports {ports:?}", answer.index);
+            println!("index {}: {name} is available on ports {ports:?}", answer.index);
         }
-        Some(Err(error)) => println!("nothing new for now, the last answer still stands: {error}"),
+        Some(Err(error)) => println!("watch failed, keeping the last result: {error}"),
         None => {}
     }
 }

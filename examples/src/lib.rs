@@ -1,10 +1,10 @@
-//! What the examples share: finding the agent, and saying what to do when there is none.
+//! Shared setup for the examples: connects to the agent, or explains how to start one.
 
 use anyhow::Context;
 use tribune_client::{Client, Config, agent};
 
-/// A client of the agent that `CONSUL_HTTP_ADDR` names, or of the one on this machine. It has made sure that the
-/// agent is there.
+/// Returns a client for the agent at `CONSUL_HTTP_ADDR`, or for the local agent if that is unset. Fails if the agent
+/// does not respond.
 pub async fn connect() -> anyhow::Result<Client> {
     let mut config = Config::default();
     if let Ok(address) = std::env::var("CONSUL_HTTP_ADDR") {
@@ -12,9 +12,9 @@ pub async fn connect() -> anyhow::Result<Client> {
     }
     let client = Client::new(config)?;
     let info = client.query(&agent::info()).await.context(
-        "no agent answers; start one in another terminal with `cargo run --release -- agent -dev`, \
-         or name another in CONSUL_HTTP_ADDR",
+        "no agent responded; start one in another terminal with `cargo run --release -- agent -dev`, or set \
+         CONSUL_HTTP_ADDR to another agent's address",
     )?;
-    println!("agent {} of datacenter {}", info.value.config.node_name, info.value.config.datacenter);
+    println!("agent {} in datacenter {}", info.value.config.node_name, info.value.config.datacenter);
     Ok(client)
 }

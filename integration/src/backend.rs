@@ -1,4 +1,4 @@
-//! Small real HTTP servers that can be killed and come back on the same port.
+//! Small real HTTP servers that can be killed and restarted on the same port.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-/// A client that says nothing for this long is dropped.
+/// Read timeout after which a silent client is dropped.
 const CLIENT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Answers every request with its own name; `/metrics` in a form that Prometheus reads.
+/// A server that responds to every request with its own name, and serves `/metrics` in Prometheus format.
 pub struct Backend {
     name: String,
     address: SocketAddr,
@@ -25,7 +25,7 @@ struct Running {
 }
 
 impl Backend {
-    /// Starts a server on a loopback address and a port of the system's choice.
+    /// Starts a server on a loopback address and an ephemeral port.
     pub fn start(name: &str, host: Ipv4Addr) -> Result<Self> {
         let listener = TcpListener::bind((host, 0))?;
         let address = listener.local_addr()?;
@@ -33,12 +33,12 @@ impl Backend {
         Ok(Self { name: name.to_owned(), address, running })
     }
 
-    /// The name that it answers with.
+    /// Returns the name that it responds with.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where it listens, or listened.
+    /// Returns its listen address, even after it was killed.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -47,7 +47,7 @@ impl Backend {
     pub fn kill(&mut self) {
         if let Some(running) = self.running.take() {
             running.stop.store(true, Ordering::Relaxed);
-            // A connection wakes the thread out of its wait; when that fails it has ended already.
+            // Connect to wake the thread from `accept`. If that fails, the thread has already exited.
             let _ = TcpStream::connect(self.address);
             let _ = running.thread.join();
         }
@@ -77,7 +77,7 @@ impl Running {
                     return;
                 }
                 if let Ok(stream) = stream {
-                    // A client that goes away is its own business.
+                    // Ignore clients that disconnect.
                     let _ = answer(stream, &name);
                 }
             }

@@ -1,5 +1,5 @@
-//! What every agent must be able to do for every datacenter, written once and asked of any agent: a server, a
-//! follower, a client agent, or an agent of another datacenter with `?dc=`.
+//! A battery of checks that every agent must pass for every datacenter. The same checks run against a server, a
+//! follower, a client agent, or an agent in another datacenter with `?dc=`.
 
 mod blocking;
 mod registry;
@@ -14,60 +14,60 @@ use serde_json::Value;
 use crate::http::{Request, Response};
 use crate::wait::eventually;
 
-/// How long something may take to show that takes milliseconds on an idle machine.
+/// Time allowed for a change to become visible. On an idle machine it takes milliseconds.
 const SHOW_LIMIT: Duration = Duration::from_secs(20);
 
-/// In the errors of checks that are tried again.
-const UNSERVED: &str = "it could not be answered";
+/// Marks the errors for which a check is retried.
+const UNSERVED: &str = "request could not be served";
 
-/// Who is asked about which datacenter.
+/// The agent under test and the datacenter that requests target.
 #[derive(Debug, Clone)]
 pub struct TestedAgent {
-    /// A word for messages and names: what is written through one agent is not met through another.
+    /// A label for messages and object names, so that writes through different agents do not collide.
     pub name: String,
-    /// The agent that is asked.
+    /// The agent's HTTP address.
     pub address: SocketAddr,
-    /// The datacenter that is meant, when it is not the asked agent's own.
+    /// The target datacenter, if it is not the agent's own.
     pub datacenter: Option<String>,
-    /// DNS of the asked agent.
+    /// The agent's DNS address.
     pub dns: SocketAddr,
-    /// An agent in the datacenter that is meant, on which services are registered.
+    /// An agent in the target datacenter, on which services are registered.
     pub local_agent: SocketAddr,
     /// Its node name.
     pub local_node: String,
-    /// How often a check is tried while requests fail with status 500. With several servers, a machine that stands
-    /// still for seconds makes a leader step down, and what was under way then fails, as it must; that does not happen
-    /// to each attempt.
+    /// Maximum attempts per check while requests fail with status 500. With several servers, a machine that stalls for
+    /// seconds makes the leader step down, which correctly fails in-flight requests. That will not happen on every
+    /// attempt.
     pub attempts: usize,
 }
 
-/// One thing that must work.
+/// One check of the battery.
 type Check = fn(&TestedAgent) -> Result<()>;
 
-/// All of them, by name.
+/// All checks, with their names.
 const CHECKS: [(&str, Check); 18] = [
-    ("a service on an agent is found and gone again", registry::service_comes_and_goes),
-    ("a check that fails takes its instance out", registry::health_follows_the_check),
-    ("an outside node is registered and deregistered", registry::outside_node),
-    ("a registration may name its datacenter itself", registry::datacenter_in_the_body),
+    ("an agent service is registered and deregistered", registry::service_comes_and_goes),
+    ("a failing check excludes its instance", registry::health_follows_the_check),
+    ("an external node is registered and deregistered", registry::outside_node),
+    ("a registration can specify its datacenter in the body", registry::datacenter_in_the_body),
     ("lists can be filtered", registry::filters),
-    ("DNS knows a service and where it is", registry::dns),
+    ("DNS resolves a service's address and port", registry::dns),
     ("lists of nodes, services and datacenters", registry::lists),
-    ("answers say how fresh they are", registry::headers),
-    ("cached answers say so", registry::cached),
-    ("an unknown datacenter is refused", registry::unknown_datacenter),
+    ("responses carry freshness headers", registry::headers),
+    ("cached responses carry cache headers", registry::cached),
+    ("an unknown datacenter is rejected", registry::unknown_datacenter),
     ("keys are written, read and deleted", store::keys),
     ("keys are compared and swapped", store::swap),
     ("a tree of keys is listed and deleted", store::tree),
-    ("sessions hold locks and let them go", store::sessions),
-    ("transactions are done as one or not at all", store::transactions),
+    ("sessions acquire and release locks", store::sessions),
+    ("transactions are atomic", store::transactions),
     ("a blocking query returns with the change", blocking::wakes),
-    ("a blocking query waits no longer than asked", blocking::times_out),
-    ("indexes rise with changes and never fall", blocking::indexes_rise),
+    ("a blocking query times out after its wait time", blocking::times_out),
+    ("indexes increase on changes and never decrease", blocking::indexes_rise),
 ];
 
 impl TestedAgent {
-    /// Does everything; the error lists all that did not work.
+    /// Runs all checks. The error lists every failure.
     pub fn battery(&self) -> Result<()> {
         let failures: Vec<_> = CHECKS
             .iter()
@@ -84,7 +84,7 @@ impl TestedAgent {
         Ok(())
     }
 
-    /// Does one thing, and again under other names when there was no answer. A wrong answer counts at once.
+    /// Runs one check, retrying with fresh names if a request could not be served. A wrong response fails immediately.
     fn attempt(&self, check: Check) -> Result<()> {
         let mut tested = self.clone();
         for next in 2..=self.attempts {
@@ -103,7 +103,7 @@ impl TestedAgent {
         format!("{name}-{}", self.name)
     }
 
-    /// A path with the datacenter, when one is to be named.
+    /// Adds the `dc` parameter to a path, if a datacenter is set.
     fn target(&self, path: &str) -> String {
         match &self.datacenter {
             None => path.to_owned(),
@@ -114,29 +114,29 @@ impl TestedAgent {
         }
     }
 
-    /// Any request to the tested agent that is not to be answered 500.
+    /// Sends a request to the agent under test and fails on status 500.
     fn send(&self, method: &str, path: &str, body: &str) -> Result<Response> {
         let answer = self.send_any(method, path, body)?;
         ensure!(answer.status != 500, "{method} {path}, {UNSERVED}: {}", answer.text());
         Ok(answer)
     }
 
-    /// Any request to the tested agent.
+    /// Sends a request to the agent under test and accepts any status.
     fn send_any(&self, method: &str, path: &str, body: &str) -> Result<Response> {
         Request::new(method, &self.target(path)).body(body).send(self.address)
     }
 
-    /// A GET of JSON that must be answered 200.
+    /// Sends a GET that must return 200, and parses the JSON body.
     fn json(&self, path: &str) -> Result<Value> {
         expect_ok("GET", path, self.send("GET", path, "")?)?.json()
     }
 
-    /// A PUT that must be answered 200.
+    /// Sends a PUT that must return 200.
     fn put(&self, path: &str, body: &Value) -> Result<Response> {
         expect_ok("PUT", path, self.send("PUT", path, &body.to_string())?)
     }
 
-    /// A PUT to the catalog. Consul takes the datacenter of these from the body alone.
+    /// Sends a PUT to the catalog. Consul reads the datacenter of these requests only from the body.
     fn catalog(&self, verb: &str, mut body: Value) -> Result<Response> {
         if let Some(datacenter) = &self.datacenter {
             body["Datacenter"] = datacenter.as_str().into();
@@ -144,12 +144,12 @@ impl TestedAgent {
         self.put(&format!("/v1/catalog/{verb}"), &body)
     }
 
-    /// A PUT to the local agent.
+    /// Sends a PUT to the local agent.
     fn put_locally(&self, path: &str, body: &str) -> Result<()> {
         expect_ok("PUT", path, Request::new("PUT", path).body(body).send(self.local_agent)?).map(drop)
     }
 
-    /// Waits until a list has so many elements.
+    /// Waits until the list at `path` has `count` elements.
     fn wait_for_count(&self, path: &str, count: usize) -> Result<()> {
         let mut last = Value::Null;
         let found = eventually(&format!("{count} elements of {path}"), SHOW_LIMIT, || {
@@ -163,13 +163,13 @@ impl TestedAgent {
 fn expect_ok(method: &str, path: &str, answer: Response) -> Result<Response> {
     ensure!(answer.status != 500, "{method} {path}, {UNSERVED}: {}", answer.text());
     if answer.status != 200 {
-        bail!("{method} {path} was answered {}: {}", answer.status, answer.text());
+        bail!("{method} {path} returned {}: {}", answer.status, answer.text());
     }
     Ok(answer)
 }
 
-/// The index that an answer carries.
+/// Returns the response's `X-Consul-Index`.
 fn index(answer: &Response) -> Result<u64> {
-    let index = answer.header("x-consul-index").context("an answer without X-Consul-Index")?;
+    let index = answer.header("x-consul-index").context("response has no X-Consul-Index")?;
     Ok(index.parse()?)
 }

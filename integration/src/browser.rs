@@ -1,4 +1,4 @@
-//! A real browser without a window, driven by the WebDriver protocol.
+//! A real headless browser, driven over the WebDriver protocol.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::wait::eventually;
 /// How long the browser may take to start on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// An open browser with one page. It ends with its driver.
+/// A browser with one open page. Exits together with its driver.
 pub struct Browser {
     driver: SocketAddr,
     session: String,
@@ -23,7 +23,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium; `None` where it is not installed. Its log goes to the folder.
+    /// Starts Chromium, or returns `None` if it is not installed. Writes its log to `folder`.
     pub fn start(folder: &Path) -> Option<Result<Self>> {
         let (program, _) = (Client::find("chromedriver")?, Client::find("chromium")?);
         Some(Self::start_driver(&program, folder))
@@ -33,7 +33,7 @@ impl Browser {
         let port = free_port()?;
         let process = Client::start(program, &[&format!("--port={port}")], &folder.join("chromedriver.log"))?;
         let driver = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        eventually("the driver of the browser answers", START_LIMIT, || {
+        eventually("chromedriver is ready", START_LIMIT, || {
             Ok(Request::new("GET", "/status").send(driver).is_ok_and(|answer| answer.status == 200))
         })?;
         let profile = format!("--user-data-dir={}", folder.join("browser").display());
@@ -47,7 +47,7 @@ impl Browser {
         Ok(browser)
     }
 
-    /// One command of the protocol; returns its value.
+    /// Sends one WebDriver command and returns its value.
     fn call(&self, command: &str, parameters: Value) -> Result<Value> {
         let target = format!("/session{}{command}", self.session);
         let answer = Request::new("POST", &target).body(parameters.to_string()).send(self.driver)?;
@@ -56,12 +56,12 @@ impl Browser {
         Ok(value)
     }
 
-    /// Opens a page and waits until it is there.
+    /// Opens a page and waits until it has loaded.
     pub fn open(&self, address: &str) -> Result<()> {
         self.call("/url", json!({"url": address})).map(drop)
     }
 
-    /// Shows pages as on a screen that is this wide, bright or dark.
+    /// Emulates a screen of the given width with a light or dark color scheme.
     pub fn look_at(&self, width: u32, is_dark: bool) -> Result<()> {
         let screen = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 600});
         self.develop("Emulation.setDeviceMetricsOverride", &screen)?;
@@ -70,17 +70,17 @@ impl Browser {
         self.develop("Emulation.setEmulatedMedia", &features).map(drop)
     }
 
-    /// A command of the browser's developer tools.
+    /// Sends a Chrome DevTools Protocol command.
     pub fn develop(&self, command: &str, parameters: &Value) -> Result<Value> {
         self.call("/goog/cdp/execute", json!({"cmd": command, "params": parameters}))
     }
 
-    /// What a script in the page returns.
+    /// Runs a script in the page and returns its result.
     pub fn run(&self, script: &str) -> Result<Value> {
         self.call("/execute/sync", json!({"script": script, "args": []}))
     }
 
-    /// Types on the keyboard, wherever the focus is.
+    /// Types `keys` into the focused element.
     pub fn press(&self, keys: &str) -> Result<()> {
         let actions: Vec<_> = keys
             .chars()
@@ -89,7 +89,7 @@ impl Browser {
         self.call("/actions", json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})).map(drop)
     }
 
-    /// What the page has complained about since the last question.
+    /// Returns the console messages that the page has logged since the last call.
     pub fn complaints(&self) -> Result<Vec<String>> {
         let log = self.call("/se/log", json!({"type": "browser"}))?;
         Ok(log.as_array().into_iter().flatten().map(|entry| entry["message"].to_string()).collect())
@@ -98,7 +98,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The driver ends the browser with its session; when that fails, both are gone already.
+        // Deleting the session closes the browser. If that fails, both browser and driver have already exited.
         let _ = Request::new("DELETE", &format!("/session{}", self.session)).send(self.driver);
     }
 }

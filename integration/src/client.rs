@@ -1,4 +1,4 @@
-//! Real programs that use a registry, where they are installed.
+//! Runs real third-party clients of the registry, if they are installed.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 
 use crate::program::{ask_to_end, end_program};
 
-/// Folders searched after those in `PATH`: servers are often not in a user's path.
+/// Directories searched after `PATH`, because daemons are often not in a user's path.
 const MORE_FOLDERS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
-/// Demands the programs: a test that cannot have them fails instead of being skipped.
+/// Environment variable that makes a test fail instead of being skipped when a client is missing.
 const DEMANDED: &str = "TRIBUNE_REQUIRE_CLIENTS";
 
 /// A client program that runs until it is dropped.
@@ -19,8 +19,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Looks for a program. Where it is missing the test is skipped with a line that says so, unless
-    /// `TRIBUNE_REQUIRE_CLIENTS=1` makes that a failure.
+    /// Looks up a binary. If it is missing, prints that the test is skipped, or panics if `TRIBUNE_REQUIRE_CLIENTS=1`.
     pub fn find(name: &str) -> Option<PathBuf> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let folders = std::env::split_paths(&path).chain(MORE_FOLDERS.map(PathBuf::from));
@@ -31,12 +30,12 @@ impl Client {
         found
     }
 
-    /// Skips the test for want of a program, or fails it when programs are demanded.
+    /// Skips the test because a client is missing, or fails it if clients are required.
     pub fn missing(reason: &str) {
         skip_unless_demanded(reason, DEMANDED);
     }
 
-    /// Starts the program; what it says goes to the file `log`.
+    /// Starts the program with its output redirected to the file `log`.
     pub fn start(program: &Path, arguments: &[&str], log: &Path) -> Result<Self> {
         let log = std::fs::File::create(log)?;
         let child = Command::new(program)
@@ -45,11 +44,11 @@ impl Client {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .with_context(|| format!("cannot start {}", program.display()))?;
+            .with_context(|| format!("failed to start {}", program.display()))?;
         Ok(Self { child })
     }
 
-    /// Asks the program to end and waits until it has, for one that has work to do then.
+    /// Stops the program gracefully and waits for it to exit, so that it can do its shutdown work.
     pub fn end(&mut self) -> Result<()> {
         ask_to_end(&mut self.child)
     }
@@ -61,15 +60,15 @@ impl Drop for Client {
     }
 }
 
-/// Skips what the running test cannot have here, unless this variable demands it.
+/// Reports the running test as skipped, or panics if the environment variable `variable` is set.
 pub(crate) fn skip_unless_demanded(reason: &str, variable: &str) {
-    assert!(std::env::var_os(variable).is_none(), "{reason} ({variable} demands it)");
+    assert!(std::env::var_os(variable).is_none(), "{reason} (required by {variable})");
     skip(reason);
 }
 
-/// Says that the running test does not test anything here, past the capture of test output.
+/// Reports the running test as skipped, bypassing the capture of test output.
 pub fn skip(reason: &str) {
     let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    // Nowhere to complain when even standard error is closed.
+    // If stderr is closed, there is nowhere to report the error.
     let _ = writeln!(std::io::stderr(), "skipped {test}: {reason}");
 }

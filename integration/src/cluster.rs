@@ -1,4 +1,4 @@
-//! A datacenter of several servers and client agents: real processes, each on an address of its own.
+//! A datacenter of servers and client agents, run as real processes on separate addresses.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,37 +15,37 @@ use crate::node::{NodeSettings, Ready, TestNode, merge_json};
 use crate::program::Program;
 use crate::wait::eventually;
 
-/// How long a datacenter may take until all its agents know its leader and one another, on a busy machine.
+/// Time allowed on a busy machine for all agents to discover the leader and each other.
 const FORM_LIMIT: Duration = Duration::from_secs(120);
-/// How long one question may take; answers come within milliseconds, unless the machine stands still for a while.
+/// Timeout for one request. Responses take milliseconds unless the machine stalls.
 const REQUEST_LIMIT: Duration = Duration::from_secs(20);
-/// How long a request may be repeated while a leader is found, on a busy machine.
+/// Time allowed on a busy machine for retrying a request during an election.
 const RETRY_LIMIT: Duration = Duration::from_secs(30);
-/// How long a server may take to say who leads before the next one is asked; a stopped one says nothing.
+/// Timeout for a leader query before trying the next server, because a paused server never responds.
 const LEADER_QUERY_LIMIT: Duration = Duration::from_secs(2);
-/// How often servers are killed until the one that is left does not lead.
+/// Maximum attempts at killing servers so that the survivor is not the leader.
 const KILLS_MAX: usize = 5;
-/// How long a write of [`TestCluster::write`] may take before another server is tried.
+/// Timeout for one attempt of [`TestCluster::write`] before another server is tried.
 const WRITE_LIMIT: Duration = Duration::from_secs(12);
 
-/// What a datacenter is made of.
+/// The settings of a test datacenter.
 #[derive(Debug, Clone)]
 pub struct ClusterSettings {
-    /// The program that all agents run.
+    /// The binary that all agents run.
     pub program: Program,
-    /// Its name.
+    /// The datacenter's name.
     pub datacenter: String,
-    /// What the names of its nodes begin with.
+    /// Prefix of the node names.
     pub label: String,
-    /// How many servers vote.
+    /// Number of voting servers.
     pub servers: usize,
-    /// How many client agents there are beside them.
+    /// Number of client agents.
     pub clients: usize,
-    /// Laid over the configuration of every agent.
+    /// Merged into the configuration of every agent.
     pub configuration: Value,
-    /// Where the agents run, servers first; loopback addresses for those that are not named.
+    /// The agents' hosts, servers first. Agents without an entry get a loopback address.
     pub hosts: Vec<Host>,
-    /// Where the agents keep their data, servers first; in folders of their own those that are not named.
+    /// The agents' data directories, servers first. Agents without an entry get a temporary directory.
     pub data_dirs: Vec<PathBuf>,
     /// Whether its servers open their WAN port.
     pub federated: bool,
@@ -83,9 +83,8 @@ impl Default for ClusterSettings {
     }
 }
 
-/// Configuration for datacenters whose leader is to stay although the machine does much else: the longest election
-/// timeout that can be set. A leader is replaced after more than two seconds of silence, otherwise after a third of
-/// one.
+/// Returns the configuration with the longest possible election timeout, which keeps the leader stable on a busy
+/// machine. A leader is then replaced after more than two seconds of silence instead of a third of a second.
 pub fn long_election_timeout() -> Value {
     json!({"performance": {"raft_multiplier": 10}})
 }
@@ -104,9 +103,8 @@ impl ClusterSettings {
 }
 
 impl TestCluster {
-    /// Starts `servers` and `clients` of the program under test in `dc1`, with a
-    /// [long election timeout](long_election_timeout()), and waits until they are one
-    /// datacenter.
+    /// Starts `servers` and `clients` of the binary under test in `dc1`, with a [long election
+    /// timeout](long_election_timeout()), and waits until the cluster has formed.
     pub fn start(servers: usize, clients: usize) -> Result<Self> {
         let configuration = long_election_timeout();
         Self::start_with(ClusterSettings { servers, clients, configuration, ..ClusterSettings::default() })
@@ -121,9 +119,9 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Starts all agents without waiting; `extra` is laid over the configuration of each.
+    /// Starts all agents without waiting. Each entry of `extra` is merged into the corresponding agent's configuration.
     pub fn launch(settings: ClusterSettings, locations: Vec<NodeLocation>, extra: &[Value]) -> Result<Self> {
-        ensure!(locations.len() == settings.servers + settings.clients, "a place for each agent is needed");
+        ensure!(locations.len() == settings.servers + settings.clients, "each agent needs a location");
         let mut nodes = Vec::new();
         for (number, location) in locations.iter().enumerate() {
             let mut configuration = settings.configuration_of(number, location, &locations);
@@ -141,17 +139,17 @@ impl TestCluster {
         Ok(Self { settings, nodes, locations })
     }
 
-    /// Its name.
+    /// Returns the datacenter's name.
     pub fn datacenter(&self) -> &str {
         &self.settings.datacenter
     }
 
-    /// One agent.
+    /// Returns one agent.
     pub fn node(&self, number: usize) -> &TestNode {
         &self.nodes[number]
     }
 
-    /// One agent, to change it.
+    /// Returns one agent mutably.
     pub fn node_mut(&mut self, number: usize) -> &mut TestNode {
         &mut self.nodes[number]
     }
@@ -176,7 +174,7 @@ impl TestCluster {
         &self.locations[number]
     }
 
-    /// The HTTP addresses of all servers, running or not.
+    /// Returns the HTTP addresses of all servers, running or not.
     pub fn server_addresses(&self) -> Vec<SocketAddr> {
         self.servers().map(|server| self.http(server)).collect()
     }
@@ -187,7 +185,7 @@ impl TestCluster {
         (host.address, ports.http).into()
     }
 
-    /// The server that leads: it says so itself, and no running server says otherwise.
+    /// Returns the leader: the server that reports itself as leader and that no running server contradicts.
     pub fn leader(&self) -> Result<usize> {
         let mut found = None;
         for server in self.servers().filter(|server| self.nodes[*server].running()) {
@@ -195,44 +193,44 @@ impl TestCluster {
             let named = self.servers().find(|candidate| self.is_named(*candidate, &answer));
             let Some(named) = named else { continue };
             if *found.get_or_insert(named) != named {
-                bail!("servers name different leaders");
+                bail!("servers disagree about the leader");
             }
         }
         let leader = found.context("no server knows a leader")?;
-        ensure!(self.nodes[leader].running(), "the leader that servers name is gone");
+        ensure!(self.nodes[leader].running(), "the reported leader is not running");
         let own = self.query_leader(leader)?;
-        ensure!(self.is_named(leader, &own), "the leader that others name does not lead");
+        ensure!(self.is_named(leader, &own), "the reported leader does not consider itself the leader");
         Ok(leader)
     }
 
-    /// Whom a server takes for the leader.
+    /// Queries a server for its view of the leader.
     fn query_leader(&self, server: usize) -> Result<Response> {
         Request::new("GET", "/v1/status/leader").send_within(self.http(server), LEADER_QUERY_LIMIT)
     }
 
-    /// The leader, once there is one, and the other servers that run.
+    /// Waits for a leader, and returns it and the other running servers.
     pub fn roles(&self) -> Result<(usize, Vec<usize>)> {
         let leader = self.wait_leader()?;
         let servers = self.servers().filter(|server| *server != leader && self.nodes[*server].running());
         Ok((leader, servers.collect()))
     }
 
-    /// The servers that run and do not lead, once there is a leader.
+    /// Waits for a leader and returns the running followers.
     pub fn followers(&self) -> Result<Vec<usize>> {
         Ok(self.roles()?.1)
     }
 
-    /// The term, as a server tells it.
+    /// Returns the Raft term that a server reports.
     pub fn term(&self, server: usize) -> Result<u64> {
         let about = self.get(server, "/v1/agent/self")?.json()?;
         let term = &about["Stats"]["raft"]["term"];
-        term.as_u64().or_else(|| term.as_str()?.parse().ok()).context("a server that tells no term")
+        term.as_u64().or_else(|| term.as_str()?.parse().ok()).context("server reported no term")
     }
 
-    /// Waits until a server leads.
+    /// Waits for a leader and returns it.
     pub fn wait_leader(&self) -> Result<usize> {
         let mut leader = Ok(0);
-        let found = eventually("a leader that all agree on", FORM_LIMIT, || {
+        let found = eventually("all servers agree on a leader", FORM_LIMIT, || {
             leader = self.leader();
             Ok(leader.is_ok())
         });
@@ -260,7 +258,7 @@ impl TestCluster {
             && self.passing_nodes().is_ok_and(|passing| passing == names)
     }
 
-    /// Waits until a server votes under its present id, and the one that it was before losing its data is gone.
+    /// Waits until a server is a voter under its current ID and the ID it had before losing its data has been removed.
     pub fn wait_voting(&self, server: usize, limit: Duration) -> Result<()> {
         let votes = || {
             let about = self.get(server, "/v1/agent/self")?.json()?;
@@ -271,16 +269,17 @@ impl TestCluster {
             anyhow::Ok(has_log && servers.len() == self.servers().len() && servers.iter().any(is_voter))
         };
         // The leader may change during a request.
-        let voting = eventually("it votes and the one it was is gone", limit, || Ok(votes().unwrap_or(false)));
+        let voting =
+            eventually("the server is a voter and its old ID is removed", limit, || Ok(votes().unwrap_or(false)));
         voting.map_err(|error| error.context(self.log_tails()))
     }
 
-    /// Names of the members that an agent holds for alive, sorted.
+    /// Returns the sorted names of the members that an agent considers alive.
     pub fn alive_members(&self, number: usize) -> Result<Vec<String>> {
-        /// `alive` in the answers of both programs.
+        /// The status code for `alive` in both Tribune and Consul.
         const ALIVE: u64 = 1;
         let members = self.get(number, "/v1/agent/members")?.json()?;
-        let members = members.as_array().context("members are a list")?;
+        let members = members.as_array().context("members response is not a list")?;
         let alive = members.iter().filter(|member| member["Status"] == ALIVE);
         let mut names: Vec<_> = alive.filter_map(|member| Some(member["Name"].as_str()?.to_owned())).collect();
         names.sort();
@@ -290,14 +289,14 @@ impl TestCluster {
     /// Names of the nodes whose `serfHealth` passes in the leader's catalog, sorted.
     pub fn passing_nodes(&self) -> Result<Vec<String>> {
         let checks = self.ask_leader("/v1/health/state/passing")?;
-        let checks = checks.as_array().context("checks are a list")?;
+        let checks = checks.as_array().context("checks response is not a list")?;
         let serf = checks.iter().filter(|check| check["CheckID"] == "serfHealth");
         let mut names: Vec<_> = serf.filter_map(|check| Some(check["Node"].as_str()?.to_owned())).collect();
         names.sort();
         Ok(names)
     }
 
-    /// Kills all servers but one and gives that one, which has no leader from then on.
+    /// Kills all servers but one and returns the survivor, which then has no leader.
     pub fn kill_all_but_one(&mut self) -> Result<usize> {
         for _ in 0..KILLS_MAX {
             let (leader, followers) = self.roles()?;
@@ -313,34 +312,34 @@ impl TestCluster {
             if !leads {
                 return Ok(*left);
             }
-            // It was elected before the others were gone, and does not know that it is alone.
+            // It was elected before the others were killed and has not yet noticed that it lost quorum.
             killed.iter().try_for_each(|server| self.restart(*server))?;
             self.wait_formed()?;
         }
-        bail!("the last server was elected each time")
+        bail!("the surviving server was the leader in every attempt")
     }
 
-    /// `kill -9`.
+    /// Kills an agent with SIGKILL.
     pub fn kill(&mut self, number: usize) -> Result<()> {
         self.nodes[number].kill()
     }
 
-    /// Starts an agent that was killed again, on the same data and ports, and waits until it answers.
+    /// Restarts a killed agent with the same data and ports, and waits until it responds.
     pub fn restart(&mut self, number: usize) -> Result<()> {
         self.nodes[number].restart()
     }
 
-    /// Stops a process in the middle of whatever it does; its connections stay open.
+    /// Pauses an agent with SIGSTOP. Its connections stay open.
     pub fn pause(&self, number: usize) -> Result<()> {
         self.nodes[number].signal(Signal::SIGSTOP)
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused agent.
     pub fn resume(&self, number: usize) -> Result<()> {
         self.nodes[number].signal(Signal::SIGCONT)
     }
 
-    /// A stopped agent comes back on another host, with its data.
+    /// Moves a stopped agent to another host, keeping its data.
     pub fn move_to(&mut self, number: usize, host: Host) -> Result<()> {
         ensure!(!self.nodes[number].running(), "only a stopped agent can move");
         let address = json!(host.address);
@@ -350,39 +349,39 @@ impl TestCluster {
         Ok(())
     }
 
-    /// A question to one agent.
+    /// Sends a GET to one agent.
     pub fn get(&self, number: usize, target: &str) -> Result<Response> {
         Request::new("GET", target).send_within(self.http(number), REQUEST_LIMIT)
     }
 
-    /// Sends a request to one agent until it is done: for what may be done twice. When a leader is replaced, what is
-    /// under way fails and says so with status 500; any other answer than 200 is an error at once.
+    /// Sends an idempotent request to one agent until it succeeds. Retries on status 500, which in-flight requests get
+    /// during a leader change; any other status but 200 fails immediately.
     pub fn send_until_ok(&self, number: usize, request: &Request) -> Result<Response> {
         let Request { method, target, .. } = request;
-        let mut last = Err(anyhow!("it was never sent"));
-        let answered = eventually(&format!("{method} {target} is done"), RETRY_LIMIT, || {
+        let mut last = Err(anyhow!("request was never sent"));
+        let answered = eventually(&format!("{method} {target} succeeds"), RETRY_LIMIT, || {
             last = request.send_within(self.http(number), REQUEST_LIMIT);
             Ok(last.as_ref().is_ok_and(|answer| answer.status != 500))
         });
         answered.map_err(|error| error.context(format!("{last:?}\n{}", self.log_tails())))?;
         let answer = last?;
-        ensure!(answer.status == 200, "{method} {target} was answered {}: {}", answer.status, answer.text());
+        ensure!(answer.status == 200, "{method} {target} returned {}: {}", answer.status, answer.text());
         Ok(answer)
     }
 
-    /// What the leader answers, once there is one that does.
+    /// Sends a GET to the leader, retrying until one responds with 200.
     fn ask_leader(&self, target: &str) -> Result<Value> {
         let mut good = None;
-        eventually(&format!("the leader answers {target}"), FORM_LIMIT, || {
+        eventually(&format!("the leader responds to {target}"), FORM_LIMIT, || {
             let answer = self.leader().and_then(|leader| self.get(leader, target));
             good = answer.ok().filter(|answer| answer.status == 200);
             Ok(good.is_some())
         })
         .map_err(|error| error.context(self.log_tails()))?;
-        good.context("no answer")?.json()
+        good.context("no response")?.json()
     }
 
-    /// Puts a key at whichever server takes it, and says how long that took; retried every 10 ms.
+    /// Writes a key through whichever server accepts it, retrying every 10 ms, and returns the elapsed time.
     pub fn write(&self, key: &str, value: &str) -> Result<Duration> {
         let started = Instant::now();
         let request = Request::new("PUT", &format!("/v1/kv/{key}")).body(value);
@@ -394,7 +393,7 @@ impl TestCluster {
         Ok(started.elapsed())
     }
 
-    /// Addresses of the servers that vote, as the leader sees them, sorted.
+    /// Returns the sorted addresses of the voters, as the leader sees them.
     pub fn voters(&self) -> Result<Vec<String>> {
         let configuration = self.ask_leader("/v1/operator/raft/configuration")?;
         let servers = configuration["Servers"].as_array().context("no list of servers")?;
@@ -404,13 +403,13 @@ impl TestCluster {
         Ok(addresses)
     }
 
-    /// The ends of all logs, for messages.
+    /// Returns the tails of all logs, for error messages.
     pub fn log_tails(&self) -> String {
         let tails = self.nodes.iter().enumerate();
         tails.map(|(number, node)| format!("{}: {}\n", self.name(number), node.log_tail())).collect()
     }
 
-    /// The address at which a server talks to servers.
+    /// Returns a server's address for server-to-server traffic.
     pub fn peer_address(&self, server: usize) -> String {
         let NodeLocation { host, ports } = &self.locations[server];
         format!("{}:{}", host.address, ports.server)
@@ -438,7 +437,7 @@ impl ClusterSettings {
             "datacenter": self.datacenter, "node_name": self.name(number), "server": server,
             "ports": location.ports.configuration(self.federated && server),
             "retry_join": join, "retry_interval": "1s",
-            // Many tests share the machine and all clients one address.
+            // Many tests share the machine, and all clients share one address.
             "limits": {"http_max_conns_per_client": 4096, "rpc_max_conns_per_client": 4096},
         });
         if server {

@@ -11,26 +11,26 @@ use tempfile::TempDir;
 use crate::client::skip_unless_demanded;
 use crate::namespace::DEMANDED;
 
-/// Room for a datacenter of a few thousand small things, and filled in no time.
+/// Large enough for a few thousand small objects, and quick to fill.
 const SIZE: &str = "size=12m";
-/// More, for a disk that was full.
+/// The size to grow to after the disk was full.
 const LARGER_SIZE: &str = "remount,size=64m";
-/// Written at once while it is filled: what the system gives out, so that nothing is left.
+/// Write size while filling: the kernel's allocation unit, so that no space is left.
 const PAGE_BYTES: usize = 4096;
 
-/// A disk of a few megabytes, gone with the value. End the programs on it first.
+/// A disk of a few megabytes that is unmounted on drop. Stop the processes that use it first.
 pub struct SmallDisk {
     folder: TempDir,
 }
 
 impl SmallDisk {
-    /// Makes one. Where that is not permitted the test goes without it, with a line that says so, unless
-    /// `TRIBUNE_REQUIRE_NETNS` makes that a failure.
+    /// Mounts a disk. If that is not permitted, reports the skip and returns `None`, or panics if
+    /// `TRIBUNE_REQUIRE_NETNS` is set.
     pub fn mount() -> Option<Self> {
         match Self::try_mount() {
             Ok(disk) => Some(disk),
             Err(error) => {
-                skip_unless_demanded(&format!("no small disk (root): {error:#}"), DEMANDED);
+                skip_unless_demanded(&format!("failed to mount a small disk (requires root): {error:#}"), DEMANDED);
                 None
             }
         }
@@ -42,7 +42,7 @@ impl SmallDisk {
         Ok(disk)
     }
 
-    /// A folder on it for the data of a node.
+    /// Returns a data directory for a node on this disk.
     pub fn data_dir(&self) -> PathBuf {
         self.folder.path().join("data")
     }
@@ -54,12 +54,12 @@ impl SmallDisk {
             match junk.write_all(&[b'x'; PAGE_BYTES]) {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
-                Err(error) => return Err(error).context("the disk cannot be filled"),
+                Err(error) => return Err(error).context("failed to fill the disk"),
             }
         }
     }
 
-    /// Makes room as an operator does who enlarges a volume.
+    /// Grows the disk, as an operator would resize a volume.
     pub fn enlarge(&self) -> Result<()> {
         self.run("mount", &["-o", LARGER_SIZE])
     }
@@ -73,7 +73,7 @@ impl SmallDisk {
         self.folder.path().join("junk")
     }
 
-    /// Runs a command on the folder.
+    /// Runs a command with the mount point as its last argument.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
         let said = Command::new(program).args(arguments).arg(self.folder.path()).output()?;
         if !said.status.success() {
@@ -85,7 +85,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Left mounted it would only waste memory, and there is nobody to tell.
+        // A leftover mount only wastes memory, and `drop` cannot report errors.
         let _ = self.run("umount", &["--lazy"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Questions to a DNS server, over UDP and TCP, and raw datagrams that are no questions at all.
+//! A DNS test client that sends queries over UDP and TCP, and arbitrary raw datagrams.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -10,12 +10,12 @@ use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
 use hickory_proto::rr::{Name, RecordType};
 
-/// A DNS server on loopback answers within milliseconds; this is for a machine that does much else.
+/// Timeout for a busy machine. A DNS server on loopback normally answers within milliseconds.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Larger than any datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
-/// Asks one DNS server.
+/// A client for one DNS server.
 #[derive(Debug, Clone, Copy)]
 pub struct DnsProbe {
     address: SocketAddr,
@@ -27,12 +27,12 @@ impl DnsProbe {
         Self { address }
     }
 
-    /// Asks over UDP with room for long answers.
+    /// Queries over UDP, with an EDNS payload size that allows large answers.
     pub fn query(&self, name: &str, record_type: RecordType) -> Result<Message> {
         self.query_with_edns(name, record_type, Edns::new())
     }
 
-    /// Asks over UDP as a resolver does on behalf of `client`, with the client subnet option.
+    /// Queries over UDP with the EDNS Client Subnet option, as a resolver does on behalf of `client`.
     pub fn query_for_client(&self, name: &str, record_type: RecordType, client: Ipv4Addr) -> Result<Message> {
         let mut edns = Edns::new();
         edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new(client.into(), 32, 0)));
@@ -44,17 +44,17 @@ impl DnsProbe {
         edns.set_max_payload(4096);
         question.set_edns(edns);
         let answer = self.datagram(&question.to_vec()?, ANSWER_LIMIT)?;
-        answer_to(&question, &answer.context("no answer to a good question")?)
+        answer_to(&question, &answer.context("no answer to a valid query")?)
     }
 
-    /// Asks over UDP as the oldest clients do: 512 bytes and nothing extra.
+    /// Queries over UDP without EDNS, which limits answers to 512 bytes.
     pub fn query_without_edns(&self, name: &str, record_type: RecordType) -> Result<Message> {
         let question = question(name, record_type)?;
         let answer = self.datagram(&question.to_vec()?, ANSWER_LIMIT)?;
-        answer_to(&question, &answer.context("no answer to a good question")?)
+        answer_to(&question, &answer.context("no answer to a valid query")?)
     }
 
-    /// Asks over TCP.
+    /// Queries over TCP.
     pub fn query_tcp(&self, name: &str, record_type: RecordType) -> Result<Message> {
         let question = question(name, record_type)?;
         let bytes = question.to_vec()?;
@@ -69,7 +69,7 @@ impl DnsProbe {
         answer_to(&question, &answer)
     }
 
-    /// Sends any bytes and returns what comes back within `limit`, if anything does.
+    /// Sends arbitrary bytes and returns the response, or `None` if none arrives within `limit`.
     pub fn datagram(&self, bytes: &[u8], limit: Duration) -> Result<Option<Vec<u8>>> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect(self.address)?;
@@ -80,7 +80,7 @@ impl DnsProbe {
             match socket.recv(&mut buffer) {
                 Ok(length) => return Ok(Some(buffer[..length].to_vec())),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
-                // The test itself was stopped for a while.
+                // The test process was suspended and resumed.
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.into()),
             }
@@ -95,9 +95,9 @@ fn question(name: &str, record_type: RecordType) -> Result<Message> {
 }
 
 fn answer_to(question: &Message, bytes: &[u8]) -> Result<Message> {
-    let answer = Message::from_vec(bytes).context("an answer that cannot be read")?;
+    let answer = Message::from_vec(bytes).context("failed to parse the answer")?;
     if answer.metadata.id != question.metadata.id {
-        bail!("an answer to another question");
+        bail!("answer ID does not match the query");
     }
     Ok(answer)
 }

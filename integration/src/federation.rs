@@ -1,4 +1,4 @@
-//! Several datacenters that know each other, with certificates of one authority and links that can be bad.
+//! Several federated datacenters with certificates from one CA, connected by links that can inject faults.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::pki::CertificateAuthority;
 use crate::program::Program;
 use crate::wait::eventually;
 
-/// How long datacenters may take until each reaches each other.
+/// Time allowed for all datacenters to reach each other.
 const JOIN_LIMIT: Duration = Duration::from_secs(120);
 
 /// One datacenter of a federation.
@@ -21,35 +21,35 @@ const JOIN_LIMIT: Duration = Duration::from_secs(120);
 pub struct Member {
     /// Its name.
     pub datacenter: String,
-    /// What the names of its nodes begin with.
+    /// Prefix of its node names.
     pub label: String,
-    /// Its servers; all of them are gateways.
+    /// Number of servers. All of them are gateways.
     pub servers: usize,
-    /// Its client agents.
+    /// Number of client agents.
     pub clients: usize,
     /// Where its agents run, as in [`ClusterSettings`].
     pub hosts: Vec<Host>,
 }
 
-/// What a federation is made of.
+/// The settings of a test federation.
 #[derive(Debug, Clone)]
 pub struct FederationSettings {
-    /// The program that all agents run.
+    /// The binary that all agents run.
     pub program: Program,
     /// The datacenters.
     pub members: Vec<Member>,
-    /// Laid over the configuration of every agent.
+    /// Merged into the configuration of every agent.
     pub configuration: Value,
-    /// Whether every server is reached from other datacenters through a link of the harness.
+    /// Whether other datacenters reach each server through a harness link.
     pub linked: bool,
 }
 
 /// Running datacenters; numbered in the order of their settings.
 pub struct Federation {
     clusters: Vec<TestCluster>,
-    /// The files of the certificates last as long as the agents that use them.
+    /// Keeps the certificate files alive as long as the agents that use them.
     authority: CertificateAuthority,
-    /// Links to the servers of each datacenter; none when they are reached directly.
+    /// Links to the servers of each datacenter. Empty if they are reached directly.
     links: Vec<Vec<Link>>,
     join_addresses: Vec<String>,
 }
@@ -63,7 +63,7 @@ impl Member {
 }
 
 impl FederationSettings {
-    /// These datacenters with the program under test, through links.
+    /// Returns settings for these datacenters with the binary under test, connected through links.
     pub fn linked(members: Vec<Member>) -> Self {
         let configuration = long_election_timeout();
         Self { program: Program::under_test(), members, configuration, linked: true }
@@ -71,12 +71,12 @@ impl FederationSettings {
 }
 
 impl Federation {
-    /// Starts the datacenters, through links, and waits until each reaches each other.
+    /// Starts the datacenters, connected through links, and waits until they all reach each other.
     pub fn start(members: Vec<Member>) -> Result<Self> {
         Self::start_with(FederationSettings::linked(members))
     }
 
-    /// The same with more choice.
+    /// Like `start`, with custom settings.
     pub fn start_with(settings: FederationSettings) -> Result<Self> {
         let mut federation = Self::launch(settings)?;
         for cluster in &mut federation.clusters {
@@ -108,7 +108,7 @@ impl Federation {
         Ok(Self { authority, clusters: running, links, join_addresses })
     }
 
-    /// Who issued all certificates.
+    /// Returns the CA that issued all certificates.
     pub fn authority(&self) -> &CertificateAuthority {
         &self.authority
     }
@@ -123,28 +123,29 @@ impl Federation {
         &self.clusters[number]
     }
 
-    /// One datacenter, to do something to it.
+    /// Returns one datacenter mutably.
     pub fn dc_mut(&mut self, number: usize) -> &mut TestCluster {
         &mut self.clusters[number]
     }
 
-    /// Where others join a datacenter: address and WAN port of its first server, or of the link to it.
+    /// Returns a datacenter's join address: the address and WAN port of its first server, or of the link to that
+    /// server.
     pub fn join_address(&self, number: usize) -> &str {
         &self.join_addresses[number]
     }
 
-    /// Changes every link to a datacenter.
+    /// Sets the condition of every link to a datacenter.
     pub fn set(&self, number: usize, condition: LinkCondition) -> Result<()> {
         ensure!(!self.links[number].is_empty(), "this federation was started without links");
         self.links[number].iter().try_for_each(|link| link.set(condition))
     }
 
-    /// Changes every link.
+    /// Sets the condition of every link.
     pub fn set_all(&self, condition: LinkCondition) -> Result<()> {
         (0..self.links.len()).try_for_each(|number| self.set(number, condition))
     }
 
-    /// Makes a round trip between any two datacenters take so much longer.
+    /// Adds `round_trip` to the round-trip time between any two datacenters.
     pub fn delay(&self, round_trip: Duration) -> Result<()> {
         self.links.iter().flatten().try_for_each(|link| link.delay(round_trip / 2))
     }
@@ -154,7 +155,7 @@ impl Federation {
         self.links.iter().flatten().try_for_each(Link::lose_connections)
     }
 
-    /// What has passed the links to a datacenter so far.
+    /// Returns the traffic that has crossed the links to a datacenter so far.
     pub fn traffic(&self, number: usize) -> LinkTraffic {
         let none = LinkTraffic { connections: 0, to_target: 0, from_target: 0 };
         self.links[number].iter().map(Link::traffic).fold(none, |sum, link| LinkTraffic {
@@ -164,7 +165,7 @@ impl Federation {
         })
     }
 
-    /// Waits until every running agent gets the nodes of every datacenter by its name.
+    /// Waits until every running agent can list the nodes of every datacenter with `?dc=`.
     pub fn wait_joined(&self) -> Result<()> {
         let joined = eventually("every datacenter reaches every other", JOIN_LIMIT, || Ok(self.is_joined()));
         joined.map_err(|error| {
@@ -202,8 +203,8 @@ impl FederationSettings {
     }
 }
 
-/// A link to each server, at an address of its own: gossip between datacenters, which may be datagrams, and
-/// requests, which Consul takes on its server port.
+/// Opens a link to each server, each on its own address. Forwards WAN gossip, which may use datagrams, and the server
+/// port, on which Consul accepts requests.
 fn open_links(servers: &[NodeLocation], linked: bool) -> Result<Vec<Link>> {
     let servers = servers.iter().take(if linked { usize::MAX } else { 0 });
     servers
@@ -217,7 +218,7 @@ fn open_links(servers: &[NodeLocation], linked: bool) -> Result<Vec<Link>> {
         .collect()
 }
 
-/// Where other datacenters first look for a datacenter.
+/// Returns the address through which other datacenters join this one.
 fn join_address(locations: &[NodeLocation], links: &[Link]) -> String {
     let address = links.first().map_or(locations[0].host.address, Link::address);
     format!("{address}:{}", locations[0].ports.serf_wan)

@@ -1,4 +1,4 @@
-//! Where a node lives: an address of its own, and ports on it that nobody else has.
+//! Allocation of a unique address and free ports for each node.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -6,24 +6,24 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
-/// Ports that the system does not hand out by itself, so that no client's connection takes one in the meantime.
+/// Ports below the ephemeral range, so that no outgoing connection takes one between allocation and use.
 const PORTS: std::ops::Range<u32> = 10_240..32_768;
-/// Loopback addresses given to hosts: 127.64.0.0 and above, away from those that people and other tests use.
+/// Loopback addresses for hosts start at 127.64.0.0, away from those that developers and other tests use.
 const LOOPBACK_FROM: u32 = 0x7f40_0000;
 const LOOPBACK_COUNT: u32 = 1 << 22;
-/// Addresses between the first hosts of two test processes with neighbouring process ids.
+/// Distance between the first host addresses of two test processes with adjacent process IDs.
 const PER_PROCESS: u32 = 256;
 
 /// An address and the command that runs a program there.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// The address on which everything of the node listens.
+    /// The address that all of the node's listeners bind to.
     pub address: Ipv4Addr,
-    /// Executes the command appended to it on this host; empty for this machine itself.
+    /// A command prefix that runs a program on this host. Empty for the local machine.
     pub wrapper: Vec<String>,
 }
 
-/// The ports of one agent, the same over all its restarts.
+/// The ports of one agent, which stay the same across restarts.
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
     /// HTTP API.
@@ -34,12 +34,12 @@ pub struct Ports {
     pub server: u16,
     /// LAN gossip.
     pub serf_lan: u16,
-    /// Between datacenters; closed unless the node is federated.
+    /// Traffic between datacenters. Closed unless the node is federated.
     pub serf_wan: u16,
 }
 
 impl Host {
-    /// 127.0.0.1, shared with everyone.
+    /// Returns 127.0.0.1, which is shared with all other processes.
     pub fn local() -> Self {
         Self { address: Ipv4Addr::LOCALHOST, wrapper: Vec::new() }
     }
@@ -49,7 +49,7 @@ impl Host {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let address = loop {
             let at = std::process::id().wrapping_mul(PER_PROCESS).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-            // The last byte is never 0 or 255, which look like a network's and a broadcast's address.
+            // Avoid 0 and 255 in the last byte, which look like network and broadcast addresses.
             if (1..=254).contains(&(at & 0xff)) {
                 break LOOPBACK_FROM + at % LOOPBACK_COUNT;
             }
@@ -59,7 +59,7 @@ impl Host {
 }
 
 impl Ports {
-    /// Ports that are free on `host`; in a namespace of its own all are.
+    /// Chooses free ports on `host`. A host in its own network namespace gets the default ports.
     pub fn choose(host: &Host) -> Result<Self> {
         if !host.wrapper.is_empty() {
             return Ok(Self { http: 8500, dns: 8600, server: 8300, serf_lan: 8301, serf_wan: 8302 });
@@ -68,7 +68,7 @@ impl Ports {
         Ok(Self { http: port()?, dns: port()?, server: port()?, serf_lan: port()?, serf_wan: port()? })
     }
 
-    /// As the key `ports` of a configuration; without federation the WAN port stays closed.
+    /// Returns the value of the `ports` configuration key. The WAN port stays closed unless `federated`.
     pub fn configuration(&self, federated: bool) -> Value {
         let wan = if federated { i32::from(self.serf_wan) } else { -1 };
         json!({
@@ -78,13 +78,13 @@ impl Ports {
     }
 }
 
-/// A port of 127.0.0.1 that was free a moment ago, for programs that cannot take port 0 and say which they got.
+/// Returns a currently free port on 127.0.0.1, for programs that cannot bind port 0 and report the result.
 pub fn free_port() -> Result<u16> {
     free_port_on(Ipv4Addr::LOCALHOST)
 }
 
-/// A port that was free a moment ago. No two calls in a process give the same one, and processes begin at
-/// different places.
+/// Returns a currently free port. No two calls in a process return the same one, and each process starts at a different
+/// offset.
 pub(crate) fn free_port_on(address: Ipv4Addr) -> Result<u16> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let count = PORTS.end - PORTS.start;

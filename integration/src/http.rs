@@ -1,7 +1,7 @@
-//! One HTTP/1.1 exchange over a socket, byte for byte as written.
+//! A raw HTTP/1.1 client that sends one request exactly as written.
 //!
-//! A client library would tidy up what the tests send on purpose: paths with `//` and `..`, odd methods,
-//! bodies that are not UTF-8, half a request.
+//! A client library would normalize what the tests send on purpose: paths with `//` and `..`, unusual methods, bodies
+//! that are not UTF-8, and partial requests.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,25 +9,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-/// Longer than any wait a test asks for: an exchange that takes more is stuck.
+/// Default timeout, longer than any wait time that a test requests.
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(60);
-/// Read at once.
+/// Read buffer size.
 const READ_BYTES: usize = 16 << 10;
 
-/// A request as it goes onto the wire; `Connection`, `Content-Length` and, unless it is given, `Host` are added.
+/// A raw request. `Connection`, `Content-Length` and, unless already set, `Host` are added when it is sent.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// Any token, also wrong ones.
+    /// The method, which may be invalid.
     pub method: String,
-    /// Path and query, sent as they are.
+    /// Path and query, sent verbatim.
     pub target: String,
-    /// More headers.
+    /// Additional headers.
     pub headers: Vec<(String, String)>,
-    /// Any bytes.
+    /// The body, as arbitrary bytes.
     pub body: Vec<u8>,
 }
 
-/// What came back; the body is whole and de-chunked.
+/// A response with its complete, de-chunked body.
 #[derive(Debug, Clone)]
 pub struct Response {
     /// The status code.
@@ -44,50 +44,51 @@ impl Request {
         Self { method: method.to_owned(), target: target.to_owned(), ..Self::default() }
     }
 
-    /// The same with a body.
+    /// Sets the body.
     #[must_use]
     pub fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
         self.body = body.into();
         self
     }
 
-    /// The same with one more header.
+    /// Adds a header.
     #[must_use]
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Sends it on a connection of its own and reads the whole answer.
+    /// Sends the request on a new connection and reads the whole response.
     pub fn send(&self, address: SocketAddr) -> Result<Response> {
         self.send_within(address, EXCHANGE_LIMIT)
     }
 
-    /// The same, given up after `limit`; then nobody knows whether the server did it.
+    /// Like `send`, but times out after `limit`. After a timeout the outcome is unknown.
     pub fn send_within(&self, address: SocketAddr, limit: Duration) -> Result<Response> {
         let deadline = Instant::now() + limit;
         let mut stream =
-            TcpStream::connect_timeout(&address, limit).with_context(|| format!("cannot connect to {address}"))?;
+            TcpStream::connect_timeout(&address, limit).with_context(|| format!("failed to connect to {address}"))?;
         stream.set_write_timeout(Some(limit))?;
-        // A server may answer and close before it has read a body that it does not want.
+        // A server may respond and close the connection without reading a body that it rejects.
         let written = stream.write_all(&self.bytes());
         let mut received = Vec::new();
         let read = read_to_end(&mut stream, &mut received, deadline);
         if received.is_empty() {
-            written.context("the server closed before it read the request")?;
-            read.context("the server did not answer")?;
-            bail!("the server closed without an answer");
+            written.context("the server closed the connection before reading the request")?;
+            read.context("the server did not respond")?;
+            bail!("the server closed the connection without a response");
         }
         let answer = Response::parse(&received)?;
         let promised = answer.header("content-length").and_then(|length| length.parse::<usize>().ok());
-        // The answer to a HEAD tells the length of a body that does not come.
+        // A response to HEAD has a `Content-Length` but no body.
         if self.method != "HEAD" && promised.is_some_and(|promised| answer.body.len() < promised) {
-            bail!("an answer cut after {} bytes of its body", answer.body.len());
+            bail!("response body truncated after {} bytes", answer.body.len());
         }
         Ok(answer)
     }
 
-    /// Sends a write: whether the server said within `limit` that it is done. If not, it may be done all the same.
+    /// Sends a write and returns whether the server acknowledged it within `limit`. An unacknowledged write may still
+    /// have been applied.
     pub fn acknowledged(&self, to: SocketAddr, limit: Duration) -> bool {
         self.send_within(to, limit).is_ok_and(|answer| answer.status == 200 && answer.text() == "true")
     }
@@ -112,7 +113,7 @@ impl Request {
 }
 
 impl Response {
-    /// The first header of that name, in any case.
+    /// Returns the first header with this name, ignoring case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(given, _)| given.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
@@ -127,10 +128,12 @@ impl Response {
         serde_json::from_slice(&self.body).with_context(|| format!("not JSON: {} {}", self.status, self.text()))
     }
 
-    /// Reads the bytes of a whole answer.
+    /// Parses a complete response.
     pub fn parse(received: &[u8]) -> Result<Self> {
-        let end =
-            received.windows(4).position(|window| window == b"\r\n\r\n").context("an answer without end of head")?;
+        let end = received
+            .windows(4)
+            .position(|window| window == b"\r\n\r\n")
+            .context("response truncated in the headers")?;
         let head = String::from_utf8_lossy(&received[..end]).into_owned();
         let mut lines = head.split("\r\n");
         let first = lines.next().unwrap_or_default();
@@ -148,7 +151,8 @@ impl Response {
     }
 }
 
-/// Whether the answer says how long it is, and all of that is here: not every server closes when it is asked to.
+/// Returns whether the response has a `Content-Length` and its whole body has arrived. Not every server honors
+/// `Connection: close`.
 fn is_whole(received: &[u8]) -> bool {
     let Some(end) = received.windows(4).position(|window| window == b"\r\n\r\n") else { return false };
     let head = String::from_utf8_lossy(&received[..end]).to_lowercase();
@@ -156,13 +160,13 @@ fn is_whole(received: &[u8]) -> bool {
     length.is_some_and(|length| received.len() >= end + 4 + length)
 }
 
-/// Reads until the server closes or the answer is whole; an error is a connection that broke or took too long.
+/// Reads until the server closes the connection or the response is complete. Fails on a broken connection or timeout.
 fn read_to_end(stream: &mut TcpStream, received: &mut Vec<u8>, deadline: Instant) -> Result<()> {
     let mut part = vec![0; READ_BYTES];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            bail!("no whole answer in time");
+            bail!("timed out reading the response");
         }
         stream.set_read_timeout(Some(left))?;
         match stream.read(&mut part) {
@@ -173,7 +177,7 @@ fn read_to_end(stream: &mut TcpStream, received: &mut Vec<u8>, deadline: Instant
                     return Ok(());
                 }
             }
-            // The test itself was stopped for a while.
+            // The test process was suspended and resumed.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),
         }
@@ -183,13 +187,13 @@ fn read_to_end(stream: &mut TcpStream, received: &mut Vec<u8>, deadline: Instant
 fn dechunk(mut rest: &[u8]) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
-        let line = rest.windows(2).position(|window| window == b"\r\n").context("an answer cut inside a chunk")?;
+        let line = rest.windows(2).position(|window| window == b"\r\n").context("response truncated inside a chunk")?;
         let size = usize::from_str_radix(std::str::from_utf8(&rest[..line])?.trim(), 16)?;
         let (from, to) = (line + 2, line + 2 + size);
         if size == 0 {
             return Ok(body);
         }
-        body.extend_from_slice(rest.get(from..to).context("an answer cut inside a chunk")?);
-        rest = rest.get(to + 2..).context("an answer cut after a chunk")?;
+        body.extend_from_slice(rest.get(from..to).context("response truncated inside a chunk")?);
+        rest = rest.get(to + 2..).context("response truncated after a chunk")?;
     }
 }

@@ -1,8 +1,7 @@
-//! Harness for tests with real processes: the program itself, wire scenarios, probes and real clients.
+//! Harness for tests with real processes: the Tribune binary, wire scenarios, probes and real clients.
 //!
-//! Nothing here knows how the program works inside. A test node is a child process with a temporary folder,
-//! asked over its sockets, stopped by signals; the same tests can be pointed at a Consul to see whether what
-//! they expect is true.
+//! The harness treats the binary as a black box. A test node is a child process with a temporary directory, queried
+//! over its sockets and stopped by signals. The same tests can run against Consul to validate their expectations.
 
 pub mod attack;
 mod backend;

@@ -1,10 +1,10 @@
-//! Whether a history of calls is linearizable: whether it could have come from one object that did one thing at a
-//! time, each call somewhere between when it was sent and when it was answered.
+//! A linearizability checker. A history is linearizable if a single object could have produced it by executing one call
+//! at a time, each at some point between its request and its response.
 //!
-//! The algorithm is Wing and Gong's with Lowe's memory: try the calls that may be next, and never try the same set of
-//! done calls with the same state twice. A call without an answer may have been done at any later time, or never. Trying
-//! every subset of those would double the work with each, so an order is dropped when another one has come as far with
-//! fewer of them.
+//! The algorithm is Wing and Gong's with Lowe's memoization: try each call that may come next, and never revisit the
+//! same set of completed calls with the same state. A call without a response may have taken effect at any later time,
+//! or never. Trying every subset of such calls would be exponential, so an order is pruned when another one has reached
+//! the same point with fewer of them.
 
 mod catalog;
 mod kv;
@@ -18,21 +18,21 @@ pub use catalog::{CatalogCall, CatalogModel};
 pub use kv::{KvCall, KvModel};
 pub use lock::{LockCall, LockModel};
 
-/// Orders remembered before a history is given up as too complex: some hundred megabytes.
+/// Maximum number of memoized orders (a few hundred megabytes) before a history is abandoned as too complex.
 const ORDERS_MAX: usize = 2_000_000;
 
-/// What an object does, one call at a time.
+/// The sequential specification of an object.
 pub trait Model {
-    /// All that matters of the past.
+    /// The object's state.
     type State: Clone + Eq + Hash;
-    /// A call with its answer; the answer is absent when the outcome is unknown.
+    /// A call and its result. The result is absent if the outcome is unknown.
     type Call: PartialEq;
 
-    /// Before the first call.
+    /// Returns the state before the first call.
     fn initial() -> Self::State;
 
-    /// The state after the call, unless its answer cannot be given in this state. A call with unknown outcome is
-    /// taken to have been done; that it was not done is the checker's business.
+    /// Returns the state after the call, or `None` if its result is impossible in this state. A call with an unknown
+    /// outcome is assumed to have taken effect; the checker handles the case where it did not.
     fn apply(state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 }
 
@@ -43,22 +43,22 @@ pub struct Event<C> {
     pub call: C,
     /// When it was sent, on a clock that all clients share.
     pub sent: u64,
-    /// When it was answered; absent when the outcome is unknown.
+    /// When the response arrived, or `None` if the outcome is unknown.
     pub answered: Option<u64>,
 }
 
-/// What the checker found.
+/// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// One order explains everything.
+    /// Some order explains every result.
     Linearizable,
-    /// No order does; in the best one, this call had to be done and could not.
+    /// No order explains every result. Holds the call at which the longest valid order got stuck.
     Violated(usize),
-    /// Too many possible orders to tell.
+    /// There are too many possible orders to decide.
     Undecided,
 }
 
-/// Judges the history of one object.
+/// Checks the history of one object.
 pub fn check<M: Model>(history: &[Event<M::Call>]) -> Verdict {
     let mut search = Search::<M>::new(history);
     let mut furthest = 0;
@@ -78,32 +78,32 @@ pub fn check<M: Model>(history: &[Event<M::Call>]) -> Verdict {
 /// A best-first search for an order of the calls.
 struct Search<'a, M: Model> {
     history: &'a [Event<M::Call>],
-    /// The calls that were answered, in the order of their answers.
+    /// The calls that got a response, in response order.
     answered: Vec<usize>,
-    /// The others in the order of sending, each with the last one before it that is equal to it.
+    /// The other calls in the order sent, each with the most recent earlier call that equals it.
     unanswered: Vec<(usize, Option<usize>)>,
-    /// Orders that are still to be extended: first those with fewest unanswered calls, which make others needless, and of
-    /// these the one that has come furthest.
+    /// Orders still to be extended. Those with the fewest unanswered calls come first because they prune others; among
+    /// them, the one that has progressed furthest.
     open: BTreeMap<(usize, Reverse<usize>, usize), PartialOrder<M::State>>,
-    /// With which unanswered calls each place was reached.
+    /// For each search position, the sets of unanswered calls with which it was reached.
     reached: HashMap<(DoneCalls, M::State), Vec<Vec<usize>>>,
     orders: usize,
 }
 
-/// The beginning of an order.
+/// A prefix of an order.
 struct PartialOrder<S> {
     done: DoneCalls,
     state: S,
-    /// The unanswered calls that are taken to have been done.
+    /// The unanswered calls that are assumed to have taken effect.
     assumed: Vec<usize>,
 }
 
-/// Which of the answered calls are done, by their place in the order of answers.
+/// The set of answered calls that an order includes, by their position in response order.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct DoneCalls {
-    /// So many from the first on.
+    /// Length of the contiguous prefix.
     in_a_row: usize,
-    /// And these, sorted.
+    /// Positions beyond the prefix, sorted.
     ahead: Vec<usize>,
 }
 
@@ -126,7 +126,7 @@ impl<'a, M: Model> Search<'a, M> {
     fn extend(&mut self, order: &PartialOrder<M::State>) {
         let (history, PartialOrder { done, state, assumed }) = (self.history, order);
         let next_answer = history[self.answered[done.in_a_row]].answered;
-        // Calls that touch count as concurrent.
+        // Calls whose intervals touch count as concurrent.
         let apply =
             |call: usize| (Some(history[call].sent) <= next_answer).then(|| M::apply(state, &history[call].call))?;
         for place in (done.in_a_row..self.answered.len()).filter(|place| !done.ahead.contains(place)) {
@@ -135,7 +135,7 @@ impl<'a, M: Model> Search<'a, M> {
             }
         }
         for place in 0..self.unanswered.len() {
-            // Of equal calls it does not matter which was done, so it is the earliest.
+            // Equal calls are interchangeable, so always take the earliest.
             let (call, twin) = self.unanswered[place];
             if !assumed.contains(&call)
                 && twin.is_none_or(|twin| assumed.contains(&twin))
@@ -146,8 +146,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Keeps an order unless another one came to the same place with a subset of its unanswered calls:
-    /// whatever can follow this one can follow that one.
+    /// Queues an order unless another one reached the same position with a subset of its unanswered calls, in which
+    /// case every continuation of this order also continues that one.
     fn add(&mut self, order: PartialOrder<M::State>) {
         let others = self.reached.entry((order.done.clone(), order.state.clone())).or_default();
         if others.iter().any(|other| other.iter().all(|call| order.assumed.contains(call))) {

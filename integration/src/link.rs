@@ -1,8 +1,8 @@
-//! A link that can be bad: forwards TCP connections and datagrams to one host, late, in one direction or not at all.
+//! A fault-injecting proxy that forwards TCP connections and datagrams to one host: with a delay, in one direction
+//! only, or not at all.
 //!
-//! Whoever is to be reached through the link advertises the link's address and listens on the same ports at its
-//! own. What is held back while the link is silent arrives after it has healed, as with retransmission; datagrams
-//! are lost.
+//! A node behind the link advertises the link's address and listens on the same ports at its own address. Stream data
+//! held back while the link is silent arrives after it heals, as with retransmission; datagrams are lost.
 
 mod datagram;
 mod stream;
@@ -18,10 +18,10 @@ use tokio::sync::watch;
 
 use crate::wait::eventually;
 
-/// How long a change of condition may take to reach every forwarder.
+/// Time allowed for a change of condition to reach every forwarder.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 
-/// How a link is.
+/// The fault state of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkCondition {
     /// Everything passes.
@@ -30,13 +30,13 @@ pub enum LinkCondition {
     Refused,
     /// Connections are accepted, but nothing passes.
     Silent,
-    /// Only what goes to the host behind the link passes.
+    /// Only traffic to the host behind the link passes.
     OnlyToTarget,
-    /// Only what the host behind the link answers passes.
+    /// Only traffic from the host behind the link passes.
     OnlyFromTarget,
 }
 
-/// What is forwarded on one port.
+/// A port that the link forwards.
 #[derive(Debug, Clone, Copy)]
 pub struct ForwardedPort {
     /// The port, on both sides.
@@ -45,7 +45,7 @@ pub struct ForwardedPort {
     pub datagrams: bool,
 }
 
-/// What has passed so far.
+/// Totals of the traffic forwarded so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkTraffic {
     /// Connections that reached the host behind the link.
@@ -65,7 +65,7 @@ pub struct Link {
     runtime: Option<Runtime>,
 }
 
-/// Which way bytes go.
+/// The direction of traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {
     ToTarget,
@@ -76,21 +76,21 @@ enum Direction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LinkState {
     condition: LinkCondition,
-    /// One way.
+    /// One-way delay.
     delay: Duration,
-    /// Rises when open connections are to be lost.
+    /// Incremented to close all open connections.
     epoch: u64,
-    /// Rises with each change.
+    /// Incremented on every change.
     version: u64,
 }
 
-/// What forwarders report.
+/// Counters that the forwarders update.
 #[derive(Default)]
 struct LinkCounters {
     connections: AtomicU64,
     to_target: AtomicU64,
     from_target: AtomicU64,
-    /// The sum over all listeners of the versions they act on.
+    /// Sum of the state versions that the listeners have applied.
     applied: AtomicU64,
 }
 
@@ -104,7 +104,7 @@ impl Link {
         for forward in forwards {
             let (from, to) = ((address, forward.port).into(), (target, forward.port).into());
             let listener = runtime.block_on(tokio::net::TcpListener::bind(from))?;
-            // Owned by the runtime, which ends with the link.
+            // The runtime owns these tasks and shuts down with the link.
             runtime.spawn(stream::forward(listener, from, to, states.clone(), counters.clone()));
             if forward.datagrams {
                 let socket = runtime.block_on(tokio::net::UdpSocket::bind(from))?;
@@ -114,17 +114,17 @@ impl Link {
         Ok(Self { address, state, counters, forwarders: forwards.len(), runtime: Some(runtime) })
     }
 
-    /// Where the link is entered.
+    /// Returns the address that the link listens on.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// Changes the condition; when this returns, it holds.
+    /// Sets the condition and returns once it is in effect.
     pub fn set(&self, condition: LinkCondition) -> Result<()> {
         self.change(|state| state.condition = condition)
     }
 
-    /// Everything takes so much longer to arrive; a round trip takes twice that.
+    /// Sets the one-way delay. A round trip takes twice as long.
     pub fn delay(&self, one_way: Duration) -> Result<()> {
         self.change(|state| state.delay = one_way)
     }
@@ -134,7 +134,7 @@ impl Link {
         self.change(|state| state.epoch += 1)
     }
 
-    /// What has passed so far.
+    /// Returns the traffic forwarded so far.
     pub fn traffic(&self) -> LinkTraffic {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let LinkCounters { connections, to_target, from_target, .. } = &*self.counters;
@@ -147,7 +147,9 @@ impl Link {
             state.version += 1;
         });
         let wanted = self.state.borrow().version * self.forwarders as u64;
-        eventually("the link changes", CHANGE_LIMIT, || Ok(self.counters.applied.load(Ordering::Relaxed) >= wanted))
+        eventually("the link applies the change", CHANGE_LIMIT, || {
+            Ok(self.counters.applied.load(Ordering::Relaxed) >= wanted)
+        })
     }
 }
 

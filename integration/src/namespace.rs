@@ -1,5 +1,5 @@
-//! Machines of their own: network namespaces on a bridge, with packet filters that cut, thin out or heal the way
-//! from one to another. Needs root, iproute2 and nftables.
+//! Simulated machines: network namespaces on a bridge, with packet filters that inject partitions and packet loss
+//! between them. Requires root, iproute2 and nftables.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,33 +13,34 @@ use anyhow::{Context, Result, bail};
 use crate::client::skip_unless_demanded;
 use crate::host::Host;
 
-/// Demands what only root may make, namespaces and disks: a test that cannot have them fails instead of being skipped.
+/// Environment variable that makes a test fail instead of being skipped when it cannot create namespaces or disks,
+/// which require root.
 pub(crate) const DEMANDED: &str = "TRIBUNE_REQUIRE_NETNS";
 /// Networks are 10.192.0.0/24 to 10.255.255.0/24.
 const NETWORKS: u32 = 64 * 256;
-/// Networks tried before it is taken that something else is wrong than a number in use.
+/// Number of network numbers to try before concluding that the failure is not a collision.
 const ATTEMPTS: u32 = 16;
-/// Where this machine itself is in each network.
+/// The last address byte of the real host in each network.
 const OWN: u8 = 254;
-/// Every packet.
+/// The loss percentage that drops every packet.
 const ALL: u8 = 100;
 
-/// A network of machines; taken apart when dropped. End the programs on it first.
+/// A network of machines that is torn down on drop. Stop the processes on it first.
 pub struct Network {
     number: u32,
     hosts: Vec<Host>,
-    /// How many of a hundred packets are lost from one machine to another.
+    /// Packet loss in percent, by source and destination machine.
     losses: Mutex<BTreeMap<(usize, usize), u8>>,
 }
 
 impl Network {
-    /// Makes a network of `count` machines. Where that is not permitted the test is skipped with a line that says
-    /// so, unless `TRIBUNE_REQUIRE_NETNS` makes that a failure.
+    /// Creates a network of `count` machines. If that is not permitted, reports the test as skipped and returns `None`,
+    /// or panics if `TRIBUNE_REQUIRE_NETNS` is set.
     pub fn create(count: usize) -> Option<Self> {
         match Self::try_create(count) {
             Ok(network) => Some(network),
             Err(error) => {
-                let reason = format!("no network namespaces (root, iproute2, nftables): {error:#}");
+                let reason = format!("failed to create network namespaces (needs root, iproute2, nftables): {error:#}");
                 skip_unless_demanded(&reason, DEMANDED);
                 None
             }
@@ -61,7 +62,7 @@ impl Network {
         Err(refused.context("no network number was tried")?)
     }
 
-    /// Adds the machines; what was made is taken apart again when one cannot be.
+    /// Adds the machines. On failure, everything created so far is torn down.
     fn filled(mut self, count: usize) -> Result<Self> {
         let (bridge, own) = (bridge(self.number), address(self.number, OWN));
         run("ip", &["-batch", "-"], &format!("addr add {own}/24 dev {bridge}\nlink set {bridge} up\n"))?;
@@ -90,37 +91,37 @@ impl Network {
         &self.hosts
     }
 
-    /// Nothing from `from` reaches `to` any more; the other way stays as it is.
+    /// Drops all packets from `from` to `to`, leaving the reverse direction unchanged.
     pub fn cut_one_way(&self, from: usize, to: usize) -> Result<()> {
         self.lose(from, to, ALL)
     }
 
-    /// Nothing passes between two machines any more.
+    /// Drops all packets between two machines.
     pub fn cut(&self, one: usize, other: usize) -> Result<()> {
         self.cut_one_way(one, other)?;
         self.cut_one_way(other, one)
     }
 
-    /// Cuts each machine of one side off from each of the other.
+    /// Partitions every machine in `one` from every machine in `other`.
     pub fn part(&self, one: &[usize], other: &[usize]) -> Result<()> {
         one.iter().try_for_each(|a| other.iter().try_for_each(|b| self.cut(*a, *b)))
     }
 
-    /// So many of a hundred packets from one machine to another are lost.
+    /// Drops `percent` of the packets from one machine to another.
     pub fn lose(&self, from: usize, to: usize, percent: u8) -> Result<()> {
         let mut losses = self.losses.lock().map_err(|_| anyhow::anyhow!("a test thread panicked"))?;
         losses.insert((from, to), percent);
         self.apply(to, &losses)
     }
 
-    /// Every packet passes again everywhere.
+    /// Removes all partitions and packet loss.
     pub fn heal(&self) -> Result<()> {
         let mut losses = self.losses.lock().map_err(|_| anyhow::anyhow!("a test thread panicked"))?;
         losses.clear();
         (0..self.hosts.len()).try_for_each(|host| self.apply(host, &losses))
     }
 
-    /// Sets the filter of one machine, all at once.
+    /// Atomically replaces the filter of one machine.
     fn apply(&self, to: usize, losses: &BTreeMap<(usize, usize), u8>) -> Result<()> {
         let mut filter = "flush chain inet cut input\n".to_owned();
         for ((from, _), percent) in losses.iter().filter(|((_, at), _)| *at == to) {
@@ -134,7 +135,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // What cannot be removed now is removed with the machine; there is nobody to tell.
+        // `drop` cannot report errors, and any leftovers disappear with the machine.
         for at in 0..self.hosts.len() {
             let _ = run("ip", &["netns", "del", &namespace(self.number, at)], "");
         }
@@ -154,7 +155,7 @@ fn address(number: u32, last: u8) -> Ipv4Addr {
     Ipv4Addr::from(0x0ac0_0000 + number * 256 + u32::from(last))
 }
 
-/// Runs a command with this as its input.
+/// Runs a command with `input` on its stdin.
 fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     let child = Command::new(program)
         .args(arguments)
@@ -162,7 +163,7 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn();
-    let mut child = child.with_context(|| format!("cannot run {program}"))?;
+    let mut child = child.with_context(|| format!("failed to run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes())?;
     }

@@ -1,4 +1,4 @@
-//! A running agent: the real program in a process of its own, with its own data folder and ports.
+//! A running agent: the real binary in a child process, with its own data directory and ports.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -18,42 +18,42 @@ use crate::http::{Request, Response};
 use crate::program::{Program, end_program};
 use crate::wait::eventually;
 
-/// How long a server may take to lead and to know its own node, on a busy machine.
+/// Time allowed on a busy machine for a server to become leader and register its own node.
 const READY_LIMIT: Duration = Duration::from_secs(60);
-/// How long a server may take to end after it was asked to.
+/// Time allowed for a server to exit after a shutdown request.
 const END_LIMIT: Duration = Duration::from_secs(30);
-/// How long one look at a starting node may take.
+/// Timeout for one readiness probe of a starting node.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// How to start a node.
+/// The settings of a test node.
 #[derive(Debug, Clone)]
 pub struct NodeSettings {
-    /// The program.
+    /// The binary to run.
     pub program: Program,
     /// Where it runs.
     pub host: Host,
-    /// What follows `agent` on the command line, before the data folder and the configuration file.
+    /// Arguments after `agent`, placed before the data directory and the configuration file.
     pub arguments: Vec<String>,
     /// When it counts as started.
     pub ready: Ready,
-    /// Laid over the configuration that every test node has.
+    /// Merged into the base configuration of every test node.
     pub configuration: Value,
-    /// A command that executes the one appended to it, such as a shell that sets a limit first.
+    /// A command prefix that runs the agent, such as a shell that first sets a limit.
     pub wrapper: Vec<String>,
-    /// Where the data is kept; in the node's own folder by default.
+    /// The data directory. Defaults to one in the node's temporary directory.
     pub data_dir: Option<PathBuf>,
 }
 
 /// When a node counts as started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ready {
-    /// It leads its datacenter and the catalog has its own node.
+    /// It is the leader and its own node is in the catalog.
     Leads,
-    /// It answers over HTTP; whether it belongs to a datacenter is looked at elsewhere.
+    /// It responds over HTTP. Cluster membership is checked elsewhere.
     Answers,
 }
 
-/// A node; unless told otherwise the only server of datacenter `dc1`, named `scenario`.
+/// A test node. By default, the only server of datacenter `dc1`, named `scenario`.
 pub struct TestNode {
     settings: NodeSettings,
     folder: TempDir,
@@ -78,11 +78,11 @@ impl Default for NodeSettings {
 }
 
 impl NodeSettings {
-    /// With access control that denies by default. Who shows no token has that of the agent, which may do everything:
-    /// [`TestNode::token`] makes those that a test is about.
+    /// Returns settings with default-deny ACLs. Requests without a token use the agent's default token, which is a
+    /// management token; create the tokens under test with [`TestNode::token`].
     pub fn with_access_control() -> Self {
         let secret = "11111111-bbbb-4000-8000-000000000001";
-        // `master` is the name that an old Consul knows as well.
+        // Old Consul versions also accept the name `master`.
         let tokens = json!({"master": secret, "default": secret, "replication": secret});
         let acl = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
         Self { configuration: json!({"acl": acl}), ..Self::default() }
@@ -90,12 +90,12 @@ impl NodeSettings {
 }
 
 impl TestNode {
-    /// Starts our program with the usual configuration and waits until it serves.
+    /// Starts a node with the default settings and waits until it is ready.
     pub fn start() -> Result<Self> {
         Self::start_with(NodeSettings::default())
     }
 
-    /// Starts a node and waits until it leads and knows itself.
+    /// Starts a node and waits until it is ready.
     pub fn start_with(settings: NodeSettings) -> Result<Self> {
         let mut node = Self::launch(settings)?;
         node.wait_ready()?;
@@ -110,7 +110,7 @@ impl TestNode {
         Ok(Self { settings, folder, child, running: true, http: nowhere, dns: nowhere })
     }
 
-    /// Whether it was started and not killed since; a node that was stopped by a signal still runs.
+    /// Returns whether the node was started and has not been killed since. A paused node counts as running.
     pub fn running(&self) -> bool {
         self.running
     }
@@ -125,63 +125,63 @@ impl TestNode {
         self.dns
     }
 
-    /// Process id of the running program.
+    /// Process ID of the running agent.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Where the node keeps what must last.
+    /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         data_dir(&self.settings, self.folder.path())
     }
 
-    /// A folder beside the data for whatever a test needs; it goes with the node.
+    /// Returns a scratch directory for the test, which is deleted with the node.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Everything the program said since it was last started.
+    /// Returns the agent's output since it was last started.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    /// A GET on a connection of its own.
+    /// Sends a GET on a new connection.
     pub fn get(&self, target: &str) -> Result<Response> {
         Request::new("GET", target).send(self.http)
     }
 
-    /// A GET that must be answered 200 with JSON.
+    /// Sends a GET that must return 200, and parses the JSON body.
     pub fn json(&self, target: &str) -> Result<Value> {
         let answer = self.get(target)?;
         if answer.status != 200 {
-            bail!("GET {target} was answered {}: {}", answer.status, answer.text());
+            bail!("GET {target} returned {}: {}", answer.status, answer.text());
         }
         answer.json()
     }
 
-    /// A PUT of JSON (of nothing for null) that must be answered 200.
+    /// Sends a PUT that must return 200, with a JSON body, or an empty one for null.
     pub fn put(&self, target: &str, body: &Value) -> Result<Response> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let answer = Request::new("PUT", target).body(body).send(self.http)?;
         if answer.status != 200 {
-            bail!("PUT {target} was answered {}: {}", answer.status, answer.text());
+            bail!("PUT {target} returned {}: {}", answer.status, answer.text());
         }
         Ok(answer)
     }
 
-    /// The secret of a new token that has one policy, with this name and these rules.
+    /// Creates a policy with this name and these rules and a token that has it. Returns the token's secret.
     pub fn token(&self, policy: &str, rules: &str) -> Result<String> {
         self.put("/v1/acl/policy", &json!({"Name": policy, "Rules": rules}))?;
         let token = self.put("/v1/acl/token", &json!({"Policies": [{"Name": policy}]}))?.json()?;
-        Ok(token["SecretID"].as_str().context("a token without a secret")?.to_owned())
+        Ok(token["SecretID"].as_str().context("token response has no secret")?.to_owned())
     }
 
-    /// Sends a signal to the program.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         Ok(nix::sys::signal::kill(Pid::from_raw(self.child.id().cast_signed()), signal)?)
     }
 
-    /// `kill -9`, and waits until the process is gone.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill(&mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -189,71 +189,71 @@ impl TestNode {
         Ok(())
     }
 
-    /// Whether the program has ended by itself since it was last started.
+    /// Returns whether the process has exited since it was last started.
     pub fn has_ended(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
 
-    /// Waits until the program has ended by itself.
+    /// Waits for the process to exit on its own.
     pub fn wait_end(&mut self) -> Result<ExitStatus> {
         let mut ended = None;
-        eventually("the program ends", END_LIMIT, || {
+        eventually("the process exits", END_LIMIT, || {
             ended = self.child.try_wait()?;
             Ok(ended.is_some())
         })
         .with_context(|| self.log_tail())?;
         self.running = false;
-        ended.context("the program has not ended")
+        ended.context("the process has not exited")
     }
 
-    /// Starts the program again on the same data, when it was killed or has ended.
+    /// Restarts a killed or exited node with the same data and waits until it is ready.
     pub fn restart(&mut self) -> Result<()> {
         self.relaunch()?;
         self.wait_ready()
     }
 
-    /// The same without waiting for it.
+    /// Like `restart`, without waiting.
     pub fn relaunch(&mut self) -> Result<()> {
         self.child = spawn(&self.settings, self.folder.path())?;
         self.running = true;
         Ok(())
     }
 
-    /// Lays something over the configuration; it counts from the next start on.
+    /// Merges `over` into the configuration. Takes effect at the next start.
     pub fn configure(&mut self, over: &Value) -> Result<()> {
         merge_json(&mut self.settings.configuration, over);
         write_configuration(&self.settings, self.folder.path())
     }
 
-    /// Moves to another host, which counts from the next start on.
+    /// Moves the node to another host. Takes effect at the next start.
     pub fn move_to(&mut self, host: Host) {
         self.http.set_ip(host.address.into());
         self.dns.set_ip(host.address.into());
         self.settings.host = host;
     }
 
-    /// Starts the program on data that it is expected to refuse: its exit status and all it said.
+    /// Starts the agent on data that it is expected to reject. Returns its exit status and output.
     pub fn start_refused(&mut self) -> Result<(ExitStatus, String)> {
         self.child = spawn(&self.settings, self.folder.path())?;
         let status = self.wait_end()?;
         Ok((status, self.log()))
     }
 
-    /// Runs another program from the next start on.
+    /// Switches to another binary. Takes effect at the next start.
     pub fn change_program(&mut self, program: Program) {
         self.settings.program = program;
     }
 
-    /// From the next start on the program runs without its wrapper.
+    /// Removes the wrapper command. Takes effect at the next start.
     pub fn remove_wrapper(&mut self) {
         self.settings.wrapper.clear();
     }
 
-    /// Waits until the node is ready in the sense of its settings; fails at once when the program ends instead.
+    /// Waits until the node is ready as its settings define it. Fails immediately if the process exits.
     pub fn wait_ready(&mut self) -> Result<()> {
         eventually("the node is ready", READY_LIMIT, || {
             if let Some(status) = self.child.try_wait()? {
-                bail!("the program ended ({status}):\n{}", self.log());
+                bail!("the process exited ({status}):\n{}", self.log());
             }
             let log = self.log();
             let (Some(http), Some(dns)) = (port_after(&log, "HTTP: "), port_after(&log, "DNS: ")) else {
@@ -271,7 +271,7 @@ impl TestNode {
 
     fn answers(&self) -> bool {
         let answer = Request::new("GET", "/v1/agent/self").send_within(self.http, REQUEST_LIMIT);
-        // With access control it answers that nobody may know more.
+        // With ACLs enabled, a 403 also shows that the agent is up.
         answer.is_ok_and(|answer| matches!(answer.status, 200 | 403))
     }
 
@@ -281,11 +281,11 @@ impl TestNode {
         leader.status == 200 && leader.body.len() > 2 && checks.text().contains("serfHealth")
     }
 
-    /// The last lines of the log, for messages.
+    /// Returns the last lines of the log, for error messages.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
-        format!("the end of its log:\n{}", lines[lines.len().saturating_sub(30)..].join("\n"))
+        format!("log tail:\n{}", lines[lines.len().saturating_sub(30)..].join("\n"))
     }
 }
 
@@ -312,7 +312,7 @@ fn spawn(settings: &NodeSettings, folder: &Path) -> Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn();
-    child.with_context(|| format!("cannot start {}", program.display()))
+    child.with_context(|| format!("failed to start {}", program.display()))
 }
 
 fn data_dir(settings: &NodeSettings, folder: &Path) -> PathBuf {
@@ -331,7 +331,7 @@ fn write_configuration(settings: &NodeSettings, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Ours is asked to take any port and says which; Consul cannot do that and gets ports that were free just now.
+/// Tribune picks its own ports and reports them. Consul cannot, so it gets ports that are currently free.
 fn ports(program: &Program) -> Result<Value> {
     if !program.is_consul() {
         let any = program.any_port()?;
@@ -345,7 +345,7 @@ fn ports(program: &Program) -> Result<Value> {
     )
 }
 
-/// Objects are merged, everything else is replaced.
+/// Merges objects recursively and replaces all other values.
 pub(crate) fn merge_json(under: &mut Value, over: &Value) {
     match (under, over) {
         (Value::Object(under), Value::Object(over)) => {
@@ -357,7 +357,7 @@ pub(crate) fn merge_json(under: &mut Value, over: &Value) {
     }
 }
 
-/// The port in the start banner, such as `HTTP: 8500` or `DNS: 8600`.
+/// Parses a port from the startup banner, such as `HTTP: 8500` or `DNS: 8600`.
 fn port_after(log: &str, label: &str) -> Option<u16> {
     let rest = log.split_once(label)?.1;
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();

@@ -1,4 +1,4 @@
-//! A throw-away certificate authority for one test, made by the tested program's own commands.
+//! A throwaway certificate authority for one test, created with the tested binary's own commands.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,24 +13,24 @@ use tempfile::TempDir;
 
 use crate::program::Program;
 
-/// The files that `tls ca create` leaves.
+/// The files that `tls ca create` writes.
 const CERTIFICATE: &str = "consul-agent-ca.pem";
 const KEY: &str = "consul-agent-ca-key.pem";
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// An authority and everything it issued, gone with the value.
+/// A CA and all certificates that it issued, deleted on drop.
 pub struct CertificateAuthority {
     program: Program,
     folder: TempDir,
     issued: AtomicU32,
 }
 
-/// A certificate with its key and the authority that others check it by.
+/// The paths of a certificate, its key and the CA certificate that verifies it.
 #[derive(Debug, Clone)]
 pub struct CertificateFiles {
-    /// The authority's certificate.
+    /// The CA certificate.
     pub authority: PathBuf,
     /// The certificate.
     pub certificate: PathBuf,
@@ -56,25 +56,25 @@ impl CertificateAuthority {
         self.issue("client", datacenter)
     }
 
-    /// A certificate that would do but for its time, which was over an hour ago.
+    /// Issues an otherwise valid certificate that expired an hour ago.
     pub fn expired(&self, role: &str, datacenter: &str) -> Result<CertificateFiles> {
         let now = SystemTime::now();
         self.issue_for(role, datacenter, [now - DAY, now - HOUR])
     }
 
-    /// A certificate that will do for so long yet.
+    /// Issues a certificate that expires after `span`.
     pub fn ends_in(&self, span: Duration, role: &str, datacenter: &str) -> Result<CertificateFiles> {
         let now = SystemTime::now();
         self.issue_for(role, datacenter, [now - DAY, now + span])
     }
 
-    /// A certificate that would do but for its time, which begins tomorrow.
+    /// Issues an otherwise valid certificate whose validity starts tomorrow.
     pub fn not_yet(&self, role: &str, datacenter: &str) -> Result<CertificateFiles> {
         let now = SystemTime::now();
         self.issue_for(role, datacenter, [now + DAY, now + 2 * DAY])
     }
 
-    /// The program's own command issues no such certificates.
+    /// Issues a certificate with a custom validity period, which the binary's own command cannot do.
     fn issue_for(&self, role: &str, datacenter: &str, [from, to]: [SystemTime; 2]) -> Result<CertificateFiles> {
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
         let stem = self.folder.path().join(format!("{number}-{datacenter}-{role}"));
@@ -113,7 +113,7 @@ impl CertificateAuthority {
 }
 
 impl CertificateFiles {
-    /// As configuration: this certificate is shown, and everyone who calls must show one too.
+    /// Returns the agent configuration that presents this certificate and requires mTLS.
     pub fn configuration(&self) -> Value {
         json!({
             "ca_file": self.authority, "cert_file": self.certificate, "key_file": self.key,

@@ -1,4 +1,4 @@
-//! Which program the tests start.
+//! Selection and shutdown of the binary under test.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,59 +13,59 @@ use serde_json::{Value, json};
 
 use crate::wait::eventually;
 
-/// Names a Consul that the tests are to run against instead of our program.
+/// Environment variable with a Consul binary to run the tests against instead of Tribune.
 const PEER: &str = "TRIBUNE_TEST_PEER";
 
-/// Names an older build of our program, to upgrade from.
+/// Environment variable with an older Tribune build to upgrade from.
 const OLDER: &str = "TRIBUNE_TEST_OLDER";
 
-/// How long a program may take to end after it was asked to.
+/// Time allowed for a process to exit after SIGTERM.
 const END_LIMIT: Duration = Duration::from_secs(30);
 
-/// Set for a program that was built to count what runs in it, which it writes down when it ends by itself.
+/// Set for instrumented builds, which write their profile only on a clean exit.
 const COUNTS: &str = "LLVM_PROFILE_FILE";
 
-/// Which program to start.
+/// The binary to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Program {
-    /// Ours, as built together with the tests; `TRIBUNE_PROGRAM` names another build of it.
+    /// Tribune as built with the tests, unless `TRIBUNE_PROGRAM` specifies another build.
     Tribune,
-    /// Ours, at this path.
+    /// The Tribune build at this path.
     Build(PathBuf),
-    /// A Consul at this path, to check that a test expects what is true.
+    /// The Consul binary at this path, used to validate a test's expectations.
     Consul(PathBuf),
 }
 
 impl Program {
-    /// Ours, unless `TRIBUNE_TEST_PEER` names a Consul.
+    /// Returns Tribune, unless `TRIBUNE_TEST_PEER` specifies a Consul binary.
     pub fn under_test() -> Self {
         std::env::var_os(PEER).map_or(Self::Tribune, |path| Self::Consul(path.into()))
     }
 
-    /// An older build of ours, if `TRIBUNE_TEST_OLDER` names one.
+    /// Returns the older Tribune build that `TRIBUNE_TEST_OLDER` specifies, if set.
     pub fn older() -> Option<Self> {
         std::env::var_os(OLDER).map(|path| Self::Build(path.into()))
     }
 
-    /// Whether this is a Consul.
+    /// Returns whether this is Consul.
     pub fn is_consul(&self) -> bool {
         matches!(self, Self::Consul(_))
     }
 
-    /// The value of a port that makes this build choose a free one: `"auto"`, or 0 in builds that do not know that yet.
+    /// Returns the port value that makes this build choose a free port: `"auto"`, or 0 in builds that predate it.
     pub(crate) fn any_port(&self) -> Result<Value> {
         static KNOWN: Mutex<BTreeMap<PathBuf, Value>> = Mutex::new(BTreeMap::new());
         let (path, mut known) = (self.path()?, KNOWN.lock().unwrap_or_else(PoisonError::into_inner));
         if !known.contains_key(&path) {
             let keys = Command::new(&path).args(["validate", "-keys"]).output();
-            let keys = keys.with_context(|| format!("cannot start {}", path.display()))?;
+            let keys = keys.with_context(|| format!("failed to start {}", path.display()))?;
             let knows_auto = String::from_utf8_lossy(&keys.stdout).contains("\"auto\"");
             known.insert(path.clone(), if knows_auto { json!("auto") } else { json!(0) });
         }
         Ok(known[&path].clone())
     }
 
-    /// The file to execute.
+    /// Returns the path of the executable.
     pub fn path(&self) -> Result<PathBuf> {
         match self {
             Self::Build(path) | Self::Consul(path) => Ok(path.clone()),
@@ -77,29 +77,29 @@ impl Program {
     }
 }
 
-/// Asks a program to end and waits until it has.
+/// Sends SIGTERM to a process and waits for it to exit.
 pub(crate) fn ask_to_end(child: &mut Child) -> Result<()> {
     if child.try_wait()?.is_none() {
         kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM)?;
     }
-    eventually("the program ends", END_LIMIT, || Ok(child.try_wait()?.is_some()))
+    eventually("the process exits", END_LIMIT, || Ok(child.try_wait()?.is_some()))
 }
 
-/// Ends a program that is no longer needed: at once, unless it has counts to write.
+/// Kills a process that is no longer needed. An instrumented build first gets the chance to exit cleanly.
 pub fn end_program(child: &mut Child) {
     if std::env::var_os(COUNTS).is_some() {
-        // One that does not end is killed.
+        // If it does not exit, it is killed below.
         let _ = ask_to_end(child);
     }
-    // Both fail only when the process is gone already, which is what is wanted.
+    // Both calls fail only if the process has already exited.
     let _ = child.kill();
     let _ = child.wait();
 }
 
-/// Tests run from `target/<profile>/deps`; the program that Cargo built for them lies one folder up.
+/// Tests run from `target/<profile>/deps`, and the binary that Cargo built for them is one directory up.
 fn beside_the_tests() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let folder = test.parent().and_then(Path::parent).context("the tests run outside a target folder")?;
+    let folder = test.parent().and_then(Path::parent).context("the tests are not running from a target directory")?;
     let program = folder.join("tribune-under-test");
     if !program.exists() {
         bail!("{} is missing: run the tests with cargo, which builds it", program.display());

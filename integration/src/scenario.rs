@@ -1,4 +1,4 @@
-//! Wire scenarios: text files of requests and what must come back.
+//! Wire scenarios: text files of requests and their expected responses.
 //!
 //! ```text
 //! # what this shows
@@ -10,7 +10,7 @@
 //! 200
 //! <empty>
 //!
-//! # tribune only: why Consul answers otherwise
+//! # tribune only: why Consul responds differently
 //! EVENTUALLY GET /v1/health/service/web?index=${index}
 //! Accept-Encoding: identity
 //! ----
@@ -24,7 +24,7 @@
 //! | Annotation | Effect |
 //! |---|---|
 //! | `# config: JSON` | Adds to the configuration of every agent (whole file only). |
-//! | `# tribune only: reason` | Skipped when the program under test is Consul. |
+//! | `# tribune only: reason` | Skipped when the binary under test is Consul. |
 //! | `# skip if CONDITION: reason` | Skipped at the entry points that meet the condition (see `entry_point`). |
 //!
 //! `EVENTUALLY` repeats a request until the response matches. `STEADILY` repeats it until ten responses in a row match,
@@ -58,13 +58,13 @@ use entry_point::{Condition, EntryPoint};
 use expect::Expected;
 pub use matrix::EntryPointMatrix;
 
-/// How long an `EVENTUALLY` may take.
+/// Timeout for an `EVENTUALLY` step.
 const EVENTUALLY_LIMIT: Duration = Duration::from_secs(20);
 
-/// Values captured from answers, by name.
+/// Values captured from responses, by name.
 type Captured = BTreeMap<String, String>;
 
-/// One file.
+/// A parsed scenario file.
 #[derive(Debug)]
 pub struct Scenario {
     path: PathBuf,
@@ -84,7 +84,7 @@ struct Step {
 }
 
 impl Scenario {
-    /// Every scenario below `folder`, in name order.
+    /// Loads every scenario under `folder`, in name order.
     pub fn all(folder: &Path) -> Result<Vec<Self>> {
         let mut scenarios = Vec::new();
         for endpoint in sorted(folder)? {
@@ -97,12 +97,12 @@ impl Scenario {
         Ok(scenarios)
     }
 
-    /// The file.
+    /// Returns the path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The paths that are asked, in order.
+    /// Returns the request targets, in order.
     pub fn targets(&self) -> impl Iterator<Item = &str> {
         self.steps.iter().map(|step| step.request.target.as_str())
     }
@@ -177,13 +177,13 @@ impl Step {
         self.expected.check(&answer, captured).with_context(|| {
             let head: String = answer.headers.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
             let text: String = answer.text().chars().take(4000).collect();
-            format!("{method} {target} was answered\n{}\n{head}\n{text}\n", answer.status)
+            format!("{method} {target} returned\n{}\n{head}\n{text}\n", answer.status)
         })?;
         Ok(answer)
     }
 }
 
-/// Replaces `${name}` by what was captured under that name.
+/// Replaces each `${name}` with the value captured under that name.
 fn fill(text: &str, captured: &Captured) -> Result<String> {
     let mut filled = String::new();
     let mut rest = text;
@@ -199,7 +199,7 @@ fn fill(text: &str, captured: &Captured) -> Result<String> {
 }
 
 fn sorted(folder: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+    let entries = fs::read_dir(folder).with_context(|| format!("failed to read {}", folder.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)

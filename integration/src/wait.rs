@@ -1,14 +1,14 @@
-//! Waiting for conditions: never a sleep and a hope.
+//! Polling for conditions, so that tests never rely on fixed sleeps.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Pause between two tries; short beside any limit, long beside a try.
+/// Polling interval: short relative to any timeout, long relative to one attempt.
 const BETWEEN: Duration = Duration::from_millis(20);
 
-/// Polls until `condition` holds; fails when it has not within `limit`, or at once when the condition itself fails.
+/// Polls until `condition` holds. Fails after `limit`, or immediately if the condition returns an error.
 pub fn eventually(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     let started = Instant::now();
     loop {
@@ -16,14 +16,14 @@ pub fn eventually(what: &str, limit: Duration, mut condition: impl FnMut() -> Re
             return Ok(());
         }
         if started.elapsed() > limit {
-            bail!("{what}: not within {limit:?}");
+            bail!("timed out after {limit:?} waiting for: {what}");
         }
         std::thread::sleep(BETWEEN);
     }
 }
 
-/// Says that it is over when it goes, also when it goes by a panic: threads that work until then would otherwise be
-/// waited for for ever by the scope of a test that has failed.
+/// Sets a stop flag on drop, including during a panic. Without it, the thread scope of a failed test would wait forever
+/// for workers that run until the flag is set.
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {

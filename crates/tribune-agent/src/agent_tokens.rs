@@ -1,5 +1,5 @@
-//! The tokens that this agent uses itself: those of the configuration, and those that were set through the API, which
-//! count instead. With `acl.enable_token_persistence` the latter are kept in the data directory.
+//! The agent's own ACL tokens. Tokens set through the API override configured ones and, with
+//! `acl.enable_token_persistence`, are persisted in the data directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,34 +15,34 @@ use tribune_core::acl::TokenSecret;
 use crate::data_dir::write_atomically;
 use crate::settings::Settings;
 
-/// The file in the data directory, with Consul's name and form: names of tokens with their secrets.
+/// The persisted token file. It has Consul's name and format: a map from token names to secrets.
 const FILE_NAME: &str = "acl-tokens.json";
 
 /// The key in that file that holds the checksum of the others. Older versions ignore it.
 const CHECKSUM_KEY: &str = "checksum";
 
-/// For the agent's user only.
+/// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;
 
-/// What a token is for.
+/// The purpose of an agent token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AgentTokenPurpose {
     /// Requests and registrations without a token.
     Default,
-    /// The agent's own work: its node in the catalog, its coordinate.
+    /// Internal operations, such as updating the agent's catalog node and coordinate.
     Agent,
-    /// Works on this agent only, and without any server.
+    /// Access to this agent only. Works without a server.
     AgentRecovery,
-    /// Copying from the primary datacenter.
+    /// ACL replication from the primary datacenter.
     Replication,
-    /// Answers by DNS.
+    /// DNS queries.
     Dns,
     /// Services and checks that the configuration defines.
     ConfigFileServiceRegistration,
 }
 
 impl AgentTokenPurpose {
-    /// All of them.
+    /// All purposes.
     pub const ALL: [Self; 6] = [
         Self::Default,
         Self::Agent,
@@ -52,7 +52,7 @@ impl AgentTokenPurpose {
         Self::ConfigFileServiceRegistration,
     ];
 
-    /// The one that the API calls so; older names count, too.
+    /// Parses a token name from the API, including legacy names.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let old = match name {
             "acl_token" => Some(Self::Default),
@@ -64,12 +64,12 @@ impl AgentTokenPurpose {
         old.or_else(|| Self::ALL.into_iter().find(|kind| kind.name() == name))
     }
 
-    /// Its name in the API and in the file.
+    /// Returns the name used in the API and in the token file.
     pub(crate) fn name(self) -> &'static str {
         self.key().trim_start_matches("acl.tokens.")
     }
 
-    /// Its key in the configuration.
+    /// Returns the configuration key.
     pub(crate) fn key(self) -> &'static str {
         match self {
             Self::Default => "acl.tokens.default",
@@ -81,31 +81,32 @@ impl AgentTokenPurpose {
         }
     }
 
-    /// What is said of its key.
+    /// Returns the description of the configuration key.
     pub(crate) fn about(self) -> &'static str {
         match self {
-            Self::Default => "token of requests and registrations that come without one",
-            Self::Agent => "token for the agent's own work; else `default`",
-            Self::AgentRecovery => "token that works on this agent only, and without any server",
-            Self::Replication => "token to copy from the primary datacenter with",
-            Self::Dns => "token for answers by DNS; else `default`",
-            Self::ConfigFileServiceRegistration => "token for services and checks of the configuration; else `default`",
+            Self::Default => "token for requests and registrations that carry none",
+            Self::Agent => "token for the agent's internal operations; falls back to `default`",
+            Self::AgentRecovery => "token valid on this agent only; works without a server",
+            Self::Replication => "token for ACL replication from the primary datacenter",
+            Self::Dns => "token for DNS queries; falls back to `default`",
+            Self::ConfigFileServiceRegistration => {
+                "token for services and checks in the configuration; falls back to `default`"
+            }
         }
     }
 }
 
-/// The tokens of an agent, by what they are for.
+/// An agent's tokens, keyed by purpose.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentTokenSet(BTreeMap<AgentTokenPurpose, TokenSecret>);
 
 impl AgentTokenSet {
-    /// The token that is set for exactly this.
+    /// Returns the token set for `kind`, without fallback.
     pub fn get(&self, kind: AgentTokenPurpose) -> Option<&TokenSecret> {
         self.0.get(&kind)
     }
 
-    /// The token for this; where none is set for it, `default` does the agent's own work too. Without any that is the
-    /// anonymous one.
+    /// Returns the token to use for `kind`, falling back to `default` and then to the anonymous token.
     pub(crate) fn for_use(&self, kind: AgentTokenPurpose) -> TokenSecret {
         self.get(kind).or_else(|| self.get(AgentTokenPurpose::Default)).cloned().unwrap_or(TokenSecret::ANONYMOUS)
     }
@@ -118,11 +119,11 @@ impl AgentTokenSet {
     }
 }
 
-/// The tokens in force, which change while the agent runs.
+/// The effective tokens, which can change at runtime.
 pub(crate) struct AgentTokenStore {
     in_force: ArcSwap<AgentTokenSet>,
     sources: Mutex<TokenSources>,
-    /// Where tokens are kept that are set through the API; `None` when they are not.
+    /// File that persists tokens set through the API. `None` if persistence is disabled.
     file: Option<PathBuf>,
     changed: watch::Sender<()>,
 }
@@ -142,7 +143,7 @@ impl TokenSources {
         merged
     }
 
-    /// What the file holds.
+    /// Serializes the contents of the token file.
     fn to_json(&self) -> anyhow::Result<String> {
         let set = self.set.iter().filter_map(|(kind, secret)| Some((kind.name(), secret.as_ref()?.expose_secret())));
         let mut written: BTreeMap<_, _> = set.map(|(name, secret)| (name.to_owned(), secret.to_owned())).collect();
@@ -152,13 +153,14 @@ impl TokenSources {
 }
 
 impl AgentTokenStore {
-    /// The configured tokens, and those that were kept in `data_dir`, if there they are to be kept. An agent that went on
-    /// without them would be refused by its servers, and would serve others who should be refused.
+    /// Loads the configured tokens and, if `data_dir` is given, the persisted ones. Fails if the file is unreadable:
+    /// without those tokens, the servers would deny the agent, and the agent would serve callers that should be denied.
     pub(crate) fn open(configured: AgentTokenSet, data_dir: Option<&Path>) -> anyhow::Result<Self> {
         let file = data_dir.map(|folder| folder.join(FILE_NAME));
-        let set = file.as_deref().map(read_file).transpose().context(
-            "the tokens that were set through the API are lost: remove the file, start again, and set them again",
-        )?;
+        let set =
+            file.as_deref().map(read_file).transpose().context(
+                "failed to load the tokens set through the API (remove the file, restart, and set them again)",
+            )?;
         let set = set.unwrap_or_default();
         for kind in set.keys().filter(|kind| configured.get(**kind).is_some()) {
             warn!(
@@ -175,23 +177,23 @@ impl AgentTokenStore {
         })
     }
 
-    /// The same as a node's settings want it.
+    /// Opens the store according to the node's settings.
     pub(crate) fn with_settings(settings: &Settings) -> anyhow::Result<Self> {
         let data_dir = settings.data_dir.as_deref().filter(|_| settings.acl.persists_tokens);
         Self::open(settings.acl.tokens.clone(), data_dir)
     }
 
-    /// The tokens in force.
+    /// Returns the effective tokens.
     pub(crate) fn load(&self) -> Guard<Arc<AgentTokenSet>> {
         self.in_force.load()
     }
 
-    /// Changes whenever a token does.
+    /// Returns a receiver that is notified whenever a token changes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Sets a token, or removes it, once it is on disk if that is wanted. Blocks on the disk.
+    /// Sets or removes a token, persisting it first if persistence is enabled. Blocks on disk I/O.
     pub(crate) fn set(&self, kind: AgentTokenPurpose, secret: Option<TokenSecret>) -> anyhow::Result<()> {
         let mut sources = self.sources.lock();
         let before = sources.set.insert(kind, secret);
@@ -209,15 +211,15 @@ impl AgentTokenStore {
         Ok(())
     }
 
-    /// Takes over the tokens of a configuration that was read again. What it says now of a token counts instead of what
-    /// was set through the API, unless that is kept.
+    /// Applies the tokens of a reloaded configuration. A changed token overrides one set through the API, unless
+    /// persistence is enabled.
     pub(crate) fn reconfigure(&self, configured: AgentTokenSet) {
         let mut sources = self.sources.lock();
         for kind in self.overruled(&sources, &configured) {
             warn!(
                 token = kind.name(),
-                "the configuration names another token now, but the one that was set through the API is kept and goes on \
-                 counting: set the new one with tribune acl set-agent-token too"
+                "the configured token changed, but the persisted token set through the API takes precedence; also \
+                 set the new one with tribune acl set-agent-token"
             );
         }
         if self.file.is_none() {
@@ -228,7 +230,7 @@ impl AgentTokenStore {
         self.apply(&sources);
     }
 
-    /// The tokens whose change in the configuration has no effect, since others are kept.
+    /// Returns the tokens whose configuration change has no effect because a persisted token overrides it.
     fn overruled(&self, sources: &TokenSources, configured: &AgentTokenSet) -> Vec<AgentTokenPurpose> {
         let is_overruled = |kind: &AgentTokenPurpose| {
             let (old, new) = (sources.configured.get(*kind), configured.get(*kind));
@@ -255,11 +257,11 @@ fn checksum(tokens: &BTreeMap<String, String>) -> String {
 fn read_file(file: &Path) -> anyhow::Result<BTreeMap<AgentTokenPurpose, Option<TokenSecret>>> {
     let text = match std::fs::read_to_string(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        read => read.with_context(|| format!("{} cannot be read", file.display()))?,
+        read => read.with_context(|| format!("failed to read {}", file.display()))?,
     };
-    // What does not fit is not quoted: it may be a secret.
+    // Omit the parse error, which may quote a secret.
     let mut written: BTreeMap<String, String> =
-        serde_json::from_str(&text).map_err(|_| anyhow::anyhow!("{} is no map of texts", file.display()))?;
+        serde_json::from_str(&text).map_err(|_| anyhow::anyhow!("{} is not a JSON map of strings", file.display()))?;
     // Files of older versions have no checksum.
     if written.remove(CHECKSUM_KEY).is_some_and(|stored| stored != checksum(&written)) {
         anyhow::bail!("{} is damaged: its checksum does not match", file.display());

@@ -1,4 +1,4 @@
-//! What an agent prints once it runs, in the form that tools for Consul read.
+//! The agent's startup banner, in the format that tools written for Consul parse.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use crate::Daemon;
 use crate::settings::Settings;
 use crate::version;
 
-/// Text for standard output, behind `==> Starting …`.
+/// Returns the text printed to standard output after `==> Starting …`.
 pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     let network = &settings.network;
     let client: Vec<String> = network.client.iter().map(ToString::to_string).collect();
@@ -50,7 +50,7 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
     text
 }
 
-/// The port that is served, which the system may have chosen; -1 when the interface is off.
+/// Returns the bound port, which the OS may have chosen, or -1 if the listener is disabled.
 fn first_port(addresses: &[SocketAddr]) -> i32 {
     addresses.first().map_or(-1, |address| i32::from(address.port()))
 }

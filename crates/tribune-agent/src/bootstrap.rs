@@ -1,9 +1,9 @@
-//! How servers without data bootstrap a datacenter together (`bootstrap_expect`).
+//! Automatic bootstrap of a datacenter by servers without data (`bootstrap_expect`).
 //!
-//! Each waits until as many servers as expected are among the members. The one with the lowest id then asks the
-//! others for their vote; a server grants it to one bootstrapper at a time, and to none once it has a datacenter. With
-//! the votes of all, the bootstrapper creates the datacenter, and all of them are its voters. So servers that see
-//! different members can never bootstrap two datacenters.
+//! Each server waits until the expected number of servers are members. The one with the lowest ID then requests a vote
+//! from each of the others. A server grants its vote to one bootstrapper at a time, and to none once it belongs to a
+//! datacenter. With all votes, the bootstrapper creates the datacenter with all of them as voters. Servers that see
+//! different members therefore never bootstrap two datacenters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,17 @@ use tribune_raft::{Replica, ServerInfo};
 use crate::leader::confirms_identity;
 use crate::membership;
 
-/// Asks for this server's vote to bootstrap the datacenter.
+/// RPC path for requesting this server's bootstrap vote.
 pub(crate) const BOOTSTRAP_VOTE_PATH: &str = "/rpc/found";
 
-/// How long a vote binds: longer than a bootstrapper takes to ask everybody.
+/// How long a vote is binding. Longer than a bootstrapper takes to collect all votes.
 const VOTE_BINDING_TIME: Duration = Duration::from_secs(10);
-/// Time between two checks of the members while there is no datacenter.
+/// Interval between membership checks until the datacenter is bootstrapped.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a server may take to answer.
+/// Timeout for a vote request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Servers that are called at a time.
+/// Maximum number of concurrent calls to other servers.
 const CALLS_MAX: usize = 64;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,25 +42,25 @@ pub(crate) struct BootstrapVoteRequest {
     pub(crate) bootstrapper: String,
 }
 
-/// The answer. The names in the messages are those of earlier versions.
+/// The response to a vote request. The serialized names are kept for compatibility with earlier versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum BootstrapVote {
-    /// Granted: for a while the server will not bootstrap a datacenter with anybody else.
+    /// Granted. While the vote is binding, the server rejects other bootstrappers.
     #[serde(rename = "Given")]
     Granted,
-    /// Refused: another server has its vote.
+    /// Rejected because the server has voted for another bootstrapper.
     #[serde(rename = "Bound")]
     GrantedToOther {
-        /// Id of that one.
+        /// ID of that bootstrapper.
         #[serde(rename = "founder")]
         bootstrapper: String,
     },
-    /// Refused: the server has a datacenter already.
+    /// Rejected because the server already belongs to a datacenter.
     #[serde(rename = "Settled")]
     AlreadyBootstrapped,
 }
 
-/// Who has the vote of this server, and since when.
+/// The holder of this server's vote and the time it was granted.
 #[derive(Debug, Default)]
 pub(crate) struct BootstrapVoter(Mutex<Option<(String, Instant)>>);
 
@@ -108,7 +108,7 @@ impl Bootstrapper {
                 info!(
                     expected = self.bootstrap_expect,
                     found = logged_count,
-                    "waiting for the servers that bootstrap the datacenter"
+                    "waiting for enough servers to bootstrap the datacenter"
                 );
             }
             let servers = if servers.len() < self.bootstrap_expect {
@@ -123,7 +123,7 @@ impl Bootstrapper {
         }
     }
 
-    /// The living servers that expect the same number, this one included.
+    /// Returns the live servers with the same `bootstrap_expect`, including this one.
     fn matching_servers(&self) -> Vec<ServerInfo> {
         let expected = self.bootstrap_expect.to_string();
         let is_expected = |member: &&GossipMember| {
@@ -134,8 +134,8 @@ impl Bootstrapper {
         self.pool.members().iter().filter(is_expected).filter_map(membership::server_info).collect()
     }
 
-    /// Those that confirm their id when called. Where gossip is not encrypted anybody can claim to be a server, and
-    /// with the lowest id keep the others from bootstrapping.
+    /// Returns the servers that confirm their ID over RPC. Without gossip encryption, any node could claim to be a
+    /// server with the lowest ID and block the bootstrap.
     async fn verify_servers(&self, servers: Vec<ServerInfo>) -> Vec<ServerInfo> {
         let calls = servers.into_iter().map(async |server| {
             let is_itself = server.id == self.own_info.id
@@ -165,19 +165,19 @@ impl Bootstrapper {
                     return info!(server = %server.name, %bootstrapper, "a server has voted for another bootstrapper");
                 }
                 Ok(BootstrapVote::AlreadyBootstrapped) => {
-                    return info!(server = %server.name, "a datacenter exists already; waiting to be added to it");
+                    return info!(server = %server.name, "datacenter is already bootstrapped; waiting to be added to it");
                 }
                 Err(error) => {
-                    return warn!(server = %server.name, %error, "a server does not answer, so the datacenter cannot be bootstrapped yet");
+                    return warn!(server = %server.name, %error, "bootstrap vote request failed; cannot bootstrap the datacenter yet");
                 }
             }
         }
         if begun.elapsed() > VOTE_BINDING_TIME / 2 {
-            return warn!("the servers took too long to vote; asking again");
+            return warn!("bootstrap vote took too long; retrying");
         }
         match self.replica.admin().bootstrap(servers).await {
             Ok(()) => info!(servers = servers.len(), "bootstrapped the datacenter"),
-            Err(error) => warn!(%error, "could not bootstrap the datacenter"),
+            Err(error) => warn!(%error, "failed to bootstrap the datacenter"),
         }
     }
 }

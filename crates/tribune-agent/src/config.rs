@@ -1,13 +1,13 @@
-//! What the files and flags say: Consul's keys, in HCL or JSON.
+//! Raw configuration from files and flags: Consul's keys, in HCL or JSON.
 //!
-//! A key stands in one place, the one where it gets its meaning ([`crate::settings`]). There it is read over its default,
-//! with a sentence for users:
+//! Each key is declared once, where it is interpreted ([`crate::settings`]). That call reads the key over its default
+//! and gives its user-facing description:
 //!
 //! ```text
-//! config.read("raft_trailing_logs", &mut raft.trailing_logs, "log entries kept behind a snapshot");
+//! config.read("raft_trailing_logs", &mut raft.trailing_logs, "log entries retained after a snapshot");
 //! ```
 //!
-//! The type of the value says what may be written. A key that nobody reads is unknown, unless `inert` lists it.
+//! The value's type determines the accepted syntax. A key that is never read is unknown, unless `inert` lists it.
 
 mod check;
 mod definition;
@@ -38,17 +38,17 @@ use value::{check_type, whole_number};
 /// Port numbers; -1 and 0 turn an interface off.
 const PORTS: RangeInclusive<i64> = -1..=65_535;
 
-/// A configuration is invalid; each diagnostic is one mistake.
+/// An invalid configuration, with one diagnostic per error.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigError(pub Vec<Diagnostic>);
 
-/// Everything that was written, and what was found wrong with it. Of a key written several times the last value counts;
-/// lists are put one behind the other, and blocks are merged.
+/// The parsed configuration and its diagnostics. If a key is set more than once, the last value wins, except that lists
+/// are concatenated and blocks are merged.
 pub(crate) struct Config {
-    /// Whether the defaults are those for trying things out: one server in memory on 127.0.0.1.
+    /// Whether to use the development defaults: one in-memory server on 127.0.0.1.
     pub(crate) is_dev: bool,
-    /// Whether the files that it names are left alone.
+    /// Whether to skip reading the files that the configuration references.
     pub(crate) text_only: bool,
     refuses_faults: bool,
     sources: Vec<ParsedSource>,
@@ -56,36 +56,36 @@ pub(crate) struct Config {
     keys: BTreeMap<String, KnownKey>,
     refusals: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
-    /// What is wrong with definitions of services and checks, and what becomes of each.
+    /// Errors in service and check definitions, each with its consequence.
     faults: Vec<(Diagnostic, &'static str)>,
-    /// What is not there because it is wrong.
+    /// Errors that caused a definition to be skipped.
     left_out: Vec<Diagnostic>,
 }
 
-/// A key that may be written.
+/// A valid configuration key.
 struct KnownKey {
-    /// What it is for; empty for one that changes nothing.
+    /// User-facing description. Empty for a key that has no effect.
     about: &'static str,
     default: String,
     effect: KeyEffect,
     check: KeyCheck,
 }
 
-/// Finds what does not fit in a value that is written at a path.
+/// Validates the value set at a path and returns its errors.
 type KeyCheck = Box<dyn Fn(&ConfigNode, &str) -> Vec<Diagnostic>>;
 
-/// What whoever writes a key has to be told.
+/// The warning that setting a key produces.
 #[derive(Clone, Copy)]
 enum KeyEffect {
-    /// Nothing.
+    /// No warning.
     Silent,
-    /// This program always behaves as with `true`; the text says what happens instead of `false`.
+    /// Tribune always behaves as if the key were `true`. The text describes that behavior.
     AlwaysTrue(&'static str),
-    /// It is not acted on; the text says what that means, empty when nothing much.
+    /// The key is ignored. The text describes the consequence, if there is one.
     Unsupported(&'static str),
-    /// It is an older spelling of this key.
+    /// The key is a legacy name for the given key.
     Renamed(&'static str),
-    /// The same, in the words that Consul has for it.
+    /// Like `Renamed`, but with Consul's deprecation message.
     Deprecated(&'static str),
 }
 
@@ -98,7 +98,7 @@ impl KnownKey {
         Self { about, default, effect: KeyEffect::Silent, check: Box::new(check) }
     }
 
-    /// One that is not read.
+    /// Creates a key that is accepted but never read.
     fn inert(effect: KeyEffect, check: TypeCheck) -> Self {
         Self { effect, ..Self::new("", String::new(), check) }
     }
@@ -122,21 +122,21 @@ impl Config {
         }
     }
 
-    /// What is written for a key, or the `value` that is its default.
+    /// Returns the value of a key, or the default `value` if it is not set.
     pub(crate) fn get<T: ConfigType>(&mut self, key: &str, mut value: T, about: &'static str) -> T {
         self.read(key, &mut value, about);
         value
     }
 
-    /// Puts what is written for a key into `value`, which holds its default.
+    /// Reads a key into `value`, which holds its default.
     ///
-    /// A key is known only if it is read, so read it whatever others say.
+    /// A key is known only if it is read, so call this unconditionally.
     pub(crate) fn read<T: ConfigType>(&mut self, key: &str, value: &mut T, about: &'static str) {
         self.keys.insert(key.to_owned(), KnownKey::new(about, value.show(), check_type::<T>));
         self.accept_all(key, value);
     }
 
-    /// The same for a whole number within bounds.
+    /// Like `read`, for an integer within `bounds`.
     pub(crate) fn read_within<T: TryFrom<i64> + ToString + Copy>(
         &mut self,
         key: &str,
@@ -153,16 +153,16 @@ impl Config {
         self.keys.insert(key.to_owned(), KnownKey::new(about, default, check));
     }
 
-    /// What is written for a key that has no effect of its own.
+    /// Returns the value of a key without declaring the key.
     pub(crate) fn peek<T: ConfigType>(&self, key: &str) -> Option<T> {
         let mut value = None;
         self.accept_all(key, &mut value);
         value
     }
 
-    /// The definitions of services or checks, each with fields that the API's decoder reads, and what cannot be understood.
+    /// Returns the service or check definitions, with field names normalized for the API's decoder, and any errors.
     pub(crate) fn read_definitions(&mut self, kind: DefinitionKind) -> (Vec<ConfigNode>, Vec<Diagnostic>) {
-        let about = "one definition or several, with the fields of the HTTP API";
+        let about = "one or more definitions, with the same fields as in the HTTP API";
         for key in kind.keys() {
             self.keys.insert(key.to_owned(), KnownKey::new(about, String::new(), |_| Ok(())));
         }
@@ -177,7 +177,7 @@ impl Config {
         (definitions, mistakes)
     }
 
-    /// The blocks of a key that holds one or several.
+    /// Returns the blocks of a key that holds one or more.
     pub(crate) fn read_blocks(&mut self, key: &str, about: &'static str) -> Vec<ConfigNode> {
         let known = KnownKey::new(about, String::new(), |written| match written.block_entries() {
             Some(_) => Ok(()),
@@ -191,7 +191,7 @@ impl Config {
         blocks.collect()
     }
 
-    /// Takes an older spelling for the key that it stands for; `change` gives its value the form of that key.
+    /// Treats `old` as a legacy name for `key`. `change` converts its value to the format of `key`.
     pub(crate) fn rename(&mut self, old: &str, key: &'static str, change: fn(ConfigNode) -> ConfigNode) {
         for at in (0..self.sources.len()).rev() {
             let written = self.sources[at].iter().flat_map(|source| source.find(old)).cloned();
@@ -201,7 +201,7 @@ impl Config {
         self.keys.insert(old.to_owned(), KnownKey::inert(KeyEffect::Renamed(key), |_| Ok(())));
     }
 
-    /// Takes a deprecated key for the one that replaces it, which counts where both are written.
+    /// Treats `old` as a deprecated alias of `key`, which wins if both are set.
     pub(crate) fn replace_deprecated(&mut self, old: &str, key: &'static str) {
         for at in (0..self.sources.len()).rev() {
             let written = self.sources[at].iter().flat_map(|source| source.find(old)).cloned();
@@ -211,27 +211,27 @@ impl Config {
         self.keys.insert(old.to_owned(), KnownKey::inert(KeyEffect::Deprecated(key), |_| Ok(())));
     }
 
-    /// Whether anybody has written a key.
+    /// Returns whether any source sets the key.
     pub(crate) fn is_written(&self, key: &str) -> bool {
         !self.find(key).is_empty()
     }
 
     fn accept_all<T: ConfigType>(&self, key: &str, value: &mut T) {
         let written = self.find(key);
-        // An empty text puts the default back, whatever was written before.
+        // An empty string resets the key to its default, discarding earlier values.
         let start = written.iter().rposition(|node| T::is_unset(&node.value)).map_or(0, |at| at + 1);
         for node in &written[start..] {
-            // What does not fit is found by `check_keys`.
+            // `check_keys` reports invalid values.
             let _ = value.accept(&node.value);
         }
     }
 
-    /// Everything that is written for a key, the last value counts.
+    /// Returns all values set for a key, in increasing order of precedence.
     fn find(&self, key: &str) -> Vec<&ConfigNode> {
         self.sources.iter().flatten().flat_map(|source| source.find(key)).collect()
     }
 
-    /// All keys that are acted on, each with its default and what it is for.
+    /// Returns the name, default and description of every key that has an effect.
     pub(crate) fn describe_keys(&self) -> Vec<[String; 3]> {
         let acted_on = self.keys.iter().filter(|(_, key)| !key.about.is_empty());
         acted_on.map(|(name, key)| [name.clone(), key.default.clone(), key.about.to_owned()]).collect()
@@ -315,7 +315,7 @@ mod tests {
     fn unknown_keys_are_refused_with_the_nearest_known_one() {
         refuse("\n datacentre = \"x\"", "-hcl:2:2: unknown key \"datacentre\"; did you mean \"datacenter\"?");
         refuse("ports { htpp = 1 }", "unknown key \"ports.htpp\"; did you mean \"http\"?");
-        refuse("enable_truncate = true", "it belongs into its section: \"dns_config.enable_truncate\"");
+        refuse("enable_truncate = true", "move it into its section: \"dns_config.enable_truncate\"");
         refuse("xyzzy = 1", "unknown key \"xyzzy\"; remove it");
         refuse("dns_config { soa { min_tll = 1 } }", "did you mean \"min_ttl\"?");
     }
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn wrong_values_are_refused_with_what_is_expected() {
         refuse("server = \"yes\"", "server must be true or false, without quotes, not the string \"yes\"");
-        refuse("ports { http = 70000 }", "ports.http must be a whole number from -1 to 65535, not 70000");
+        refuse("ports { http = 70000 }", "ports.http must be an integer from -1 to 65535, not 70000");
         refuse("ports = 1", "ports must be a block { … }, not a number");
         refuse("recursors = \"8.8.8.8\"", "recursors must be a list of strings");
         refuse("max_query_time = \"10\"", "max_query_time must be a duration in quotes");
@@ -335,14 +335,14 @@ mod tests {
 
     #[test]
     fn known_keys_without_effect_are_named_once() {
-        warn("auto_reload_config = true", "auto_reload_config is known but not acted on by this version");
+        warn("auto_reload_config = true", "auto_reload_config is recognized but ignored by this version");
         warn("acl_token = \"x\"", "The 'acl_token' field is deprecated. Use the 'acl.tokens.default' field instead.");
         warn(
             "encrypt_verify_incoming = true encrypt_verify_outgoing = false",
-            "encrypt_verify_outgoing = false is not acted on by this version: an agent with `encrypt` refuses every \
-             gossip message in clear text and sends none; give the key to all agents of the datacenter at once",
+            "encrypt_verify_outgoing = false is ignored by this version: an agent with `encrypt` never sends or \
+             accepts plaintext gossip; deploy the key to all agents of the datacenter at once",
         );
-        warn("recursor = \"8.8.8.8\"", "recursor is an old spelling; write recursors");
+        warn("recursor = \"8.8.8.8\"", "recursor is a legacy name; use recursors");
         let sources = fragments(&["node_name = \"a\" recursors = [\"1.1.1.1\"] recursor = \"8.8.8.8\""]);
         let (settings, _) = Settings::read(&ConfigSources { is_dev: true, ..sources }).unwrap();
         assert_eq!(settings.dns.recursors, ["1.1.1.1:53".parse().unwrap(), "8.8.8.8:53".parse().unwrap()]);
@@ -361,9 +361,9 @@ mod tests {
             let refused = refused.unwrap_err().to_string();
             assert!(refused.contains(expected), "{refused}");
         };
-        check("a.conf", b"", "the name must end in .hcl or .json");
+        check("a.conf", b"", "the file name must end in .hcl or .json");
         check("a.hcl", b"\xff\xfe", "is not UTF-8 text");
-        check("a.json", b"{\"server\": tru}", "a.json:1:15: this is not JSON");
+        check("a.json", b"{\"server\": tru}", "a.json:1:15: invalid JSON");
         let files = vec![ConfigSource::Path("/nowhere/a.hcl".into())];
         let refused = check_keys(&ConfigSources { files, ..ConfigSources::default() });
         let refused = refused.unwrap_err().to_string();

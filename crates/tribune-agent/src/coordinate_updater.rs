@@ -1,5 +1,5 @@
-//! Keeps this node's network coordinate in the catalog up to date. It is estimated from the round trips to other nodes
-//! and the coordinates of those.
+//! Keeps this node's network coordinate up to date in the catalog. The coordinate is estimated from round-trip times to
+//! other nodes and their coordinates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use tribune_core::coordinate::{Coordinate, CoordinateEstimator, NodeCoordinate};
 use tribune_core::{AgentCommand, Authority, CallError, Catalog, FoldedName, Index, NodeName, Topic};
 use tribune_local::{SyncAuthorizer, SyncToken};
 
-/// Time between two updates.
+/// Interval between updates.
 const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Time before the first update: the node is not in the catalog before the leader has put it there.
+/// Delay before the first update, which gives the leader time to register the node in the catalog.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3);
 
-/// A coordinate that has moved by less is not written: each write is kept by all servers.
+/// Minimum movement that triggers a write, because every write is stored by all servers.
 const MOVEMENT_MIN: Duration = Duration::from_micros(500);
 
-/// A node's name and the round trip to it.
+/// A node's name and round-trip time.
 pub(crate) type PeerRoundTrip = (String, Duration);
 
-/// Most peers whose coordinates a client agent asks for in one round.
+/// Maximum number of peer coordinates that a client agent fetches per round.
 const PEERS_ASKED_MAX: usize = 8;
 
 pub(crate) struct CoordinateUpdater {
@@ -32,12 +32,12 @@ pub(crate) struct CoordinateUpdater {
     node: NodeName,
     /// `None` until the node's coordinate was read from the catalog.
     locator: Option<CoordinateEstimator>,
-    /// Whether the last update was refused to the agent's token; the log tells it once.
+    /// Whether the last update was denied by ACLs. Used to log the denial only once.
     is_denied: bool,
 }
 
 impl CoordinateUpdater {
-    /// One that starts from the coordinate that the catalog has.
+    /// Creates an updater that starts from the coordinate stored in the catalog.
     pub(crate) fn new(catalog: Arc<dyn Catalog>, authorizer: Arc<dyn SyncAuthorizer>, node: NodeName) -> Self {
         Self { catalog, authorizer, node, locator: None, is_denied: false }
     }
@@ -51,7 +51,7 @@ impl CoordinateUpdater {
         }
     }
 
-    /// What could not be read or written is left to the next round.
+    /// Runs one update. Failed reads and writes are retried in the next round.
     async fn run_round(&mut self, measured: &[PeerRoundTrip], chance: u64) {
         let updated = self.update_coordinate(measured, chance).await;
         let was_denied = std::mem::replace(&mut self.is_denied, updated.as_ref().is_err_and(CallError::is_denied));
@@ -59,7 +59,7 @@ impl CoordinateUpdater {
             Err(error) if self.is_denied && !was_denied => {
                 warn!(error = error.reason(), "Coordinate update blocked by ACLs");
             }
-            Err(error) => debug!(error = error.reason(), "could not update this node's network coordinate"),
+            Err(error) => debug!(error = error.reason(), "failed to update this node's network coordinate"),
             Ok(()) => {}
         }
     }
@@ -88,7 +88,7 @@ impl CoordinateUpdater {
     }
 }
 
-/// The coordinate of a node, if it has written one; whatever there is now will do.
+/// Reads a node's coordinate, if it has one. A stale value is acceptable.
 async fn read_coordinate(
     catalog: &dyn Catalog,
     reader: &Authority,
@@ -100,7 +100,7 @@ async fn read_coordinate(
     Ok(state.coordinate(key.as_str()).copied())
 }
 
-/// The measured peers that count in this round: all of them where reading a coordinate costs nothing.
+/// Selects the peers for this round: all of them if coordinates are available locally, otherwise a random subset.
 fn choose_peers<'m>(
     catalog: &dyn Catalog,
     reader: &Authority,

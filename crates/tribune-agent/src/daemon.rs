@@ -1,12 +1,12 @@
-//! A running node: everything assembled, and the order in which it comes up and goes down.
+//! Assembly of a running node, and its startup and shutdown order.
 //!
 //! ```text
 //!   data directory ─▶ sockets ─▶ LAN pool ─▶ replica, WAN pool │ uplink ─▶ local agent ─▶ ports, DNS, HTTP   (start)
-//!   HTTP and DNS stop taking ─▶ local agent ─▶ WAN pool ─▶ tasks, replica ─▶ LAN pool ─▶ data directory      (stop)
+//!   HTTP and DNS listeners ─▶ local agent ─▶ WAN pool ─▶ tasks, replica ─▶ LAN pool ─▶ data directory        (stop)
 //! ```
 //!
-//! A server holds the catalog (a replica) and may be a gateway to other datacenters; a client agent has an uplink to
-//! its servers instead. Everything else is alike.
+//! A server holds a replica of the catalog and may be a gateway to other datacenters. A client agent has an uplink to
+//! its servers instead. The two are otherwise the same.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,19 +43,19 @@ use crate::settings::Settings;
 use crate::telemetry::{self, MetricsSender};
 use crate::watch::ConfiguredWatches;
 
-/// How long a stop waits for something without saying so.
+/// How long shutdown waits before logging that it is waiting.
 const SILENT_WAIT: Duration = Duration::from_secs(1);
 
-/// Why a node stops by itself.
+/// The reason a node stops on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DaemonExit {
-    /// Somebody asked for it through the API.
+    /// A leave was requested through the API.
     Leave,
-    /// A part of it broke.
+    /// A component failed.
     Failure(String),
 }
 
-/// A running node. Dropping it ends everything at once; [`Daemon::stop`] ends it in order.
+/// A running node. Dropping it aborts all tasks; [`Daemon::stop`] shuts it down gracefully.
 pub struct Daemon {
     pub(crate) node: Arc<RunningNode>,
     running_agent: tribune_local::LocalAgentTasks,
@@ -64,15 +64,15 @@ pub struct Daemon {
     stop_serving: CancellationToken,
     stop_leading: CancellationToken,
     join_tasks: JoinSet<Result<(), String>>,
-    /// Where HTTP is served.
+    /// Bound HTTP addresses.
     pub http_addresses: Vec<SocketAddr>,
-    /// Where HTTPS is served.
+    /// Bound HTTPS addresses.
     pub https_addresses: Vec<SocketAddr>,
-    /// Where DNS is served.
+    /// Bound DNS addresses.
     pub dns_addresses: Vec<SocketAddr>,
-    /// Where DNS over TLS is served.
+    /// Bound DNS over TLS addresses.
     pub dns_tls_addresses: Vec<SocketAddr>,
-    /// Where DNS over HTTPS is served.
+    /// Bound DNS over HTTPS addresses.
     pub dns_https_addresses: Vec<SocketAddr>,
     /// Removed when the daemon has stopped.
     _socket_files: Vec<UnixSocketFile>,
@@ -81,11 +81,11 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Brings a node up; it serves when this returns. After an error all that was opened is closed again. With
-    /// `sources` the configuration can be read again later.
+    /// Starts a node, which is serving when this returns. On error, everything that was opened is closed. `sources`
+    /// enables later reloads.
     ///
-    /// What clients ask runs on `requests`. What keeps the datacenter together runs on the runtime this is called on,
-    /// and goes on however busy the other one is.
+    /// Client requests run on `request_runtime`. Cluster coordination runs on the calling runtime, so that request load
+    /// cannot starve it.
     pub async fn start(
         settings: Settings,
         log: LogHandle,
@@ -162,7 +162,7 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Starts everything that goes on until the node stops.
+    /// Starts all long-running tasks.
     fn start_tasks(&mut self, bound: BoundSockets) -> anyhow::Result<()> {
         self.start_listeners(bound)?;
         self.join_pools();
@@ -182,19 +182,19 @@ impl Daemon {
         &self.node.record.id
     }
 
-    /// Reads the configuration again and applies what can change while the node runs.
+    /// Reloads the configuration and applies the reloadable settings.
     pub async fn reload(&self) -> anyhow::Result<()> {
         self.node.reload().await
     }
 
-    /// Waits until the node has to stop: it was asked to leave, or a part of it failed.
+    /// Waits until a leave is requested or a component fails.
     pub async fn wait_for_exit(&mut self) -> DaemonExit {
         loop {
             tokio::select! {
                 () = self.node.leave_requested.cancelled() => return DaemonExit::Leave,
                 Some(ended) = self.tasks.join_next() => return DaemonExit::Failure(match ended {
-                    Ok(part) => self.node.consensus_failure().unwrap_or_else(|| format!("{part} ended by itself")),
-                    Err(error) => format!("a part of the program broke: {error}"),
+                    Ok(part) => self.node.consensus_failure().unwrap_or_else(|| format!("{part} exited unexpectedly")),
+                    Err(error) => format!("internal task failed: {error}"),
                 }),
                 Some(joined) = self.join_tasks.join_next() => if let Ok(Err(why)) = joined {
                     return DaemonExit::Failure(why);
@@ -204,8 +204,8 @@ impl Daemon {
         }
     }
 
-    /// Takes the node down in order, having left its datacenter first if it `leaves`. Requests that are being
-    /// answered get their answer, parked ones their end.
+    /// Shuts the node down gracefully, first leaving the datacenter if `leaves` is set. In-flight requests complete,
+    /// and blocking queries are ended.
     pub async fn stop(mut self, leaves: bool) {
         self.join_tasks.shutdown().await;
         if leaves {
@@ -215,7 +215,7 @@ impl Daemon {
         self.node.parts.log.end_monitors();
         self.node.received_events().close();
         self.running_agent.stop().await;
-        // The leader's tasks end only now, together with the replica.
+        // The leader's tasks stop only now, together with the replica.
         self.stop_leading.cancel();
         self.node.parts.role.shutdown().await;
         self.node.has_left.send_replace(Some(leaves));
@@ -224,11 +224,11 @@ impl Daemon {
             running.stop().await;
         }
         drop(self.data_dir);
-        info!("all parts of the agent have stopped");
+        info!("agent shutdown complete");
     }
 
-    /// Leaves both pools, that of other datacenters first, while this node can still answer them. A server without a
-    /// place in the Raft configuration serves no more, for most requests would only wait.
+    /// Leaves both pools, the WAN pool first while this node can still serve other datacenters. A server stops serving
+    /// once it is out of the Raft configuration, because most requests would only block.
     async fn leave_datacenter(&self) {
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {
@@ -240,7 +240,7 @@ impl Daemon {
                     server.leave_consensus().await;
                     self.stop_serving.cancel();
                 };
-                // Gossip says so at the same time: a leader adds servers that are members and are not leaving.
+                // Leave gossip concurrently, because the leader re-adds servers that are members and not leaving.
                 tokio::join!(retire, lan.leave());
             }
             RunningRole::Client(_) => lan.leave().await,
@@ -279,7 +279,7 @@ impl Daemon {
         self.serve_dns(bound.dns, over_tls, over_https)
     }
 
-    /// Takes calls of other nodes, if this is a server.
+    /// Serves RPCs from other nodes, if this is a server.
     fn serve_nodes(
         &mut self,
         settings: &Settings,
@@ -298,7 +298,7 @@ impl Daemon {
             let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
             self.tasks.spawn(async move {
                 duties.run(stop).await;
-                "what a leader does for access control"
+                "the leader's ACL task"
             });
         }
         let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
@@ -359,7 +359,7 @@ impl Daemon {
         let stop = self.stop_serving.clone();
         let serving = async move {
             if let Err(error) = server.serve(sockets, stop).await {
-                warn!(%error, "the dns server cannot go on");
+                warn!(%error, "DNS server failed");
             }
             "the DNS server"
         };
@@ -367,7 +367,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Joins those that the configuration names.
+    /// Starts joining the configured addresses.
     fn join_pools(&mut self) {
         let cluster = &self.node.settings.load().cluster;
         let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
@@ -381,7 +381,7 @@ impl Daemon {
         }
     }
 
-    /// Has servers give this agent a certificate, where it is to have one of theirs.
+    /// Starts requesting and renewing this agent's certificate from the servers, if so configured.
     fn start_certificate_renewal(&mut self) {
         let (security, settings) = (&self.node.parts.security, self.node.settings.load());
         let tokens = self.node.parts.tokens.clone();
@@ -390,11 +390,11 @@ impl Daemon {
         self.tasks.spawn(async move {
             stop.run_until_cancelled(renewal.run()).await;
             stop.cancelled().await;
-            "the renewal of the certificate"
+            "the certificate renewal task"
         });
     }
 
-    /// Has a client agent verify the certificates of its servers.
+    /// Starts verifying server certificates, if this is a client agent that uses TLS.
     fn start_server_verification(&mut self) {
         let (node, stop) = (self.node.clone(), self.stop_serving.clone());
         if !(matches!(node.parts.role, RunningRole::Client(_)) && node.parts.security.uses_tls()) {
@@ -403,11 +403,11 @@ impl Daemon {
         self.tasks.spawn(async move {
             let (security, datacenter) = (&node.parts.security, node.settings.load().datacenter.clone());
             stop.run_until_cancelled(security.verified_servers.run(&node.parts.lan_pool, security, &datacenter)).await;
-            "the verification of servers"
+            "the server verification task"
         });
     }
 
-    /// Keeps up with tokens and with what they are worth.
+    /// Starts tracking changes to the agent's tokens and their permissions.
     fn follow_access_control(&mut self) {
         let node = self.node.clone();
         let (is_server, enabled) = {
@@ -429,7 +429,7 @@ impl Daemon {
             let following = async { tokio::join!(of_dns, of_servers, node.follow_tokens()) };
             stop.run_until_cancelled(following).await;
             stop.cancelled().await;
-            "access control"
+            "the ACL task"
         });
     }
 
@@ -438,7 +438,7 @@ impl Daemon {
         self.tasks.spawn(async move {
             stop.run_until_cancelled(node.follow_events()).await;
             stop.cancelled().await;
-            "the user events"
+            "the user event task"
         });
     }
 
@@ -447,7 +447,7 @@ impl Daemon {
         self.tasks.spawn(async move {
             stop.run_until_cancelled(node.follow_recursors()).await;
             stop.cancelled().await;
-            "the look-up of recursors"
+            "the recursor lookup task"
         });
     }
 
@@ -465,18 +465,18 @@ impl Daemon {
         });
     }
 
-    /// Runs what the configuration wants run when the registry changes.
+    /// Starts the configured watches.
     fn start_watches(&mut self) {
         let (watches, agent) = (self.node.parts.watches.clone(), self.node.parts.frontend.clone().into_agent());
         let (trust, stop) = (self.node.parts.security.probe_credentials.clone(), self.stop_serving.clone());
         let watching = async move {
             watches.run(agent, trust, stop).await;
-            "the watches"
+            "the watch task"
         };
         self.tasks.spawn_on(watching, &self.request_runtime);
     }
 
-    /// Ends an interval of the metrics every ten seconds.
+    /// Closes a metrics interval every ten seconds.
     fn start_metrics(&mut self) {
         let (node, stop) = (self.node.clone(), self.stop_serving.clone());
         let runtimes = [Handle::current(), self.request_runtime.clone()];
@@ -487,7 +487,7 @@ impl Daemon {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while stop.run_until_cancelled(ticks.tick()).await.is_some() {
                 node.record_gauges();
-                // Tasks are what goroutines are to Go.
+                // Tasks are the closest equivalent of goroutines.
                 let tasks: usize = runtimes.iter().map(|runtime| runtime.metrics().num_alive_tasks()).sum();
                 metrics::gauge!("runtime.num_goroutines").set(tasks as f64);
                 let metrics = telemetry::metrics();
@@ -495,12 +495,12 @@ impl Daemon {
                 let settings = node.settings.load().telemetry.clone();
                 stop.run_until_cancelled(sender.send_interval(metrics, &settings)).await;
             }
-            "the telemetry"
+            "the telemetry task"
         });
     }
 }
 
-/// With access control DNS knows nothing of the catalog until its token was looked up.
+/// With ACLs enabled, DNS has no access to the catalog until its token is resolved.
 fn initial_dns_config(settings: &Settings) -> LiveDnsConfig {
     let config = LiveDnsConfig::new(settings.dns.clone());
     if settings.acl.enabled {
@@ -509,11 +509,11 @@ fn initial_dns_config(settings: &Settings) -> LiveDnsConfig {
     config
 }
 
-/// Waits until the listeners have answered what they were asked, and says so when that takes long.
+/// Waits for the listeners to drain in-flight requests, and logs if that takes long.
 async fn wait_for_tasks(mut tasks: JoinSet<&'static str>) {
     let mut all_ended = std::pin::pin!(async { while tasks.join_next().await.is_some() {} });
     if timeout(SILENT_WAIT, &mut all_ended).await.is_err() {
-        info!("waiting a few seconds for clients that are still being answered");
+        info!("waiting a few seconds for in-flight requests to finish");
         all_ended.await;
     }
 }

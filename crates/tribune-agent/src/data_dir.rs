@@ -1,4 +1,4 @@
-//! The data directory: used by one process at a time, marked with its datacenter, with the node's id in it.
+//! The data directory, which is locked by one process at a time and records its datacenter and node ID.
 //!
 //! ```text
 //!   tribune.json   the marker: format and datacenter
@@ -18,24 +18,25 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
 
-/// The form of data directories that this version reads and writes.
+/// Mode of newly created files, before the umask.
 const OPEN_MODE: u32 = 0o666;
+/// The data directory format that this version reads and writes.
 const FORMAT: u32 = 1;
 
 /// The subdirectory that holds the Raft log and snapshots.
 pub const RAFT_FOLDER: &str = "raft";
 
-/// The datacenter that an example names.
+/// The datacenter name used in example commands.
 const EXAMPLE_DATACENTER: &str = "dc1";
 
 const MARKER_FILE: &str = "tribune.json";
 const LOCK_FILE: &str = "lock";
 const NODE_ID_FILE: &str = "node-id";
 
-/// Files and folders that only Tribune keeps in its data directory.
+/// Paths that exist only in a Tribune data directory.
 const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
 
-/// Files and folders that Consul keeps in its data directory.
+/// Paths that exist in a Consul data directory.
 const CONSUL_FILES: [&str; 3] = ["raft/raft.db", "serf", "checkpoint-signature"];
 
 /// The marker file of a data directory.
@@ -52,7 +53,7 @@ impl DataDirMarker {
     }
 }
 
-/// A data directory that this process has to itself as long as the value lives.
+/// A data directory that is exclusively locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -61,9 +62,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, which is created when it does not exist. `wanted_id` is the id that the
-    /// configuration gives the node; `drawn_id` becomes its id when there is neither that nor one in the directory.
-    /// After an error nothing in it was changed.
+    /// Opens and locks the directory, creating it if necessary. `wanted_id` is the configured node ID. `drawn_id` is
+    /// used if no ID is configured or stored. On error, the contents are unchanged.
     pub(crate) fn open(
         path: &Path,
         datacenter: &DatacenterName,
@@ -79,10 +79,10 @@ impl DataDir {
 
     /// Opens a directory that an agent has used before, and returns its datacenter with it.
     pub fn open_existing(path: &Path) -> anyhow::Result<(Self, String)> {
-        let readable = "name the data_dir of a server that has run, as a user who may read it";
+        let readable = "specify the data_dir of a server that has run before, as a user with read access";
         let marker = read_marker(path, EXAMPLE_DATACENTER, readable)?;
         let marker =
-            marker.with_context(|| format!("data_dir {}: no agent has used it; {readable}", path.display()))?;
+            marker.with_context(|| format!("data_dir {}: not used by any agent yet; {readable}", path.display()))?;
         let datacenter = DatacenterName::new(marker.datacenter.as_str())
             .map_err(|error| damaged_file(&path.join(MARKER_FILE), error))?;
         let id = path.join(NODE_ID_FILE);
@@ -95,21 +95,21 @@ impl DataDir {
         &self.node_id
     }
 
-    /// A folder in it, created when it does not exist.
+    /// Returns a subdirectory, creating it if necessary.
     pub fn create_folder(&self, name: &str) -> anyhow::Result<PathBuf> {
         let folder = self.path.join(name);
-        let usable = "check that the user may write there";
+        let usable = "check that the user has write access";
         create_directory(&folder)?;
-        // What is in there holds secrets, whoever may read the directory around it.
+        // The contents include secrets, so restrict access regardless of the parent's permissions.
         fs::set_permissions(&folder, Permissions::from_mode(0o700))
-            .map_err(|source| io_error("keep it to this user", &folder, source, usable))?;
+            .map_err(|source| io_error("restrict permissions", &folder, source, usable))?;
         Ok(folder)
     }
 }
 
-/// Creates the directory if it does not exist, for this user only; one that exists keeps its permissions.
+/// Creates the directory with owner-only permissions. An existing directory keeps its permissions.
 pub fn create_directory(path: &Path) -> anyhow::Result<()> {
-    let usable = "check that the path is right and the user may write there";
+    let usable = "check that the path is correct and the user has write access";
     create_durably(path).map_err(|source| io_error("create it", path, source, usable))
 }
 
@@ -124,43 +124,44 @@ fn create_durably(path: &Path) -> io::Result<()> {
 
 fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
     let file = path.join(LOCK_FILE);
-    let usable = "check that the user may write there and the file system is not read-only";
+    let usable = "check that the user has write access and the file system is not read-only";
     let open = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
     let open = open.map_err(|source| io_error("write", &file, source, usable))?;
     Flock::lock(open, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
         nix::errno::Errno::EWOULDBLOCK => anyhow!(
-            "data_dir {}: another agent is running in it; stop that one, or give this one its own data_dir",
+            "data_dir {}: another agent is running in it; stop that agent, or use a different data_dir",
             path.display()
         ),
-        other => io_error("lock", &file, other.into(), "use a file system with locks, such as a local disk"),
+        other => io_error("lock", &file, other.into(), "use a file system that supports locks, such as a local disk"),
     })
 }
 
-/// Refuses a directory that is not ours; marks one that is empty.
+/// Rejects a directory that belongs to Consul, another format or another datacenter. Writes the marker if it is unused.
 fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
     let shown = path.display();
-    let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user may read it")? else {
+    let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
         ensure!(
             !CONSUL_FILES.iter().any(|name| path.join(name).exists()),
-            "data_dir {shown}: holds data of Consul, which cannot be read; leave it as it is, give this agent a data_dir \
-             of its own and register the services there"
+            "data_dir {shown}: contains Consul data, which Tribune cannot read; leave it unchanged, use a different \
+             data_dir and register the services again"
         );
         return write_atomically(&path.join(MARKER_FILE), &DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
     };
     let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
     ensure!(
         format == FORMAT,
-        "data_dir {shown}: is of format {format} according to {MARKER_FILE}, this version knows {FORMAT}; run the version that wrote it"
+        "data_dir {shown}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; run \
+         the version that wrote it"
     );
     ensure!(
         found == expected,
-        "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is of \
-         {expected:?}; set datacenter = {found:?}, or give this one its own data_dir"
+        "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
+         {expected:?}; set datacenter = {found:?}, or use a different data_dir"
     );
     Ok(())
 }
 
-/// The marker, if an agent of Tribune has used the directory. `datacenter` is the one whose data it probably is.
+/// Reads the marker, if a Tribune agent has used the directory. `datacenter` is the name suggested in the repair hint.
 fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow::Result<Option<DataDirMarker>> {
     let file = path.join(MARKER_FILE);
     let problem = match fs::read_to_string(&file) {
@@ -173,8 +174,8 @@ fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow:
         Err(_) => return Ok(None),
     };
     bail!(
-        "data_dir {}: the file tribune.json, which says whose data this is, {problem}; the data itself is kept. If it is \
-         that of datacenter {datacenter}, go on with it after: echo '{}' > {file:?}",
+        "data_dir {}: the marker file tribune.json {problem}; the data itself is unchanged. If it belongs to \
+         datacenter {datacenter}, recreate the marker with: echo '{}' > {file:?}",
         path.display(),
         DataDirMarker::json_for(datacenter)
     )
@@ -189,14 +190,14 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
             write_atomically(&file, &id, OPEN_MODE)?;
             return Ok(id);
         }
-        Err(error) => return Err(io_error("read", &file, error, "check that the user may read it")),
+        Err(error) => return Err(io_error("read", &file, error, "check that the user has read access")),
     };
     if uuid::Uuid::parse_str(&kept).is_err() {
         return Err(damaged_file(&file, format!("{kept:?} is not a UUID")));
     }
     if let Some(wanted) = wanted.filter(|wanted| *wanted != kept) {
         bail!(
-            "data_dir {}: belongs to node {kept}, but node_id is {wanted}; remove node_id, or give this node its own \
+            "data_dir {}: belongs to node {kept}, but node_id is {wanted}; remove node_id, or use a different \
              data_dir",
             path.display()
         );
@@ -204,8 +205,7 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
     Ok(kept)
 }
 
-/// Writes a whole small file or leaves the old one: through a temporary file that is renamed. `mode` is that of a new
-/// file, less what the process may not give.
+/// Atomically replaces a small file by renaming a temporary file. `mode` applies to a new file, subject to the umask.
 pub(crate) fn write_atomically(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let draft = file.with_extension("new");
     let write = || -> io::Result<()> {
@@ -224,8 +224,8 @@ fn io_error(doing: &str, path: &Path, source: io::Error, advice: &str) -> anyhow
 
 fn damaged_file(file: &Path, detail: impl std::fmt::Display) -> anyhow::Error {
     anyhow!(
-        "data_dir: {} is damaged: {detail}; restore this file, the data beside it is kept. The id of a server also \
-         stands in raft/identity",
+        "data_dir: {} is damaged: {detail}; restore this file, the other data is unchanged. A server's ID is also \
+         stored in raft/identity",
         file.display()
     )
 }
@@ -297,9 +297,9 @@ mod tests {
             assert_eq!(fs::read_to_string(&file).unwrap(), text);
         };
         check("tribune.json", "{\"format\":1,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");
-        check("tribune.json", "{\"format\":9,\"datacenter\":\"dc1\"}", "is of format 9");
+        check("tribune.json", "{\"format\":9,\"datacenter\":\"dc1\"}", "has format 9");
         check("tribune.json", "{\"form", "is damaged");
-        check("raft/raft.db", "bolt", "holds data of Consul");
+        check("raft/raft.db", "bolt", "contains Consul data");
         check("node-id", "not an id", "is not a UUID");
     }
 
@@ -317,7 +317,7 @@ mod tests {
             }
             let error = DataDir::open(&path, &dc("dc7"), None, OTHER).unwrap_err().to_string();
             assert!(!error.contains("empty") && !error.contains("Consul"), "{error}");
-            let (_, command) = error.split_once("after: ").unwrap();
+            let (_, command) = error.split_once("marker with: ").unwrap();
             assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success());
             assert_eq!(DataDir::open(&path, &dc("dc7"), None, OTHER).unwrap().node_id(), ID);
             assert_eq!(fs::read_to_string(path.join("raft/log.redb")).unwrap(), "precious");
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn a_path_that_cannot_be_a_directory_is_an_error() {
         let error = DataDir::open(Path::new("/proc/none"), &dc("dc1"), None, ID).unwrap_err().to_string();
-        assert!(error.contains("/proc/none") && error.contains("check that the path is right"), "{error}");
+        assert!(error.contains("/proc/none") && error.contains("check that the path is correct"), "{error}");
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(DataDir::open(file.path(), &dc("dc1"), None, ID).is_err());
     }

@@ -1,5 +1,5 @@
-//! Joining a gossip pool: the addresses of the configuration are resolved and tried until one answers, and again
-//! whenever this node is alone, because names may resolve to other addresses by then.
+//! Joins a gossip pool by resolving and trying the configured addresses until one responds. Joins again whenever this
+//! node is alone, because the names may resolve differently by then.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,22 +14,22 @@ use tribune_gossip::{GossipPool, MemberStatus};
 use crate::membership;
 use crate::settings::JoinSettings;
 
-/// The first pause after a failed attempt; each later one is twice as long, up to the configured interval.
+/// Initial backoff after a failed join. Doubles up to the configured interval.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long one name may take to be resolved.
+/// Timeout for resolving one name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is checked that the pool still has other members.
+/// Interval between checks that the pool still has other members.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct PoolJoiner {
     pub(crate) pool: GossipPool,
     pub(crate) joining: JoinSettings,
-    /// For addresses that name none.
+    /// Default port for addresses without one.
     pub(crate) port: u16,
     /// `LAN` or `WAN`, for the log.
     pub(crate) pool_name: &'static str,
-    /// The pool of this datacenter, whose servers all belong into the pool of all servers too: the first that is in it
-    /// adds the others.
+    /// The LAN pool, whose servers all belong in the WAN pool too. The first server to join the WAN pool adds the
+    /// others.
     pub(crate) lan_pool: Option<GossipPool>,
 }
 
@@ -43,7 +43,7 @@ impl PoolJoiner {
     async fn keep_joined(&self) -> String {
         if !self.joining.start_join.is_empty() && !self.try_addresses(&self.joining.start_join).await {
             let kind = self.pool_name;
-            return format!("no address of start_join ({kind}) could be joined; use retry_join to keep trying");
+            return format!("failed to join any start_join address ({kind}); use retry_join to keep trying");
         }
         loop {
             let has_names = !self.joining.retry_join.is_empty();
@@ -84,7 +84,10 @@ impl PoolJoiner {
             }
             attempts += 1;
             if self.joining.retry_max.is_some_and(|max| attempts >= max) {
-                return Err(format!("nobody could be joined ({}) in {attempts} attempts (retry_max)", self.pool_name));
+                return Err(format!(
+                    "failed to join the {} pool after {attempts} attempts (retry_max)",
+                    self.pool_name
+                ));
             }
             warn!(pool = self.pool_name, again_in = ?pause, "Join failed, will retry");
             sleep(pause).await;
@@ -93,24 +96,23 @@ impl PoolJoiner {
         Ok(())
     }
 
-    /// Whether this node sees no other living member.
+    /// Returns whether this node sees no other live member.
     fn is_alone(&self) -> bool {
         self.pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count() <= 1
     }
 
-    /// Tries all addresses. `false` when none answered, unless all are this node's own: then there is nobody to wait
-    /// for.
+    /// Tries all addresses. Returns `false` if none responded, unless they all belong to this node.
     async fn try_addresses(&self, names: &[String]) -> bool {
         let mut addresses = Vec::new();
         for name in names {
             match resolve_address(name, self.port).await {
                 Ok(found) => addresses.extend(found),
-                Err(error) => warn!(pool = self.pool_name, %error, "an address to join cannot be used"),
+                Err(error) => warn!(pool = self.pool_name, %error, "failed to resolve join address"),
             }
         }
         let outcome = self.pool.join(&addresses).await;
         for (address, why) in &outcome.failures {
-            warn!(pool = self.pool_name, %address, %why, "could not join");
+            warn!(pool = self.pool_name, %address, %why, "failed to join");
         }
         if outcome.joined > 0 {
             info!(pool = self.pool_name, count = outcome.joined, "Join completed");
@@ -119,14 +121,14 @@ impl PoolJoiner {
     }
 }
 
-/// The addresses behind `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
+/// Resolves `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
 pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
     let name = name.trim();
     if name.contains('=') {
-        // What else stands there may be a secret.
+        // Report only the provider, because the other arguments may contain secrets.
         let provider = name.split_whitespace().find(|word| word.starts_with("provider="));
         let provider = provider.unwrap_or("provider=");
-        bail!("{provider:?}: discovery through a cloud provider is not built in; give host:port or a DNS name");
+        bail!("{provider:?}: cloud auto-join is not supported; use host:port or a DNS name");
     }
     if let Ok(address) = name.parse::<SocketAddr>() {
         return Ok(vec![address]);
@@ -135,7 +137,7 @@ pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Re
         return Ok(vec![SocketAddr::new(ip, default_port)]);
     }
     let not_found =
-        |why: String| anyhow!("{name:?} does not resolve to an address: {why}; check the name, or give host:port");
+        |why: String| anyhow!("{name:?} does not resolve to an address: {why}; check the name, or use host:port");
     let (host, port) = match name.rsplit_once(':') {
         Some((host, port)) => (host, port.parse().map_err(|_| not_found(format!("{port:?} is not a port")))?),
         None => (name, default_port),
@@ -143,7 +145,7 @@ pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Re
     match timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await {
         Ok(Ok(found)) => {
             let found: Vec<SocketAddr> = found.collect();
-            if found.is_empty() { Err(not_found("the look-up returned nothing".to_owned())) } else { Ok(found) }
+            if found.is_empty() { Err(not_found("the lookup returned no addresses".to_owned())) } else { Ok(found) }
         }
         Ok(Err(error)) => Err(not_found(error.to_string())),
         Err(_) => Err(not_found(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))),

@@ -1,8 +1,8 @@
-//! What a server does while it leads: it reconciles the catalog with the members of the datacenter, and the Raft
-//! configuration with the servers among them.
+//! The leader loop, which reconciles the catalog with the datacenter's members and the Raft configuration with its
+//! servers.
 //!
-//! Each round compares state and members as they are, so a change of leader loses nothing and nothing is resent
-//! blindly.
+//! Each round compares the current state with the current members, so a leader change loses nothing and no command is
+//! resent blindly.
 
 mod acl;
 mod acl_replication;
@@ -52,13 +52,13 @@ use member_restriction::MemberRestriction;
 pub(crate) use member_restriction::share_registered_addresses;
 use restored_nodes::RestoredNodes;
 
-/// Time between two rounds in which nothing changed.
+/// Interval between rounds when nothing changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Least time between two rounds: a busy node changes a thousand times a second, and a round compares all nodes.
+/// Minimum time between rounds. A busy node can change 1,000 times per second, and each round compares all nodes.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The work of a leader, done in rounds.
+/// The leader's periodic reconciliation.
 pub(crate) struct LeaderLoop {
     replica: Replica,
     pool: GossipPool,
@@ -68,13 +68,13 @@ pub(crate) struct LeaderLoop {
     autopilot: AutopilotLoop,
     /// How long nodes of a restored state wait for their agents.
     restored_node_timeout: Duration,
-    /// Whether the record of a node changes only with its token.
+    /// Whether ACLs are enabled, in which case changing a node's record requires its token.
     has_access_control: bool,
     authority: Authority,
 }
 
 impl LeaderLoop {
-    /// The loop of the server with this replica, whose datacenter has the members of `pool`.
+    /// Creates the loop for the server that owns `replica` and is a member of `pool`.
     pub(crate) fn new(
         (replica, pool): (Replica, GossipPool),
         rpc_client: NodeClient,
@@ -138,7 +138,7 @@ impl LeaderLoop {
         match role {
             RaftRole::Leader { term } => info!(term, "cluster leadership acquired"),
             RaftRole::Other => {
-                info!("this server does not lead");
+                info!("this server is not the leader");
                 self.autopilot.health_report.store(None);
                 self.autopilot.mass_failure_guard.reset();
             }
@@ -172,10 +172,10 @@ impl LeaderLoop {
                 self.propose_command(term, command).await;
             }
             let seen = self.reconcile_once(term, &members, unknown_nodes, &state).await;
-            // An old state is not kept while nothing happens.
+            // Do not hold on to an old state while idle.
             drop(state);
             sleep(ROUND_PAUSE).await;
-            // The guard and the first seconds of a quorum end with time, which no event signals.
+            // The guard and the first seconds of a quorum end on a timer, without an event.
             if guard != GuardState::Off
                 || (unknown_nodes == UnknownNodes::Keep && quorum.has_majority())
                 || restriction.awaits_raft_address()
@@ -193,7 +193,9 @@ impl LeaderLoop {
     fn catalog_members(&self, gossiped: &[GossipMember]) -> Vec<Member> {
         let read = |member| {
             let read = membership::catalog_member(member, &self.own_record);
-            read.inspect_err(|error| warn!(member = member.name, %error, "a member cannot be shown in the catalog"))
+            read.inspect_err(
+                |error| warn!(member = member.name, %error, "failed to map a gossip member to a catalog node"),
+            )
         };
         gossiped.iter().filter_map(|member| read(member).ok()).collect()
     }
@@ -230,14 +232,14 @@ impl LeaderLoop {
                     self.propose_command(term, command).await;
                 }
             }
-            Err(error) => warn!(%error, "a member cannot be shown in the catalog"),
+            Err(error) => warn!(%error, "failed to map a gossip member to a catalog node"),
         }
         metrics::histogram!("leader.reconcile").record(begun.elapsed().as_secs_f64() * 1e3);
         seen
     }
 
-    /// With access control, has the catalog remember the addresses of removed nodes as soon as one is removed and all
-    /// servers are able to.
+    /// With ACLs enabled, makes the catalog record the addresses of removed nodes, starting with the first removal
+    /// after all servers support it.
     async fn remember_departures(&self, term: u64, commands: &[Command], state: &State) {
         let removes_node = |command: &Command| {
             matches!(command, Command::Deregister(Deregistration { target: DeregistrationTarget::Node, .. }))
@@ -246,17 +248,17 @@ impl LeaderLoop {
         if self.has_access_control && state.feature_level() < level && commands.iter().any(removes_node) {
             let raised = self.replica.propose_as_leader(term, &self.authority, Command::RaiseFeatureLevel(level)).await;
             if let Err(error) = raised {
-                debug!(%error, "the addresses of removed nodes are not remembered yet");
+                debug!(%error, "cannot record the addresses of removed nodes yet");
             }
         }
     }
 
-    /// A proposal that fails is made again in the next round if it is still needed.
+    /// Proposes a command. On failure, the next round proposes it again if it is still needed.
     async fn propose_command(&self, term: u64, command: Command) {
         match self.replica.propose_as_leader(term, &self.authority, command).await {
-            Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "the catalog refuses a member"),
-            Ok(_) => debug!("the catalog was brought in line with the members"),
-            Err(error) => warn!(%error, "could not bring the catalog in line with the members"),
+            Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "catalog rejected a member update"),
+            Ok(_) => debug!("reconciled the catalog with the members"),
+            Err(error) => warn!(%error, "failed to reconcile the catalog with the members"),
         }
     }
 

@@ -1,6 +1,6 @@
-//! The agent's log: levels, formats, the file, and the streams of `agent/monitor`.
+//! The agent's logging: levels, formats, the log file, and `agent/monitor` streams.
 //!
-//! Events come from `tracing`; a line is rendered only for formats that somebody reads.
+//! Events come from `tracing`. A line is rendered only in the formats that are in use.
 
 mod file;
 mod record;
@@ -31,13 +31,13 @@ use record::LogRecord;
 use throttle::CallsiteThrottle;
 use writer::LogLineSender;
 
-/// Lines waiting for one reader of `agent/monitor`; a reader slower than that misses lines.
+/// Maximum number of lines queued for one `agent/monitor` client. A slower client misses lines.
 const MONITOR_LINES_MAX: usize = 512;
 
-/// How many may read `agent/monitor` at a time; each costs a rendering of every line.
+/// Maximum number of concurrent `agent/monitor` clients. Every line is rendered once for each.
 const MONITORS_MAX: usize = 16;
 
-/// What is logged and where to.
+/// Log level, format and destinations.
 #[derive(Debug, Clone)]
 pub struct LoggingSettings {
     /// Least severe level that is written.
@@ -46,7 +46,7 @@ pub struct LoggingSettings {
     pub form: LogFormat,
     /// The log file, if any.
     pub file: Option<LogFileSettings>,
-    /// Where the lines are filed in the host's syslog, if they go there.
+    /// Syslog facility, if logging to syslog is enabled.
     pub syslog: Option<SyslogFacility>,
 }
 
@@ -70,13 +70,13 @@ struct LogMonitor {
     form: LogFormat,
 }
 
-/// There are too many readers of the log.
+/// The limit on concurrent log monitors has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the log has {MONITORS_MAX} readers already; end one of them and try again")]
+#[error("too many log monitors (limit {MONITORS_MAX}); close one and try again")]
 pub struct TooManyMonitors;
 
 impl LogHandle {
-    /// Starts the log and makes it the program's own. Lines are held back until [`LoggingThread::print_banner`].
+    /// Starts logging and installs the global subscriber. Lines are buffered until [`LoggingThread::print_banner`].
     pub fn start(logging: &LoggingSettings) -> io::Result<(Self, LoggingThread)> {
         let file = logging.file.clone().map(file::RotatingLogFile::open).transpose()?;
         let (syslog, unreachable) = logging.syslog.map(syslog::SyslogSender::open).unzip();
@@ -85,12 +85,12 @@ impl LogHandle {
         let subscriber = Registry::default().with(LogLayer(log.clone()));
         tracing::subscriber::set_global_default(subscriber).map_err(io::Error::other)?;
         if let Some(error) = unreachable.flatten() {
-            tracing::warn!(%error, "enable_syslog: no syslog daemon answers at /dev/log; it is looked for again and again");
+            tracing::warn!(%error, "enable_syslog: no syslog daemon is listening at /dev/log; will keep retrying");
         }
         Ok((log, thread))
     }
 
-    /// A log that nobody reads but its monitors, for a node inside another program.
+    /// Creates a log that writes only to monitors, for a node embedded in another program.
     pub fn silent(level: Level) -> Self {
         Self::new(None, &LoggingSettings { level, form: LogFormat::Text, file: None, syslog: None })
     }
@@ -111,7 +111,7 @@ impl LogHandle {
         tracing::callsite::rebuild_interest_cache();
     }
 
-    /// A stream of lines from now on; it ends when the receiver is dropped.
+    /// Returns a stream of new lines, which ends when the receiver is dropped.
     pub fn monitor(&self, level: Level, form: LogFormat) -> Result<mpsc::Receiver<Bytes>, TooManyMonitors> {
         let (lines, receiver) = mpsc::channel(MONITOR_LINES_MAX);
         let mut is_full = false;
@@ -130,19 +130,19 @@ impl LogHandle {
         Ok(receiver)
     }
 
-    /// Ends the streams of all who read the log now: a server that stops would wait for them.
+    /// Closes all monitor streams, which would otherwise delay shutdown.
     pub fn end_monitors(&self) {
         self.0.monitors.store(Arc::default());
     }
 
-    /// The least severe level that anybody reads.
+    /// Returns the least severe level that any output wants.
     fn level_max(&self) -> Level {
         let of_monitors = self.0.monitors.load().iter().map(|monitor| monitor.level).max();
         of_monitors.map_or(**self.0.level.load(), |level| level.max(**self.0.level.load()))
     }
 
-    /// Other crates log their internals, which are left out below a warning; openraft warns of every election it sees,
-    /// and what matters of that is logged by our own crate.
+    /// Filters out other crates' events below warning level. For openraft only errors pass, because it warns on every
+    /// election and our own crate logs the relevant ones.
     fn is_wanted(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         let target = metadata.target();
@@ -158,7 +158,7 @@ impl LogHandle {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         let (mut words, now) = (LogRecord::from_event(event), Zoned::now());
         for monitor in self.0.monitors.load().iter().filter(|monitor| level <= monitor.level) {
-            // A full queue means a reader too slow for this log; it misses the line.
+            // If the queue is full, the monitor is too slow and misses the line.
             let _ = monitor.lines.try_send(words.format_line(monitor.form, &now, level, target).into());
         }
         if let Some(writer) = &self.0.writer
@@ -171,7 +171,7 @@ impl LogHandle {
     }
 }
 
-/// The log as a layer of `tracing`.
+/// The log as a `tracing` layer.
 struct LogLayer(LogHandle);
 
 impl<S: Subscriber> Layer<S> for LogLayer {

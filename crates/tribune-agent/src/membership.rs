@@ -19,7 +19,7 @@ use crate::version;
 const SERVER_ROLE: &str = "consul";
 const CLIENT_ROLE: &str = "node";
 
-/// The tag that says where other datacenters reach a server.
+/// The tag with the address at which other datacenters reach a server.
 const WAN_ADDRESS_TAG: &str = "wan_address";
 
 /// The tag of a server that cannot vote because it is recovering its Raft log. The value says what it waits for.
@@ -29,27 +29,27 @@ pub const AWAITS_LOG: &str = "log";
 /// The value of [`RECOVERY_TAG`] while the server waits for the other voters to confirm that the log is current.
 pub(crate) const AWAITS_VOTERS: &str = "voters";
 
-/// The tag that says when a member's certificate ends, in seconds since 1970.
+/// The tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 
-/// The tag that says whether a member has access control: `1` or `0`.
+/// The tag that shows whether a member has ACLs enabled: `1` or `0`.
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 
-/// The tags that say which Tribune a member runs, and which commands it understands.
+/// The tags with a member's Tribune version and feature level.
 const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
 
-/// The tags that decide whether and where a member is called as a server, and what part it has in Raft.
+/// The tags that determine whether and where a member is called as a server, and its role in Raft.
 pub(crate) const ROLE_TAGS: &[&str] = &["role", "port", "read_replica", CLUSTER_TAG, FEATURE_LEVEL, WAN_ADDRESS_TAG];
 
-/// The addresses at which others reach this node, with the ports that the system chose.
+/// This node's advertised addresses, with automatically chosen ports resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AdvertisedAddresses {
-    /// Calls of the datacenter's other nodes; `None` on client agents.
+    /// RPC address within the datacenter. `None` on client agents.
     pub(crate) rpc: Option<SocketAddr>,
-    /// Gossip in the datacenter.
+    /// LAN gossip address.
     pub(crate) lan: SocketAddr,
-    /// Calls of other datacenters.
+    /// Address for other datacenters.
     pub(crate) wan: Option<SocketAddr>,
 }
 
@@ -118,11 +118,11 @@ pub(crate) fn is_server(member: &Gossiped) -> bool {
     member.tags.get("role").is_some_and(|role| role == SERVER_ROLE)
 }
 
-/// What the member is whose name or address is one of these, as certificates bear them; a server if any of them is one.
+/// Returns the role of the member whose name or address is among a certificate's `names`. Servers take precedence.
 pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<PeerRole> {
     let is_named = |member: &&Gossiped| {
         let (node, address) = (member.name.to_lowercase(), member.address.ip().to_string());
-        // The name of a node is often the first part of that of its host.
+        // A node name is often the first label of the hostname.
         let bears = |name: &String| *name == node || *name == address || name.split('.').next() == Some(node.as_str());
         member.status != MemberStatus::Left && names.iter().any(bears)
     };
@@ -130,46 +130,46 @@ pub(crate) fn role_of_host(members: &[Gossiped], names: &[String]) -> Option<Pee
     members.iter().filter(is_named).map(role).min()
 }
 
-/// Whether a server is to have a vote.
+/// Returns whether a server should be a voter.
 pub(crate) fn is_voter(member: &Gossiped) -> bool {
     !member.tags.contains_key("read_replica")
 }
 
-/// Which version a member runs; builds that do not say so yet name the Consul they stand for.
+/// Returns a member's Tribune version. Older builds lack the tag and report the Consul version they emulate.
 pub(crate) fn release(member: &Gossiped) -> &str {
     member.tags.get(RELEASE).or_else(|| member.tags.get("build")).map_or("", String::as_str)
 }
 
-/// Which commands a server understands.
+/// Returns a server's feature level, which determines the commands it can apply.
 pub(crate) fn feature_level(member: &Gossiped) -> FeatureLevel {
     FeatureLevel::announced(member.tags.get(FEATURE_LEVEL).map(String::as_str))
 }
 
-/// The address at which a server takes calls of other nodes.
+/// Returns a server's RPC address.
 pub(crate) fn rpc_address(member: &Gossiped) -> Option<SocketAddr> {
     let port: u16 = member.tags.get("port")?.parse().ok()?;
     (port != 0).then(|| SocketAddr::new(member.address.ip(), port))
 }
 
-/// Where other datacenters reach a server, if it takes their calls.
+/// Returns a server's WAN address, if it accepts calls from other datacenters.
 pub(crate) fn wan_address(member: &Gossiped) -> Option<SocketAddr> {
     member.tags.get(WAN_ADDRESS_TAG)?.parse().ok()
 }
 
-/// The round trips that were measured to living members.
+/// Returns the measured round-trip times to live members.
 pub(crate) fn measured_round_trips(pool: &GossipPool) -> Vec<PeerRoundTrip> {
     let members = pool.members();
     let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
     alive.filter_map(|member| Some((member.name.clone(), member.round_trip?))).collect()
 }
 
-/// A server as Raft knows it.
+/// Converts a member to its Raft server record.
 pub(crate) fn server_info(member: &Gossiped) -> Option<ServerInfo> {
     let name = NodeName::new(member.name.as_str()).ok()?;
     Some(ServerInfo { id: member.id.clone(), name, address: rpc_address(member)? })
 }
 
-/// A member as the leader reconciles it with the catalog.
+/// Converts a member to the form that the leader reconciles with the catalog.
 pub(crate) fn catalog_member(member: &Gossiped, own: &Node) -> Result<Member, InvalidName> {
     let node = if member.id == own.id.as_str() { own.clone() } else { node_record(member)? };
     Ok(Member {
@@ -179,7 +179,7 @@ pub(crate) fn catalog_member(member: &Gossiped, own: &Node) -> Result<Member, In
     })
 }
 
-/// Whether a member counts as failed.
+/// Converts a gossip status to catalog liveness.
 pub(crate) fn member_liveness(status: MemberStatus, is_confirmed: bool) -> Liveness {
     match status {
         MemberStatus::Alive | MemberStatus::Leaving => Liveness::Alive,
@@ -189,7 +189,7 @@ pub(crate) fn member_liveness(status: MemberStatus, is_confirmed: bool) -> Liven
     }
 }
 
-/// The record of another node as far as its tags tell; the rest it registers itself.
+/// Builds another node's record from its gossip data. The node registers the remaining fields itself.
 fn node_record(member: &Gossiped) -> Result<Node, InvalidName> {
     Ok(Node {
         id: member.id.as_str().into(),
@@ -213,7 +213,7 @@ fn server_registration(member: &Gossiped) -> ServerRegistration {
     ServerRegistration { port, meta }
 }
 
-/// A member as the API lists it.
+/// Converts a member to its API representation.
 pub(crate) fn api_member(member: &Gossiped) -> Listed {
     Listed {
         name: member.name.clone(),

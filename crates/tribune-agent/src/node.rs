@@ -1,4 +1,4 @@
-//! A running node, and what its HTTP API needs of the process: its state, its configuration, joining and leaving.
+//! A running node and the process-level operations behind its HTTP API: state, configuration, joining and leaving.
 
 mod access_control;
 mod agent_authorizer;
@@ -102,26 +102,26 @@ pub(crate) struct RunningParts {
     pub(crate) frontend: HttpFrontend,
     pub(crate) watches: ConfiguredWatches,
     pub(crate) security: NodeSecurity,
-    /// Who may do what.
+    /// Resolves the tokens of requests.
     pub(crate) authorizer: Arc<dyn Authorizer>,
-    /// What its own tokens are worth.
+    /// The resolved permissions of the agent's own tokens.
     pub(crate) authorities: Arc<TokenAuthorities>,
-    /// The tokens that this agent uses itself.
+    /// The agent's own tokens.
     pub(crate) tokens: Arc<AgentTokenStore>,
-    /// Where the configuration is read from; `None` when there is nothing to read again.
+    /// The configuration sources. `None` if the node cannot be reloaded.
     pub(crate) sources: Option<ConfigSources>,
 }
 
-/// In the tags of members as this node lists them: why it has no connection to them.
+/// Tag added to listed members, with the reason this node has no connection to them.
 pub const REFUSED_TAG: &str = "refused";
 
-/// In the tags of a server that is in no federation, when those of all datacenters are listed.
+/// Tag added to a server that is not federated, when it is listed as a WAN member.
 pub const ALONE_TAG: &str = "alone";
 
 /// The error of a server that cannot join other datacenters.
-const NO_FEDERATION: &str = "this server takes no part in a federation: it needs a certificate. Make a CA once (`tribune tls ca \
-                      create`), a certificate per server (`tribune tls cert create -server -dc=<datacenter>`), set \
-                      ca_file, cert_file and key_file, and start it again";
+const NO_FEDERATION: &str = "federation requires a certificate on this server. Create a CA once (`tribune tls ca \
+                 create`) and a certificate per server (`tribune tls cert create -server -dc=<datacenter>`), set \
+                 ca_file, cert_file and key_file, and restart";
 
 /// A running node, shared by its API and its tasks.
 pub(crate) struct RunningNode {
@@ -131,17 +131,17 @@ pub(crate) struct RunningNode {
     pub(crate) parts: RunningParts,
     /// Lets one reload run at a time.
     pub(crate) reload_permit: Semaphore,
-    /// Notified after a reload: other recursors may be named.
+    /// Notified after a reload, which may have changed the recursors.
     dns_changed: Notify,
-    /// Cancelled when somebody asks the node to leave.
+    /// Canceled when a leave is requested.
     pub(crate) leave_requested: CancellationToken,
-    /// Set when this node has stopped and saved its data: whether it left its datacenter first.
+    /// Set once this node has stopped and saved its data. The value is whether it left the datacenter first.
     pub(crate) has_left: watch::Sender<Option<bool>>,
     /// User events that have arrived and concern this node.
     received_events: ReceivedEvents,
     /// Ids of the pool's events that were already checked, whether they concern this node or not.
     seen_event_ids: Mutex<BTreeSet<String>>,
-    /// Logins to the web interface, which is rebuilt on every reload.
+    /// Login sessions of the web UI. Stored here because the UI is rebuilt on every reload.
     ui_sessions: tribune_ui::LoginSessions,
 }
 
@@ -169,7 +169,7 @@ impl RunningNode {
         own.map(membership::api_member).unwrap_or_default()
     }
 
-    /// The members of a federation of which this node is no part: itself, if it is a server.
+    /// Returns the WAN member list of an unfederated node: only itself, if it is a server.
     fn members_without_federation(&self) -> Vec<MemberBody> {
         let RunningRole::Server(..) = &self.parts.role else { return Vec::new() };
         let (mut own, settings) = (self.api_member(), self.settings.load());
@@ -187,13 +187,14 @@ impl RunningNode {
         }
     }
 
-    /// The port to join at addresses that name none: this node's own, for all nodes of a set-up use the same.
+    /// Returns the default port for join addresses. This is the node's own, because a deployment uses the same on all
+    /// nodes.
     pub(crate) fn gossip_port(&self, wan: bool) -> u16 {
         let advertised = &self.parts.advertised;
         advertised.wan.filter(|_| wan).unwrap_or(advertised.lan).port()
     }
 
-    /// The pool of this datacenter, or that of all servers.
+    /// Returns the LAN or WAN pool.
     fn gossip_pool(&self, wan: bool) -> Result<&GossipPool, OperationError> {
         match &self.parts.role {
             _ if !wan => Ok(&self.parts.lan_pool),
@@ -203,7 +204,7 @@ impl RunningNode {
         }
     }
 
-    /// Builds the HTTP service from the settings, and has the front end use it from now on.
+    /// Builds the HTTP service from the settings and installs it in the front end.
     pub(crate) fn update_frontend(&self) {
         let Some(me) = self.weak_self.upgrade() else { return };
         let settings = self.settings.load();
@@ -281,7 +282,7 @@ impl RunningNode {
         let cluster = server.replica.cluster();
         metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);
         metrics::gauge!("raft.applied_index").set(cluster.applied.0 as f64);
-        // Gauges that nobody writes for a while are shown no more.
+        // Touch the gauge, because gauges without recent writes are no longer reported.
         metrics::gauge!("rpc.queries_blocking").increment(0.0);
         if cluster.is_leader {
             let timed = view.sessions().filter(|session| session.value.ttl.is_some()).count();
@@ -381,16 +382,16 @@ impl AgentOperations for RunningNode {
     async fn leave_pool(&self) -> Result<(), OperationError> {
         let mut left = self.has_left.subscribe();
         self.leave_requested.cancel();
-        // Whoever asked may take the machine away as soon as this is answered. The node's end has a limit.
+        // The caller may power off the host as soon as it gets a response, so wait for shutdown, which is bounded.
         match left.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(true)) => Ok(()),
-            _ => Err(host_error("the agent ended before it had left its datacenter")),
+            _ => Err(host_error("the agent stopped before it left the datacenter")),
         }
     }
 
     async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), OperationError> {
         if node.eq_ignore_ascii_case(self.record.name.as_str()) {
-            // It is alive, and whoever is alive stays.
+            // This node is alive, and live members are never forced out.
             return Ok(());
         }
         let forced = self.gossip_pool(wan)?.force_leave(node, prune).await;

@@ -1,14 +1,14 @@
-//! The two runtimes of the program: no request, however expensive, can starve what keeps the datacenter together.
+//! The two tokio runtimes, which keep expensive requests from starving cluster coordination.
 //!
-//! | runtime | what runs there |
+//! | runtime | workload |
 //! |---|---|
-//! | consensus | Raft, its log and its connections; gossip; the tasks of the leader |
-//! | requests | HTTP, DNS, the local agent, the leases of sessions, and whatever else other nodes ask |
+//! | consensus | Raft, its log and its connections; gossip; the leader's tasks |
+//! | requests | HTTP, DNS, the local agent, session leases, and all other calls from other nodes |
 //!
-//! Pages of the web interface have a thread of their own beside them (`node/web_interface.rs`).
+//! The web UI has an additional thread of its own (`node/web_interface.rs`).
 //!
-//! [`crate::Daemon::start`] runs on the first and is given the second, so that tests may have one for both. Futures of
-//! one runtime may await those of the other; a socket belongs to the runtime in which it was made.
+//! [`crate::Daemon::start`] runs on the first runtime and takes the second as an argument, so tests can use one for
+//! both. Futures on one runtime may await those on the other. A socket belongs to the runtime that created it.
 
 use std::future::Future;
 use std::io;
@@ -20,10 +20,10 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Fewest threads of consensus: while one applies a long batch, another sends the heartbeats.
+/// Minimum number of consensus threads, so that one can send heartbeats while another applies a long batch.
 const CONSENSUS_THREADS_MIN: usize = 2;
 
-/// How long tasks may take that are still running when the program ends.
+/// How long to wait for running tasks at process exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Both runtimes, with threads of their own.
@@ -47,7 +47,7 @@ impl Runtimes {
         Ok(Self { consensus, requests })
     }
 
-    /// Ends what is still running.
+    /// Shuts down both runtimes and their remaining tasks.
     pub fn shut_down(self) {
         self.requests.shutdown_timeout(SHUTDOWN_TIMEOUT);
         self.consensus.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -60,7 +60,7 @@ pub(crate) async fn run_on<T: Send + 'static>(runtime: &Handle, work: impl Futur
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
-            // The runtime has ended, and with it the program.
+            // The runtime has shut down, so the process is exiting.
             Err(_) => std::future::pending().await,
         },
     }

@@ -1,7 +1,7 @@
-//! What a configuration amounts to: defaults chosen, addresses resolved, values checked against each other. Each key is
-//! read here and nowhere else, where it gets its meaning.
+//! Resolved settings: defaults applied, addresses resolved and values cross-checked. Every configuration key is read
+//! here and nowhere else.
 //!
-//! The only configuration that assembly and running parts read; [`crate::config`] is not read after this.
+//! Startup and running components read only these settings, never [`crate::config`].
 
 mod acl;
 mod address;
@@ -46,54 +46,54 @@ pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
 pub use unix_sockets::UnixSocketSettings;
 
-/// Everything a node needs to know to run.
+/// The complete settings of a node.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Whether it was started to try things out (`-dev`).
+    /// Whether the node runs in development mode (`-dev`).
     pub is_dev: bool,
-    /// Who this node is.
+    /// The node's name, ID and metadata.
     pub identity: IdentitySettings,
-    /// The datacenter it is in.
+    /// The node's datacenter.
     pub datacenter: DatacenterName,
-    /// The datacenter that leads the federation.
+    /// The primary datacenter of the federation.
     pub primary_datacenter: DatacenterName,
-    /// Access control, and the tokens of this agent.
+    /// ACL settings and the agent's tokens.
     pub acl: AclSettings,
-    /// Where everything durable is kept; `None` keeps it in memory.
+    /// Directory for persistent state. `None` keeps all state in memory.
     pub data_dir: Option<PathBuf>,
-    /// How it takes part in its datacenter and in the federation.
+    /// The node's role and membership in its datacenter and the federation.
     pub cluster: ClusterSettings,
-    /// Where it is reached.
+    /// Listen and advertise addresses.
     pub network: NetworkSettings,
-    /// How connections are secured.
+    /// TLS settings.
     pub tls: TlsSettings,
-    /// What a signal does.
+    /// Whether signals make the node leave its datacenter.
     pub leaving: LeaveSettings,
-    /// What clients may do with connections.
+    /// Connection limits for clients.
     pub client_limits: AcceptorLimits,
-    /// What other nodes may do with connections.
+    /// Connection limits for other nodes.
     pub node_limits: AcceptorLimits,
-    /// Who may ask for what by HTTP.
+    /// HTTP access rules and response headers.
     pub http: HttpSettings,
-    /// The path of the web interface, with a slash at both ends; `None` when it is off.
+    /// Base path of the web UI, with leading and trailing slash. `None` if the UI is disabled.
     pub ui_path: Option<String>,
-    /// How long a login to the web interface lasts.
+    /// Lifetime of a web UI login.
     pub ui_session_ttl: Duration,
-    /// How the endpoints of the datacenter answer.
+    /// Settings of the datacenter-level API endpoints.
     pub api: DatacenterApiConfig,
     /// The reloadable settings for requests that enter at this agent; [`Settings::origin`] adds the others.
     pub entry: EntrySettings,
-    /// How DNS answers.
+    /// DNS server settings.
     pub dns: tribune_dns::Config,
-    /// All recursors, if one of them is a name whose address has to be looked up; else none.
+    /// All configured recursors if any of them is a hostname that must be resolved. Otherwise empty.
     pub named_recursors: Vec<String>,
-    /// How checks are run and synchronised.
+    /// Settings for running and syncing checks.
     pub checks: CheckSettings,
-    /// Who is alerted of checks that turn critical.
+    /// Destinations of alerts about checks that become critical.
     pub alerts: AlertConfig,
-    /// The Raft log.
+    /// Raft settings.
     pub raft: RaftSettings,
-    /// How long nodes of a restored state stay in the catalog while their agents are not back.
+    /// How long nodes of a restored snapshot stay in the catalog while their agents have not rejoined.
     pub restored_node_timeout: Duration,
     /// How long the mass-failure guard keeps a failed node in service; zero disables the guard.
     pub mass_failure_timeout: Duration,
@@ -101,15 +101,15 @@ pub struct Settings {
     pub autopilot: autopilot::Config,
     /// Metrics.
     pub telemetry: TelemetrySettings,
-    /// The log for people.
+    /// Logging settings.
     pub logging: LoggingSettings,
     /// File that holds the process id while the agent runs.
     pub pid_file: Option<PathBuf>,
-    /// Services and checks that the files define.
+    /// Services and checks defined in configuration files.
     pub definitions: FileDefinitions,
-    /// What is watched, and what changes of it set off.
+    /// Configured watches and their handlers.
     pub(crate) watches: Vec<WatchDefinition>,
-    /// Services, checks and watches that the files define wrongly, so that they are not there.
+    /// Errors of the services, checks and watches that were skipped as invalid.
     pub(crate) left_out: Vec<Diagnostic>,
 }
 
@@ -123,7 +123,7 @@ pub struct LeaveSettings {
 }
 
 impl Settings {
-    /// Reads all sources and decides everything that they leave open. The diagnostics are warnings.
+    /// Reads all sources and applies defaults. The returned diagnostics are warnings.
     pub fn read(sources: &ConfigSources) -> Result<(Self, Vec<Diagnostic>), ConfigError> {
         let mut config = sources.read();
         let settings = Self::resolve(&mut config);
@@ -138,21 +138,21 @@ impl Settings {
         Ok((settings, config.check_keys()?))
     }
 
-    /// This agent as the origin of the requests that enter here.
+    /// Describes this agent as the origin of the requests that it receives.
     pub fn origin(&self) -> OriginAgent {
         let translates_addresses = self.cluster.translate_wan_addrs;
         let settings = EntrySettings { translates_addresses, is_pretty: self.is_dev, ..self.entry };
         OriginAgent { node: self.identity.name.clone(), datacenter: self.datacenter.clone(), settings }
     }
 
-    /// Every key that is acted on, with its default and what it is for.
+    /// Returns the name, default and description of every key that has an effect.
     pub fn describe_keys() -> Vec<[String; 3]> {
         let mut config = ConfigSources::default().read();
         Self::resolve(&mut config);
         config.describe_keys()
     }
 
-    /// Reads every key. The settings are of use only if the configuration finds nothing wrong with it.
+    /// Reads every key. The result is valid only if `config` has recorded no errors.
     pub(crate) fn resolve(config: &mut Config) -> Self {
         config.refuse_unenforced();
         let identity = identity::resolve_identity(config);
@@ -165,7 +165,7 @@ impl Settings {
         dns.zone.node = Some(identity.name.folded());
         let http = http::resolve_http(config);
         let [client_limits, node_limits] = http::resolve_connections(config);
-        let pid_file = config.get("pid_file", None::<String>, "file that holds the process id while the agent runs");
+        let pid_file = config.get("pid_file", None::<String>, "file that holds the process ID while the agent runs");
         let domain = dns.zone.domain.to_string();
         let tls = tls::TlsResolver { config, datacenter: &datacenter, domain: &domain, is_server }
             .resolve(!network.https.is_empty() || !network.https_sockets.is_empty());
@@ -215,20 +215,20 @@ impl Settings {
 }
 
 fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
-    let data_dir = config.get("data_dir", String::new(), "where everything durable is kept; not needed with -dev");
+    let data_dir = config.get("data_dir", String::new(), "directory for persistent state; not needed with -dev");
     if config.is_dev {
         return None;
     }
     if data_dir.is_empty() {
-        config.refuse("data_dir", "must name the folder where everything durable is kept (or start with -dev)");
+        config.refuse("data_dir", "must be set to the directory for persistent state (or start with -dev)");
     }
     Some(PathBuf::from(data_dir))
 }
 
 fn resolve_leaving(config: &mut Config, is_server: bool) -> LeaveSettings {
-    let about = "leave the datacenter on SIGTERM; servers stay unless told";
+    let about = "leave the datacenter on SIGTERM; off by default on servers";
     let on_terminate = config.get("leave_on_terminate", !is_server, about);
-    let about = "do not leave the datacenter on SIGINT; servers stay unless told";
+    let about = "do not leave the datacenter on SIGINT; on by default on servers";
     LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", is_server, about) }
 }
 
@@ -289,9 +289,9 @@ mod tests {
         assert_eq!(settings.network.advertise.to_string(), "10.1.2.3");
         assert_eq!(settings.network.client, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
         let why = |text| resolve(text, false).unwrap_err().to_string();
-        assert!(why("server = true bootstrap_expect = 1").contains("data_dir must name the folder"));
+        assert!(why("server = true bootstrap_expect = 1").contains("data_dir must be set to the directory"));
         let both = why("server = true data_dir = \"/x\" bootstrap = true\nbootstrap_expect = 3");
-        assert!(both.contains("-hcl:2:1: bootstrap_expect and bootstrap exclude each other"), "{both}");
+        assert!(both.contains("-hcl:2:1: bootstrap_expect and bootstrap are mutually exclusive"), "{both}");
         let client = why("data_dir = \"/x\" bootstrap_expect = 3");
         assert!(client.contains("bootstrap_expect is for servers"), "{client}");
     }
@@ -319,8 +319,11 @@ mod tests {
     fn gossip_keys_are_checked_and_never_shown() {
         let (settings, _) = resolve("encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"", true).unwrap();
         assert!(!format!("{settings:?}").contains("cg8StV"));
-        refuse("encrypt = \"c2hvcnQ=\"", "encrypt is no key for gossip: key size must be 16, 24 or 32 bytes, not 5");
-        refuse("encrypt = \"?\"", "encrypt is no key for gossip: the key is not valid base64");
+        refuse(
+            "encrypt = \"c2hvcnQ=\"",
+            "encrypt is not a valid gossip key: key size must be 16, 24 or 32 bytes, not 5",
+        );
+        refuse("encrypt = \"?\"", "encrypt is not a valid gossip key: the key is not valid base64");
     }
 
     /// In groups that grow and shrink nobody waits for a host that is gone.
@@ -339,14 +342,14 @@ mod tests {
             resolve("ports { http = \"auto\" dns = 0 serf_wan = 0 } client_addr = \"127.0.0.1 ::1\"", true).unwrap();
         assert_eq!(settings.network.http, ["127.0.0.1:0".parse().unwrap(), "[::1]:0".parse().unwrap()]);
         assert_eq!((settings.network.dns, settings.network.wan), (Vec::new(), None));
-        refuse("ports { server = 0 }", "ports.server cannot be turned off");
-        refuse("ports { serf_lan = -1 }", "ports.serf_lan cannot be turned off");
+        refuse("ports { server = 0 }", "ports.server cannot be disabled");
+        refuse("ports { serf_lan = -1 }", "ports.serf_lan cannot be disabled");
     }
 
     #[test]
     fn what_others_are_told_can_be_reached_by_them() {
-        refuse("advertise_addr = \"::\"", "advertise_addr must be an address that others can reach, not ::");
-        refuse("advertise_addr_wan = \"0.0.0.0\"", "advertise_addr_wan must be an address that others can reach");
+        refuse("advertise_addr = \"::\"", "advertise_addr must be an address that other nodes can reach, not ::");
+        refuse("advertise_addr_wan = \"0.0.0.0\"", "advertise_addr_wan must be an address that other nodes can reach");
         refuse("advertise_addr_ipv4 = \"fd00::5\"", "advertise_addr_ipv4 must be an IPv4 address, not fd00::5");
         refuse("advertise_addr_wan_ipv6 = \"1.2.3.4\"", "advertise_addr_wan_ipv6 must be an IPv6 address");
         refuse("tagged_addresses { other = \"10.0.0.300\" }", "is not an IP address");
@@ -393,7 +396,7 @@ mod tests {
         assert_eq!(settings.network.unix_sockets.mode, Some(0o660));
         let (off, _) = resolve(&format!("addresses {{ http = {socket} }} ports {{ http = -1 }}"), true).unwrap();
         assert_eq!(off.network.http_sockets, Vec::<PathBuf>::new());
-        refuse(&format!("client_addr = {socket}"), "only addresses.http and addresses.https can name");
+        refuse(&format!("client_addr = {socket}"), "only addresses.http and addresses.https accept");
         refuse(&format!("addresses {{ dns = {socket} }}"), "addresses.dns cannot be a Unix socket");
         refuse("unix_sockets { mode = \"rw\" }", "unix_sockets.mode must be up to three octal digits");
     }
@@ -416,16 +419,16 @@ mod tests {
 
     #[test]
     fn what_will_not_do_is_refused_with_key_and_place() {
-        refuse("\ndatacenter = \"d c\"", "-hcl:2:1: datacenter must be made of a-z, 0-9, _ and -, not \"d c\"");
+        refuse("\ndatacenter = \"d c\"", "-hcl:2:1: datacenter must consist of a-z, 0-9, _ and -, not \"d c\"");
         refuse("ports { http = 8600 }", "ports.dns must differ from ports.http");
-        refuse("log_level = \"loud\"", "log_level is wrong: unknown log level \"loud\"");
+        refuse("log_level = \"loud\"", "log_level is invalid: unknown log level \"loud\"");
         refuse("client_addr = \"localhost\"", "client_addr \"localhost\" is not an IP address");
-        refuse("recursors = [\"8.8.8.300\"]", "recursors must hold addresses");
+        refuse("recursors = [\"8.8.8.300\"]", "recursors must contain addresses");
         refuse("node_id = \"7\"", "node_id must be a UUID");
         refuse("node_meta { \"consul-x\" = \"1\" }", "reserved");
         refuse("domain = \"a b\"", "domain must be a DNS domain");
-        refuse("http_config { allow_write_http_from = [\"x\"] }", "must hold networks");
-        refuse("advertise_addr = \"0.0.0.0\"", "advertise_addr must be an address that others can reach");
+        refuse("http_config { allow_write_http_from = [\"x\"] }", "must contain networks");
+        refuse("advertise_addr = \"0.0.0.0\"", "advertise_addr must be an address that other nodes can reach");
         refuse("service {\n port = 1 }", "-hcl:1:1: service \"without a name\": Missing service name");
         refuse(
             "\nservice { name = \"web\" check { ttl = \"1s\" interval = \"1s\" } }",
@@ -443,7 +446,7 @@ mod tests {
         // A bound below the usual default lowers that too: nobody has asked for more.
         assert_eq!(waits("max_query_time = \"1m\"").unwrap(), WaitLimits { default: minute, max: minute });
         refuse("default_query_time = \"2m\" max_query_time = \"1m\"", "default_query_time must not be longer");
-        refuse("max_query_time = \"0s\"", "max_query_time must be longer than nothing");
+        refuse("max_query_time = \"0s\"", "max_query_time must be greater than zero");
     }
 
     #[test]

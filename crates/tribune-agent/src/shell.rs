@@ -1,6 +1,6 @@
-//! The words of a program that a command or a configuration names.
+//! Builds the argument list of a program given on the command line or in the configuration.
 
-/// A shell, that of `SHELL`, gets the words as one line.
+/// With `with_shell`, joins the arguments into one command line for `$SHELL`.
 pub fn words(words: &[String], with_shell: bool) -> Vec<String> {
     if !with_shell {
         return words.to_vec();

@@ -1,8 +1,8 @@
-//! Metrics: kept in memory in intervals of ten seconds, shown as Consul's JSON or as Prometheus' text, and sent to
-//! statsd, statsite or DogStatsD.
+//! Metrics, aggregated in memory in ten-second intervals. They are rendered as Consul's JSON or in the Prometheus text
+//! format, and sent to statsd, statsite or DogStatsD.
 //!
-//! The rest of the program writes through the `metrics` crate under names without prefix (`api.http`); prefix,
-//! filter and host name come on when they are shown. One recorder serves the whole process.
+//! Other code records through the `metrics` crate, using unprefixed names (`api.http`). The prefix, filter and hostname
+//! are applied during rendering. One recorder serves the whole process.
 
 mod distribution;
 mod process;
@@ -25,31 +25,31 @@ pub use sink::{MetricsSender, MetricsSink, SinkProtocol};
 
 use series::{MetricKind, MetricSeries, SeriesSummary};
 
-/// Length of an interval, which is Consul's.
+/// Length of an interval, the same as in Consul.
 pub const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many series are kept. Labels made of user input (paths, node names) must not eat the memory; what comes
-/// beyond is not recorded.
+/// Maximum number of series, so that labels derived from user input (paths, node names) cannot exhaust memory. Further
+/// series are not recorded.
 const SERIES_MAX: usize = 2_000;
 
-/// How metrics are shown.
+/// Settings for exporting metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TelemetrySettings {
-    /// First word of every name.
+    /// Prefix of every metric name.
     pub prefix: String,
     /// The node's name, which some metrics have as a label.
     pub node_name: String,
-    /// The host's name in gauges, unless it is left out.
+    /// Hostname included in gauge names, unless disabled.
     pub host_name: Option<String>,
-    /// How long Prometheus is shown a metric that is no longer written; `None` refuses Prometheus.
+    /// How long an idle metric is still exported to Prometheus. `None` disables the Prometheus format.
     pub prometheus_retention: Option<Duration>,
-    /// Prefixes of names, and whether they are shown.
+    /// Name prefixes, and whether matching metrics are included.
     pub filter: Vec<(String, bool)>,
-    /// Whether names that no prefix fits are shown.
+    /// Whether to include metrics that match no prefix.
     pub filter_default: bool,
-    /// Whether series that have labels are also shown under the names they had without, as Consul 1.8 shows them.
+    /// Whether labeled series are also exported under their legacy unlabeled names, as in Consul 1.8.
     pub has_older_names: bool,
-    /// Who is sent each interval.
+    /// The sinks that receive each interval.
     pub sinks: Vec<MetricsSink>,
 }
 
@@ -84,21 +84,21 @@ struct ClosedInterval {
     summaries: HashMap<Key, SeriesSummary>,
 }
 
-/// The process's metrics; the first call makes them the place where all code writes to.
+/// Returns the process-wide registry. The first call installs it as the global recorder.
 pub fn metrics() -> &'static MetricsRegistry {
     static METRICS: OnceLock<&'static MetricsRegistry> = OnceLock::new();
     METRICS.get_or_init(|| {
         process::process_start();
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         if metrics::set_global_recorder(metrics).is_err() {
-            warn!("another recorder of metrics is installed; this program's metrics stay empty");
+            warn!("another metrics recorder is already installed; the agent's metrics will be empty");
         }
         metrics
     })
 }
 
 impl MetricsRegistry {
-    /// Ends the interval: what was written in it becomes what is shown.
+    /// Closes the current interval and makes it the one that is reported.
     pub fn close_interval(&self, now: SystemTime) {
         process::record_usage();
         let series = self.series.load();
@@ -114,7 +114,7 @@ impl MetricsRegistry {
     fn add_series(&self, key: &Key, kind: MetricKind) -> Option<Arc<MetricSeries>> {
         if self.series.load().len() >= SERIES_MAX {
             if !self.is_full.swap(true, Ordering::Relaxed) {
-                warn!(limit = SERIES_MAX, "there are too many series of metrics; new ones are not recorded");
+                warn!(limit = SERIES_MAX, "metric series limit reached; new series are not recorded");
             }
             return None;
         }

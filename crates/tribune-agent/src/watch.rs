@@ -1,5 +1,5 @@
-//! Watches: a view of the registry, and what is run when it changes. The command line runs one (`tribune watch`), an
-//! agent all those of its configuration (`watches`).
+//! Watches, which run a handler when a view of the registry changes. `tribune watch` runs one, and an agent runs all
+//! that are in its configuration (`watches`).
 
 mod configured;
 mod definition;

@@ -1,4 +1,4 @@
-//! `/v1/acl/…`: how the objects of access control are written, and why one is refused.
+//! Request and response bodies of `/v1/acl/…`, and validation of ACL objects.
 
 mod admission;
 mod auth_method;
@@ -43,19 +43,19 @@ pub use rules::{InvalidRules, lint_rules, parse_rules};
 pub use template::{TemplateJson, preview_template};
 pub use token::{ExpandedTokenJson, NewTokenIds, TokenBody, TokenFilter, TokenJson, refuse_token_delete};
 
-/// Shown in the place of a secret to those who may not write tokens.
+/// Replaces a secret in responses to callers that may not write tokens.
 pub const HIDDEN: &str = "<hidden>";
 
-/// What clients look for when something is not there.
+/// Error text for a missing ACL object. Clients match on it.
 pub const ACL_NOT_FOUND: &str = "ACL not found";
 
-/// What clients look for where there is no access control.
+/// Error text when ACLs are disabled. Clients match on it.
 pub const ACL_DISABLED: &str = "ACL support disabled";
 
-/// What names may hold, as refusals say it.
+/// Describes the valid name characters in error messages.
 const NAME_CHARS: &str = "Only alphanumeric characters, '-' and '_' are allowed";
 
-/// Reads a body. Clients send back what they have read, so fields that only the server sets are passed over.
+/// Decodes a request body. Server-set fields are ignored because clients send back the objects they have read.
 fn decode_acl_body<T>(
     kind: &str,
     body: &[u8],
@@ -71,19 +71,19 @@ fn decode_acl_body<T>(
     decode().map_err(|error| ApiError::bad_request(format!("{kind} decoding failed: {error}")))
 }
 
-/// The id in a path, where its form is all that can be wrong.
+/// Parses an ACL ID from a URL path. Only the format is checked.
 pub fn parse_acl_id(text: &str) -> Result<AclId, ApiError> {
     AclId::new(text).map_err(|_| ApiError::bad_request(format!("{text:?} is not a valid UUID")))
 }
 
-/// Changes with what a user has written, and with nothing else. Clients compare it.
+/// Hashes the user-supplied content of an object and nothing else. Clients compare the hash to detect changes.
 fn content_hash(content: &impl Serialize) -> String {
-    // Only maps with keys that are no texts cannot be written, and there are none.
+    // Serialization fails only for maps with non-string keys, and there are none.
     let text = serde_json::to_vec(content).unwrap_or_default();
     BASE64_STANDARD.encode(Sha256::digest(text))
 }
 
-/// Why a change was refused, in Consul's words.
+/// Maps a rejected ACL change to Consul's error text.
 pub(crate) fn refused_change(refusal: &AclRefusal) -> ApiError {
     ApiError::server_error(match refusal {
         AclRefusal::PolicyNameTaken(name) => format!("Invalid Policy: A Policy with Name {name:?} already exists"),

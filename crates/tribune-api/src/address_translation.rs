@@ -1,48 +1,49 @@
-//! Address translation: whether nodes and instances are shown under their own addresses, or under those tagged for
-//! readers in other datacenters (`translate_wan_addrs`).
+//! Address translation (`translate_wan_addrs`): shows nodes and instances to clients in other datacenters under their
+//! WAN-tagged addresses.
 
 use tribune_core::{Node, ServiceInstance};
 
 use crate::query_parameters::QueryParameters;
 
-/// The query parameter that asks for translated addresses. Consul's clients do not know it: a node that translates its
-/// answers sends it to other datacenters.
+/// Query parameter that requests translated addresses. Consul's clients do not use it: a node that translates its
+/// responses sends it to other datacenters.
 pub const ADDRESSES_PARAMETER: &str = "addresses";
 /// The value of that parameter.
 pub const WAN_ADDRESSES: &str = "wan";
 
-/// The tags of a reader in another datacenter, the first one that is there counts: as the reference version has it.
+/// Address tags for a client in another datacenter, in the reference Consul version's order of precedence.
 const WAN_TAGS: [&str; 3] = ["wan_ipv6", "wan_ipv4", "wan"];
 
-/// Which addresses an answer gives.
+/// Selects the addresses in a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AddressTranslation {
-    /// Those that they have in their datacenter.
+    /// The datacenter-local addresses.
     #[default]
     Off,
-    /// Those tagged `wan`, where there are any.
+    /// The addresses tagged `wan`, where present.
     Wan,
 }
 
 impl AddressTranslation {
-    /// What a request asks for.
+    /// Returns the translation that a request specifies.
     pub fn from_query(query: &QueryParameters) -> Self {
         if query.get_non_empty(ADDRESSES_PARAMETER) == Some(WAN_ADDRESSES) { Self::Wan } else { Self::Off }
     }
 
-    /// The address of a node.
+    /// Returns the address of a node.
     pub fn node_address(self, node: &Node) -> &str {
         let tagged = |tag: &&str| node.tagged_addresses.get(tag).map(|address| address.as_str());
         self.find_tagged(tagged).unwrap_or(&node.address)
     }
 
-    /// The address of an instance, empty when it is its node's.
+    /// Returns the address of an instance, or an empty string if it uses its node's address.
     pub fn service_address(self, service: &ServiceInstance) -> &str {
         let tagged = |tag: &&str| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str());
         self.find_tagged(tagged).unwrap_or(&service.address)
     }
 
-    /// The port of an instance. It belongs to `wan` alone, also where the address is one of a certain family.
+    /// Returns the port of an instance. Only the `wan` tag overrides it, even if the address comes from a
+    /// family-specific tag.
     pub fn service_port(self, service: &ServiceInstance) -> u16 {
         let tagged = service.tagged_addresses.get(WAN_ADDRESSES).map(|tagged| tagged.port);
         tagged.filter(|port| self == Self::Wan && *port > 0).unwrap_or(service.port)

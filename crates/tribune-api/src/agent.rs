@@ -1,4 +1,4 @@
-//! Bodies of `/v1/agent/…`: definitions of services and checks, and what an agent says of itself.
+//! Bodies of `/v1/agent/…`: service and check definitions, and information about the agent.
 
 mod definition;
 
@@ -17,12 +17,12 @@ use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 pub struct CheckUpdate {
     /// `passing`, `warning` or `critical`.
     pub status: String,
-    /// What is to be shown with it.
+    /// The check output.
     pub output: String,
 }
 
 impl CheckUpdate {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let read = Self { status: object.take_text(&["Status"])?, output: object.take_text(&["Output"])? };
@@ -30,7 +30,7 @@ impl CheckUpdate {
     }
 }
 
-/// Body of `/v1/agent/token/:name`: a secret. There is no `Debug`, so that it is never logged.
+/// Body of `/v1/agent/token/:name`. Does not implement `Debug`, so that the secret is never logged.
 #[derive(Default)]
 pub struct AgentTokenUpdate {
     /// The secret; empty to remove it.
@@ -38,7 +38,7 @@ pub struct AgentTokenUpdate {
 }
 
 impl AgentTokenUpdate {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let read = Self { token: object.take_text(&["Token"])? };
@@ -46,29 +46,29 @@ impl AgentTokenUpdate {
     }
 }
 
-/// A member of the datacenter, or of the pool of all servers.
+/// A member of the LAN or WAN gossip pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MemberBody {
-    /// Its name; with the datacenter appended in the pool of all servers.
+    /// Member name. In the WAN pool, the datacenter is appended.
     pub name: String,
-    /// Its address.
+    /// IP address.
     pub addr: String,
-    /// Its port for gossip.
+    /// Gossip port.
     pub port: u16,
-    /// What it says of itself.
+    /// Tags that the member advertises.
     pub tags: BTreeMap<String, String>,
     /// 0 none, 1 alive, 2 leaving, 3 left, 4 failed.
     pub status: u8,
-    /// Oldest gossip protocol it speaks.
+    /// Oldest supported gossip protocol version.
     pub protocol_min: u8,
-    /// Newest gossip protocol it speaks.
+    /// Newest supported gossip protocol version.
     pub protocol_max: u8,
     /// Gossip protocol in use.
     pub protocol_cur: u8,
-    /// Oldest membership protocol it speaks.
+    /// Oldest supported membership protocol version.
     pub delegate_min: u8,
-    /// Newest membership protocol it speaks.
+    /// Newest supported membership protocol version.
     pub delegate_max: u8,
     /// Membership protocol in use.
     pub delegate_cur: u8,
@@ -78,21 +78,21 @@ pub struct MemberBody {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AgentSelf {
-    /// What most clients look at.
+    /// The settings that most clients read.
     pub config: AgentSelfConfig,
-    /// Every setting, secrets hidden.
+    /// All settings, with secrets redacted.
     pub debug_config: BTreeMap<String, Value>,
-    /// The network coordinate of the node, as far as known.
+    /// The node's network coordinate, if known.
     pub coord: Option<CoordinateBody>,
-    /// The agent as a member.
+    /// The agent's own member entry.
     pub member: MemberBody,
-    /// Sections of figures, as `info` prints them.
+    /// Statistics by section, as printed by `info`.
     pub stats: BTreeMap<String, BTreeMap<String, String>>,
     /// Metadata of the node.
     pub meta: BTreeMap<String, String>,
 }
 
-/// The part of `/v1/agent/self` that most clients look at.
+/// The part of `/v1/agent/self` that most clients read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AgentSelfConfig {
@@ -106,13 +106,13 @@ pub struct AgentSelfConfig {
     /// UUID of the node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
-    /// Revision of the program's source, or empty.
+    /// Source revision of the binary, or empty.
     pub revision: String,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub server: bool,
     /// Version that clients base decisions on.
     pub version: String,
-    /// When the program was built.
+    /// Build date of the binary.
     #[serde(default)]
     pub build_date: String,
 }
@@ -137,7 +137,7 @@ pub struct CoordinateBody {
 pub struct AgentMetrics {
     /// End of the interval, as `2006-01-02 15:04:05 +0000 UTC`.
     pub timestamp: String,
-    /// Values as last set.
+    /// Gauges, with their latest values.
     pub gauges: Vec<GaugeValue>,
     /// Points; always empty.
     pub points: Vec<GaugeValue>,
@@ -147,11 +147,11 @@ pub struct AgentMetrics {
     pub samples: Vec<SampledValue>,
 }
 
-/// A value as last set.
+/// The latest value of a gauge.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GaugeValue {
-    /// Name with dots.
+    /// Dot-separated metric name.
     pub name: String,
     /// Value.
     pub value: f64,
@@ -159,21 +159,21 @@ pub struct GaugeValue {
     pub labels: BTreeMap<String, String>,
 }
 
-/// What was counted or measured in an interval.
+/// A counter or sample aggregated over an interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SampledValue {
-    /// Name with dots.
+    /// Dot-separated metric name.
     pub name: String,
-    /// How many.
+    /// Number of observations.
     pub count: u64,
     /// Sum per second.
     pub rate: f64,
     /// Sum.
     pub sum: f64,
-    /// Least.
+    /// Minimum.
     pub min: f64,
-    /// Greatest.
+    /// Maximum.
     pub max: f64,
     /// Mean.
     pub mean: f64,
@@ -187,17 +187,17 @@ pub struct SampledValue {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AgentVersion {
-    /// Revision of the source, or empty.
+    /// Source revision, or empty.
     #[serde(rename = "SHA")]
     pub sha: String,
-    /// When it was built.
+    /// Build date.
     pub build_date: String,
-    /// The version that clients base decisions on, as people write it.
+    /// Human-readable form of the version that clients base decisions on.
     pub human_version: String,
     /// Tribune's own version.
     #[serde(default)]
     pub tribune: String,
-    /// Certification, empty.
+    /// FIPS certification; always empty.
     #[serde(rename = "FIPS")]
     pub fips: String,
 }

@@ -1,5 +1,5 @@
-//! Bodies of `/v1/catalog/…` as they are read: answers by clients, registrations and deregistrations by servers.
-//! How answers are written is in [`crate::render`].
+//! Decoding of `/v1/catalog/…` bodies: responses for clients, registrations and deregistrations for servers. Responses
+//! are serialized in [`crate::render`].
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::decode::{DecodeError, ObjectDecoder, or_default, parse_body};
 use crate::health::HealthCheck;
 use crate::mesh::{MeshFields, ProxyBody};
 
-/// A node as lists and answers show it.
+/// A node in a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeBody {
@@ -25,19 +25,19 @@ pub struct NodeBody {
     pub address: String,
     /// Datacenter.
     pub datacenter: String,
-    /// Further addresses by purpose.
+    /// Additional addresses by tag.
     #[serde(deserialize_with = "or_default")]
     pub tagged_addresses: BTreeMap<String, String>,
     /// Metadata.
     #[serde(deserialize_with = "or_default")]
     pub meta: BTreeMap<String, String>,
-    /// When it was created.
+    /// Index at which the node was created.
     pub create_index: u64,
-    /// When it last changed.
+    /// Index of the last modification.
     pub modify_index: u64,
 }
 
-/// An address of a service under some tag.
+/// A tagged address of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaggedAddress {
@@ -47,15 +47,15 @@ pub struct TaggedAddress {
     pub port: u16,
 }
 
-/// One port of a service that has several.
+/// One port of a multi-port service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortBody {
-    /// Its name, unique within the service.
+    /// Port name, unique within the service.
     pub name: String,
     /// Port.
     pub port: u16,
-    /// Whether it is meant where none is named.
+    /// Whether this is the default port.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub default: bool,
 }
@@ -64,9 +64,9 @@ pub struct PortBody {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct WeightsBody {
-    /// While everything passes.
+    /// Weight while all checks are passing.
     pub passing: i64,
-    /// While something warns.
+    /// Weight while a check is warning.
     pub warning: i64,
 }
 
@@ -82,11 +82,11 @@ impl From<ServiceWeights> for WeightsBody {
     }
 }
 
-/// An instance beside its node: as health answers, nodes and agents show it, and as it is registered in the catalog.
+/// A service instance without its node, as in health, node and agent responses and in catalog registrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeService {
-    /// Unique on its node; to be registered, empty means the name.
+    /// Unique on its node. In a registration, empty defaults to the service name.
     #[serde(rename = "ID")]
     pub id: String,
     /// The service's name.
@@ -94,9 +94,9 @@ pub struct NodeService {
     /// Tags.
     #[serde(deserialize_with = "or_default")]
     pub tags: Vec<String>,
-    /// Own address; empty means the node's.
+    /// Service address; empty means the node's address.
     pub address: String,
-    /// Further addresses by purpose.
+    /// Additional addresses by tag.
     #[serde(deserialize_with = "or_default")]
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
     /// Metadata.
@@ -109,27 +109,27 @@ pub struct NodeService {
     pub socket_path: String,
     /// SRV weights.
     pub weights: WeightsBody,
-    /// Whether others may change its tags.
+    /// Whether tags may be changed through the catalog.
     pub enable_tag_override: bool,
-    /// Whether it speaks the service mesh's protocol by itself.
+    /// Whether the service natively supports the service mesh protocol.
     #[serde(skip)]
     pub connect_native: bool,
-    /// All its ports, when it has several.
+    /// All ports of a multi-port service.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortBody>,
     /// `connect-proxy`, `mesh-gateway`, …; empty for an ordinary service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// How the proxy is described, if it is one.
+    /// Proxy configuration, if the service is a proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyBody>,
-    /// Hash of its content, where an agent was asked for one service.
+    /// Content hash, set when a single service is read from an agent.
     #[serde(skip_serializing)]
     pub content_hash: String,
-    /// When it was created; zero on an agent.
+    /// Index at which the instance was created; zero on an agent.
     #[serde(skip_serializing)]
     pub create_index: u64,
-    /// When it last changed; zero on an agent.
+    /// Index of the last modification; zero on an agent.
     #[serde(skip_serializing)]
     pub modify_index: u64,
 }
@@ -147,7 +147,7 @@ pub struct CatalogService {
     pub address: String,
     /// Datacenter.
     pub datacenter: String,
-    /// Further addresses of the node.
+    /// Additional addresses of the node.
     #[serde(deserialize_with = "or_default")]
     pub tagged_addresses: BTreeMap<String, String>,
     /// Metadata of the node.
@@ -161,9 +161,9 @@ pub struct CatalogService {
     /// Tags.
     #[serde(deserialize_with = "or_default")]
     pub service_tags: Vec<String>,
-    /// Own address; empty means the node's.
+    /// Service address; empty means the node's address.
     pub service_address: String,
-    /// Further addresses of the service.
+    /// Additional addresses of the service.
     #[serde(deserialize_with = "or_default")]
     pub service_tagged_addresses: BTreeMap<String, TaggedAddress>,
     /// SRV weights.
@@ -173,21 +173,21 @@ pub struct CatalogService {
     pub service_meta: BTreeMap<String, String>,
     /// Port.
     pub service_port: u16,
-    /// Whether others may change its tags.
+    /// Whether tags may be changed through the catalog.
     pub service_enable_tag_override: bool,
-    /// When the instance was created.
+    /// Index at which the instance was created.
     pub create_index: u64,
-    /// When the instance last changed.
+    /// Index of the instance's last modification.
     pub modify_index: u64,
 }
 
-/// A node with what runs on it, as `/v1/catalog/node/:node` answers.
+/// A node and its services, as returned by `/v1/catalog/node/:node`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeServices {
     /// The node.
     pub node: NodeBody,
-    /// Its instances by id.
+    /// The node's instances by ID.
     #[serde(deserialize_with = "or_default")]
     pub services: BTreeMap<String, NodeService>,
 }
@@ -196,7 +196,7 @@ pub struct NodeServices {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RegistrationBody {
-    /// Datacenter to write to; empty means the one asked.
+    /// Target datacenter; empty means the one that receives the request.
     pub datacenter: String,
     /// UUID of the node, or empty.
     #[serde(rename = "ID")]
@@ -205,11 +205,11 @@ pub struct RegistrationBody {
     pub node: String,
     /// Address of the node.
     pub address: String,
-    /// Further addresses of the node.
+    /// Additional addresses of the node.
     pub tagged_addresses: BTreeMap<String, String>,
     /// Metadata of the node.
     pub node_meta: BTreeMap<String, String>,
-    /// Leaves a node that exists as it is.
+    /// Whether to leave an existing node unchanged.
     pub skip_node_update: bool,
     /// An instance on the node.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -222,7 +222,7 @@ pub struct RegistrationBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DeregistrationBody {
-    /// Datacenter to write to; empty means the one asked.
+    /// Target datacenter; empty means the one that receives the request.
     pub datacenter: String,
     /// The node.
     pub node: String,
@@ -235,7 +235,7 @@ pub struct DeregistrationBody {
 }
 
 impl RegistrationBody {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let mut checks: Vec<_> = object.take_nested(&["Check"], HealthCheck::decode)?.into_iter().collect();
@@ -252,7 +252,7 @@ impl RegistrationBody {
             checks,
         };
         object.skip_fields(&["WriteRequest", "Token", "Locality"])?;
-        object.refuse_unsupported(&["PeerName"], "cluster peering is not part of Tribune; leave it out")?;
+        object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
     }
@@ -279,16 +279,16 @@ impl NodeService {
             proxy: mesh.proxy,
             ..Self::default()
         };
-        // What an answer of ours or of Consul's holds besides: whoever writes back what they read is understood.
+        // Ignore response-only fields, ours and Consul's, so that clients can write back what they read.
         object.skip_fields(&["CreateIndex", "ModifyIndex", "Locality", "LocallyRegisteredAsSidecar"])?;
-        object.refuse_unsupported(&["PeerName"], "cluster peering is not part of Tribune; leave it out")?;
+        object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
     }
 }
 
 impl DeregistrationBody {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let read = Self {
@@ -298,7 +298,7 @@ impl DeregistrationBody {
             check_id: object.take_text(&["CheckID"])?,
         };
         object.skip_fields(&["Address", "WriteRequest", "Token"])?;
-        object.refuse_unsupported(&["PeerName"], "cluster peering is not part of Tribune; leave it out")?;
+        object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
     }
@@ -325,7 +325,7 @@ impl TaggedAddress {
 }
 
 impl WeightsBody {
-    /// A weight that is not written is the `missing` one.
+    /// Decodes weights. An omitted weight defaults to `missing`.
     pub(crate) fn decode(value: Value, missing: i64) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(value)?;
         let all = i64::MIN..=i64::MAX;

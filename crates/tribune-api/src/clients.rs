@@ -1,4 +1,4 @@
-//! `/v1/tribune/clients`: who asks for services.
+//! Body of `/v1/tribune/clients`: the clients that query each service.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,52 +6,52 @@ use std::collections::btree_map::Entry;
 
 use serde::{Deserialize, Serialize};
 
-/// How many services are told: those that are asked for most.
+/// Maximum number of services reported, most queried first.
 const SERVICES_MAX: usize = 1000;
 
-/// What the servers of a datacenter were asked for lately.
+/// Recent service queries to the servers of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ClientsBody {
-    /// Servers that did not tell what they were asked, and why.
+    /// Servers that did not report their queries, with the reason.
     pub unanswered: Vec<String>,
-    /// The services, what is asked for most first.
+    /// The services, most queried first.
     pub services: Vec<AskedServiceBody>,
 }
 
-/// A service that somebody asks for.
+/// A service that clients query.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AskedServiceBody {
-    /// Its name in lower case.
+    /// Service name in lowercase.
     pub service: String,
-    /// Requests and DNS questions per second: a mean over the last half minute that fades.
+    /// Requests and DNS queries per second, as a decaying average over the last 30 seconds.
     pub per_second: f64,
-    /// Blocking queries that are under way.
+    /// Number of blocking queries in progress.
     pub waiting: u32,
-    /// Who asks, where one service was asked about.
+    /// The clients; present only if the request named a single service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clients: Vec<ServiceClientBody>,
 }
 
-/// A program on a host that asks for a service.
+/// A program on a host that queries a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceClientBody {
-    /// Its address, or that of the client agent that asks for it.
+    /// Address of the client, or of the client agent that queries on its behalf.
     pub address: String,
-    /// What it calls itself (`User-Agent`), or `DNS`.
+    /// The client's `User-Agent`, or `DNS`.
     pub program: String,
-    /// As [`AskedServiceBody::per_second`].
+    /// See [`AskedServiceBody::per_second`].
     pub per_second: f64,
-    /// Its blocking queries that are under way.
+    /// Number of the client's blocking queries in progress.
     pub waiting: u32,
-    /// When it last asked, in RFC 3339.
+    /// Time of the last query, in RFC 3339 format.
     pub last_asked: String,
 }
 
 impl ClientsBody {
-    /// Adds what another server was asked for.
+    /// Merges the queries reported by another server.
     pub fn add(&mut self, services: Vec<AskedServiceBody>) {
         let known = std::mem::take(&mut self.services).into_iter();
         let mut all: BTreeMap<String, AskedServiceBody> = known.map(|it| (it.service.clone(), it)).collect();
@@ -80,7 +80,7 @@ impl AskedServiceBody {
             };
             known.per_second += client.per_second;
             known.waiting += client.waiting;
-            // Times of one format and zone are in the order of their texts.
+            // Timestamps with the same format and zone sort lexicographically.
             known.last_asked = std::mem::take(&mut known.last_asked).max(client.last_asked);
         }
         self.clients.sort_by_key(|client| Reverse((client.waiting, client.last_asked.clone())));

@@ -1,5 +1,5 @@
-//! The only place where Consul's bodies and the core's types meet. What Consul refuses is refused here, in its
-//! words; what comes out is valid.
+//! Conversion of Consul's request bodies into core types, which happens only here. Input that Consul rejects is
+//! rejected with the same message, so the output is always valid.
 
 mod session;
 mod sidecar;
@@ -28,13 +28,13 @@ use crate::record_size::RECORD_BYTES_MAX;
 pub(crate) use session::refused_session;
 pub use txn::{InvalidTransaction, TxnRequest, decode_transaction};
 
-/// How many pairs the metadata of a node or service may hold.
+/// Maximum number of metadata pairs on a node or service.
 pub const META_PAIRS_MAX: usize = 64;
-/// Longest key of a metadata pair, in bytes.
+/// Maximum length of a metadata key, in bytes.
 pub const META_KEY_BYTES_MAX: usize = 128;
-/// Longest value of a metadata pair, in bytes.
+/// Maximum length of a metadata value, in bytes.
 pub const META_VALUE_BYTES_MAX: usize = 512;
-/// Keys of metadata that start so are the registry's own.
+/// Metadata key prefix reserved for internal use.
 pub const META_RESERVED_PREFIX: &str = "consul-";
 
 /// A valid service, ready to be registered with an agent.
@@ -42,11 +42,11 @@ pub const META_RESERVED_PREFIX: &str = "consul-";
 pub struct ServiceSpec {
     /// The instance.
     pub instance: ServiceInstance,
-    /// Its checks, each of which is of a definite kind.
+    /// The checks, each of a known kind.
     pub checks: Vec<CheckSpec>,
-    /// Token to register it with, or empty.
+    /// ACL token for the registration, or empty.
     pub token: String,
-    /// The proxy of a service mesh that is registered with it. Port 0 means that the agent chooses one.
+    /// The sidecar proxy registered with the service. Port 0 lets the agent choose one.
     pub sidecar: Option<Box<Self>>,
 }
 
@@ -61,7 +61,7 @@ impl TryFrom<ServiceDefinition> for ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// A service whose port may still be open, as that of a sidecar may.
+    /// Converts a definition without requiring a port, which a sidecar may not have yet.
     fn from_definition(mut body: ServiceDefinition) -> Result<Self, ApiError> {
         if body.name.is_empty() {
             return Err(ApiError::bad_request("Missing service name"));
@@ -99,7 +99,7 @@ impl ServiceSpec {
 impl TryFrom<AgentCheckDefinition> for CheckSpec {
     type Error = ApiError;
 
-    /// A check registered by itself.
+    /// Converts a standalone check.
     fn try_from(body: AgentCheckDefinition) -> Result<Self, ApiError> {
         if body.name.is_empty() {
             return Err(ApiError::bad_request("Missing check name"));
@@ -116,7 +116,7 @@ impl TryFrom<AgentCheckDefinition> for CheckSpec {
     }
 }
 
-/// The checks of a service, with the ids and names they have when they bring none.
+/// Converts the checks of a service, filling in default IDs and names.
 fn service_checks(
     bodies: Vec<AgentCheckDefinition>,
     service: &InstanceId,
@@ -159,10 +159,10 @@ fn check_spec(body: AgentCheckDefinition, id: String, service: Option<InstanceId
     Ok(spec)
 }
 
-/// Rejects a check of a service whose id is reserved for a check of the node.
+/// Rejects a service check whose ID is reserved for a node check.
 fn validate_check_owner(id: &str, service: Option<&InstanceId>) -> Result<(), ApiError> {
     if service.is_some() && ReservedCheck::of(id) == Some(ReservedCheck::Node) {
-        let text = format!("Invalid check: the ID {id:?} is reserved for a check of the node; choose another ID");
+        let text = format!("Invalid check: the ID {id:?} is reserved for a node check; choose another ID");
         return Err(ApiError::bad_request(text));
     }
     Ok(())
@@ -227,7 +227,7 @@ fn catalog_service(body: catalog::NodeService, node: &NodeName) -> Result<Servic
     validate_meta(&body.meta).map_err(|why| {
         ApiError::bad_request(format!("Invalid Service Meta for node {node} and serviceID {id}: {why}"))
     })?;
-    // Weights of zero are what a client sends that knows of none.
+    // Clients that do not support weights send zeros.
     let given = Some(body.weights).filter(|weights| (weights.passing, weights.warning) != (0, 0));
     let has_port = body.port != 0 || !body.socket_path.is_empty();
     validate_role(&body.kind, body.proxy.as_ref(), has_port)?;
@@ -283,14 +283,14 @@ fn catalog_check(body: HealthCheck, node: &NodeName) -> Result<Check, ApiError> 
     })
 }
 
-/// The status of this name.
+/// Parses a status name.
 pub fn status_from_text(text: &str) -> Option<HealthStatus> {
     [HealthStatus::Passing, HealthStatus::Warning, HealthStatus::Critical]
         .into_iter()
         .find(|status| status.as_str() == text)
 }
 
-/// The status of this name, or Consul's error.
+/// Parses a status name, or returns Consul's error.
 pub fn parse_check_status(text: &str) -> Result<HealthStatus, ApiError> {
     status_from_text(text).ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{text}'")))
 }
@@ -309,20 +309,20 @@ fn convert_weights(given: Option<catalog::WeightsBody>) -> Result<ServiceWeights
     }
 }
 
-/// The port that is meant where none is named, and all ports if there are several. Whoever writes back what they read
-/// gives both.
+/// Returns the default port and, for a multi-port service, all ports. Clients that write back what they read supply
+/// both.
 fn convert_ports(port: u16, ports: Vec<PortBody>) -> Result<(u16, Box<[NamedPort]>), ApiError> {
     let Some(first) = ports.first() else { return Ok((port, Box::default())) };
     let mut names = BTreeSet::new();
     if !ports.iter().all(|it| it.port != 0 && !it.name.is_empty() && names.insert(it.name.as_str())) {
-        return Err(ApiError::bad_request("Invalid Ports: each needs a Name of its own and a Port"));
+        return Err(ApiError::bad_request("Invalid Ports: each entry requires a unique Name and a Port"));
     }
     if ports.iter().filter(|it| it.default).count() > 1 {
-        return Err(ApiError::bad_request("Invalid Ports: only one of them can be the Default"));
+        return Err(ApiError::bad_request("Invalid Ports: only one port can be the Default"));
     }
     let default = ports.iter().find(|it| it.default).unwrap_or(first).port;
     if port != 0 && port != default {
-        return Err(ApiError::bad_request("Invalid Ports: Port must be left out, or be the default one of them"));
+        return Err(ApiError::bad_request("Invalid Ports: Port must be omitted or equal the default port"));
     }
     let named =
         |it: &PortBody| NamedPort { name: it.name.as_str().into(), port: it.port, is_default: it.port == default };
@@ -341,7 +341,7 @@ pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks one pair of the metadata of a node or service.
+/// Validates one metadata pair of a node or service.
 pub fn validate_meta_pair(key: &str, value: &str) -> Result<(), String> {
     if key.is_empty() {
         return Err("Key cannot be blank".to_owned());
@@ -361,7 +361,7 @@ pub fn validate_meta_pair(key: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks a node's id, which may be empty.
+/// Validates a node ID, which may be empty.
 pub fn validate_uuid(id: &str) -> Result<(), &'static str> {
     if id.is_empty() {
         return Ok(());
@@ -373,7 +373,7 @@ pub fn validate_uuid(id: &str) -> Result<(), &'static str> {
     SessionId::new(id).map(drop).map_err(|_| "uuid is improperly formatted")
 }
 
-/// An address that others can connect to: anything but the unspecified one.
+/// Validates a service address. Only the unspecified address is rejected, because clients cannot connect to it.
 fn service_address(address: &str) -> Result<SmolStr, ApiError> {
     match address {
         "0.0.0.0" | "::" | "[::]" => Err(ApiError::bad_request("Invalid service address")),
@@ -381,7 +381,7 @@ fn service_address(address: &str) -> Result<SmolStr, ApiError> {
     }
 }
 
-/// Adds the address under the tags of its family, as agents do, unless those are taken.
+/// Adds the address under the tags of its IP family, as agents do, unless those tags are already set.
 fn with_ip_families(mut given: BTreeMap<String, TaggedAddress>, address: &str, port: u16) -> SmallMap<ServiceAddress> {
     let tags: &[&str] = match address.parse() {
         Ok(IpAddr::V4(_)) => &["lan_ipv4", "wan_ipv4"],

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 pub struct CoordinateEntry {
     /// The node.
     pub node: String,
-    /// Always empty: a datacenter is one segment.
+    /// Always empty: a datacenter has a single segment.
     pub segment: String,
     /// Its coordinate.
     pub coord: CoordinateBody,
@@ -27,7 +27,7 @@ pub struct CoordinateEntry {
 pub struct DatacenterCoordinates {
     /// The datacenter.
     pub datacenter: String,
-    /// Coordinates can be compared within one area only; there is one, `wan`.
+    /// Coordinates are comparable only within an area. The only area is `wan`.
     #[serde(rename = "AreaID")]
     pub area_id: String,
     /// Its servers.
@@ -39,7 +39,7 @@ pub struct DatacenterCoordinates {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CoordinateUpdate {
-    /// The datacenter, or empty for that of the receiver.
+    /// Target datacenter; empty means the one that receives the request.
     pub datacenter: String,
     /// The node.
     pub node: String,
@@ -50,7 +50,7 @@ pub struct CoordinateUpdate {
 }
 
 impl CoordinateUpdate {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
         let read = Self {

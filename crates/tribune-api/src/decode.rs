@@ -1,9 +1,9 @@
-//! Reading JSON as Go reads it into structs: keys in any letter case, `null` the same as absent, of a key given
-//! twice the last counts, unknown keys refused by name.
+//! JSON decoding with the semantics of Go's struct decoding: keys are case-insensitive, `null` equals absent, the last
+//! of duplicate keys wins, and unknown keys are rejected by name.
 //!
-//! An [`ObjectDecoder`] is taken apart field by field; what is left in the end is unknown. The same decoder reads
-//! request bodies and configuration values, so both understand the same spellings: an error says where it is in
-//! [`DecodeError::path`], and the caller says what it was reading.
+//! An [`ObjectDecoder`] is consumed field by field, and any field left over is unknown. Request bodies and
+//! configuration values share the decoder, so both accept the same spellings. An error gives its location in
+//! [`DecodeError::path`], and the caller adds the context.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,60 +17,60 @@ use crate::duration::{GoDuration, InvalidDuration};
 use crate::error::ApiError;
 use crate::record_size;
 
-/// Room for the keys of most objects, so that their list need not grow while one is read.
+/// Initial capacity of the key list, enough for most objects to avoid reallocation.
 const USUAL_KEYS: usize = 32;
 
-/// Why a body or a configuration value could not be read.
+/// An error decoding a request body or a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecodeError {
-    /// Where, as keys joined by dots; empty at the top.
+    /// Location as dot-separated keys; empty at the top level.
     pub path: String,
-    /// What is wrong there.
+    /// The cause.
     pub reason: DecodeReason,
 }
 
-/// What is wrong with a value.
+/// The reason a value failed to decode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DecodeReason {
-    /// There is no text at all.
+    /// The input is empty.
     Empty,
-    /// The text ends in the middle of a value.
+    /// The input ends in the middle of a value.
     Truncated,
-    /// The text is not JSON.
+    /// The input is not valid JSON.
     Malformed(String),
-    /// A key that nobody knows; the path ends with it.
+    /// An unknown key, which is the last element of the path.
     UnknownField {
-        /// The key as it was written.
+        /// The key as spelled in the input.
         name: String,
-        /// The keys that could stand here.
+        /// The keys that are valid here.
         known: Vec<&'static str>,
     },
-    /// One field under two letter cases of its key, so that it is unclear which counts.
+    /// A key appears more than once with different capitalization.
     Ambiguous {
         /// The field.
         name: &'static str,
     },
-    /// A value of another type than needed.
+    /// A value has the wrong type.
     WrongType {
-        /// What it is (`number`, `string`, …).
+        /// The actual type (`number`, `string`, …).
         found: &'static str,
-        /// What it should be, as Go names types.
+        /// The expected type, by its Go name.
         wanted: &'static str,
     },
-    /// A number beyond its bounds.
+    /// A number is out of range.
     OutOfRange {
         /// The number.
         value: String,
-        /// Lowest allowed.
+        /// Inclusive minimum.
         min: i64,
-        /// Highest allowed.
+        /// Inclusive maximum.
         max: i64,
     },
-    /// A text that is no duration.
+    /// A string is not a valid duration.
     Duration(InvalidDuration),
-    /// A feature of Consul that Tribune does not have, with what to do instead.
+    /// A Consul feature that Tribune does not support, with advice on what to do instead.
     Unsupported(&'static str),
-    /// A rule that the value breaks, in the words the caller is to read.
+    /// A validation failure, with the message for the caller.
     Invalid(String),
 }
 
@@ -83,7 +83,7 @@ impl fmt::Display for DecodeError {
             DecodeReason::Malformed(why) => write!(f, "json: {why}"),
             DecodeReason::UnknownField { name, .. } => write!(f, "json: unknown field {name:?}"),
             DecodeReason::Ambiguous { name } => {
-                write!(f, "json: {name} is given more than once, in different letter case")
+                write!(f, "json: {name} is specified more than once with different capitalization")
             }
             DecodeReason::WrongType { found, wanted } => {
                 write!(f, "json: cannot unmarshal {found} into {path} of type {wanted}")
@@ -110,7 +110,7 @@ impl From<DecodeError> for ApiError {
 }
 
 impl DecodeError {
-    /// An error at the place that is being read.
+    /// Creates an error at the value being decoded.
     pub fn from_reason(reason: DecodeReason) -> Self {
         Self { path: String::new(), reason }
     }
@@ -133,8 +133,8 @@ impl DecodeError {
     }
 }
 
-/// Reads the first JSON value of a body; what follows it is ignored, as Go's decoder does. Nesting beyond 128
-/// levels is refused by the parser, records beyond [`record_size::RECORD_BYTES_MAX`] here.
+/// Parses the first JSON value of a body and ignores the rest, as Go's decoder does. Rejects nesting deeper than 128
+/// levels (in the parser) and records larger than [`record_size::RECORD_BYTES_MAX`].
 pub fn parse_body(body: &[u8]) -> Result<Value, DecodeError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(DecodeError::from_reason(DecodeReason::Empty));
@@ -151,8 +151,8 @@ pub fn parse_body(body: &[u8]) -> Result<Value, DecodeError> {
     Ok(value)
 }
 
-/// A JSON object being taken apart. Fields are named by their keys: the first is the name in errors, the others
-/// are other spellings of it. All of them match in any letter case.
+/// A JSON object that is consumed field by field. Each field is identified by a list of case-insensitive keys: the
+/// first is the name used in errors, the others are alternative spellings.
 #[derive(Debug)]
 pub struct ObjectDecoder {
     left: Vec<(String, Value)>,
@@ -160,7 +160,7 @@ pub struct ObjectDecoder {
 }
 
 impl ObjectDecoder {
-    /// Takes an object, or `null` for an empty one.
+    /// Accepts an object, or `null` as an empty one.
     pub fn new(value: Value) -> Result<Self, DecodeError> {
         match value {
             Value::Object(map) => Ok(Self { left: map.into_iter().collect(), known: Vec::with_capacity(USUAL_KEYS) }),
@@ -169,8 +169,8 @@ impl ObjectDecoder {
         }
     }
 
-    /// The value of a field, unless it is absent or `null`. Of several spellings in one object the one named
-    /// first counts; two letter cases of one spelling are ambiguous.
+    /// Takes a field's value, or `None` if it is absent or `null`. If several spellings are present, the first in
+    /// `keys` wins. Two capitalizations of one spelling are an error.
     pub fn take_value(&mut self, keys: &[&'static str]) -> Result<Option<Value>, DecodeError> {
         self.known.extend(keys);
         let mut found = None;
@@ -197,17 +197,17 @@ impl ObjectDecoder {
         Ok(found)
     }
 
-    /// A text, or the empty one.
+    /// Takes a string; absent is empty.
     pub fn take_text(&mut self, keys: &[&'static str]) -> Result<String, DecodeError> {
         Ok(self.take_nested(keys, decode_text)?.unwrap_or_default())
     }
 
-    /// A truth value, if there is one.
+    /// Takes an optional boolean.
     pub fn take_bool(&mut self, keys: &[&'static str]) -> Result<Option<bool>, DecodeError> {
         self.take_nested(keys, |value| value.as_bool().ok_or_else(|| DecodeError::wrong_type(&value, "bool")))
     }
 
-    /// A whole number within bounds, if there is one.
+    /// Takes an optional integer within `range`.
     pub fn take_integer(
         &mut self,
         keys: &[&'static str],
@@ -229,7 +229,7 @@ impl ObjectDecoder {
         })
     }
 
-    /// A whole number from zero to `max`; zero when there is none.
+    /// Takes an integer from zero to `max`; absent is zero.
     pub fn take_count<T>(&mut self, keys: &[&'static str], max: T) -> Result<T, DecodeError>
     where
         T: Default + TryFrom<i64> + TryInto<i64>,
@@ -238,18 +238,18 @@ impl ObjectDecoder {
         Ok(number.and_then(|number| T::try_from(number).ok()).unwrap_or_default())
     }
 
-    /// A duration as a Go duration or a number of nanoseconds; `None` when it is absent or not positive.
+    /// Takes a Go duration string or a number of nanoseconds. Returns `None` if it is absent or not positive.
     pub fn take_duration(&mut self, keys: &[&'static str]) -> Result<Option<Duration>, DecodeError> {
         Ok(self.take_go_duration(keys)?.and_then(GoDuration::to_positive_duration))
     }
 
-    /// As [`ObjectDecoder::take_duration`], but below zero is zero instead of absent, for whoever must refuse it.
+    /// Like [`ObjectDecoder::take_duration`], but maps a negative value to zero so that the caller can reject it.
     pub fn take_duration_if_set(&mut self, keys: &[&'static str]) -> Result<Option<Duration>, DecodeError> {
         let set = self.take_go_duration(keys)?.filter(|span| span.0 != 0);
         Ok(set.map(|span| span.to_positive_duration().unwrap_or_default()))
     }
 
-    /// A duration as it was written, which may be below zero.
+    /// Takes a duration as given, which may be negative.
     pub fn take_go_duration(&mut self, keys: &[&'static str]) -> Result<Option<GoDuration>, DecodeError> {
         self.take_nested(keys, |value| match &value {
             Value::String(text) if text.is_empty() => Ok(GoDuration(0)),
@@ -265,17 +265,17 @@ impl ObjectDecoder {
         })
     }
 
-    /// A list of texts.
+    /// Takes a list of strings.
     pub fn take_texts(&mut self, keys: &[&'static str]) -> Result<Vec<String>, DecodeError> {
         Ok(self.take_nested(keys, decode_texts)?.unwrap_or_default())
     }
 
-    /// An object whose values are all texts.
+    /// Takes an object whose values are all strings.
     pub fn take_text_map(&mut self, keys: &[&'static str]) -> Result<BTreeMap<String, String>, DecodeError> {
         self.take_map(keys, decode_text)
     }
 
-    /// A list; absent is empty.
+    /// Takes a list; absent is empty.
     pub fn take_list<T>(
         &mut self,
         keys: &[&'static str],
@@ -288,7 +288,7 @@ impl ObjectDecoder {
         Ok(list.unwrap_or_default())
     }
 
-    /// An object with free keys; absent is empty.
+    /// Takes an object with arbitrary keys; absent is empty.
     pub fn take_map<T>(
         &mut self,
         keys: &[&'static str],
@@ -304,7 +304,7 @@ impl ObjectDecoder {
         Ok(map.unwrap_or_default())
     }
 
-    /// One object or, where blocks may be repeated, a list of them; absent is none.
+    /// Takes one object or, if `repeatable`, a list of objects; absent is empty.
     pub fn take_blocks<T>(
         &mut self,
         keys: &[&'static str],
@@ -318,7 +318,7 @@ impl ObjectDecoder {
         Ok(blocks.unwrap_or_default())
     }
 
-    /// What `read` makes of a field, if there is one.
+    /// Takes an optional field and decodes it with `read`.
     pub fn take_nested<T>(
         &mut self,
         keys: &[&'static str],
@@ -328,12 +328,12 @@ impl ObjectDecoder {
         value.map(read).transpose().map_err(|error| error.with_parent_key(keys[0]))
     }
 
-    /// Passes over fields that mean nothing here.
+    /// Ignores the given fields.
     pub fn skip_fields(&mut self, keys: &[&'static str]) -> Result<(), DecodeError> {
         keys.iter().try_for_each(|key| self.take_value(&[*key]).map(drop))
     }
 
-    /// Refuses a field of a Consul feature that Tribune does not have; its empty and zero forms are accepted.
+    /// Rejects a field of a Consul feature that Tribune does not support. Empty and zero values are accepted.
     pub fn refuse_unsupported(&mut self, keys: &[&'static str], instead: &'static str) -> Result<(), DecodeError> {
         match self.take_value(keys)? {
             Some(value) if !is_zero(&value) => {
@@ -343,7 +343,7 @@ impl ObjectDecoder {
         }
     }
 
-    /// `Namespace` and `Partition`, of which there is one each.
+    /// Rejects any `Namespace` or `Partition` other than the default.
     pub fn refuse_enterprise(&mut self) -> Result<(), DecodeError> {
         for (key, instead) in [
             ("Namespace", "unknown field \"Namespace\" - Namespaces are a Consul Enterprise feature"),
@@ -357,7 +357,7 @@ impl ObjectDecoder {
         Ok(())
     }
 
-    /// Gives what was read of the object, or refuses it if a field is left that nobody has taken.
+    /// Returns `read`, or an error if an unknown field remains.
     pub fn finish<T>(self, read: T) -> Result<T, DecodeError> {
         match self.left.into_iter().next() {
             None => Ok(read),
@@ -368,7 +368,7 @@ impl ObjectDecoder {
     }
 }
 
-/// A string. Go takes `null` for the empty one.
+/// Decodes a string. As in Go, `null` is the empty string.
 pub fn decode_text(value: Value) -> Result<String, DecodeError> {
     match value {
         Value::String(text) => Ok(text),
@@ -377,7 +377,7 @@ pub fn decode_text(value: Value) -> Result<String, DecodeError> {
     }
 }
 
-/// A list of strings.
+/// Decodes a list of strings.
 pub fn decode_texts(value: Value) -> Result<Vec<String>, DecodeError> {
     match value {
         Value::Array(items) => items.into_iter().map(decode_text).collect(),
@@ -385,7 +385,7 @@ pub fn decode_texts(value: Value) -> Result<Vec<String>, DecodeError> {
     }
 }
 
-/// Whether a value is a zero value in Go's sense: `null`, `false`, `0`, `""`, or made of such values only.
+/// Returns whether a value is a Go zero value: `null`, `false`, `0`, `""`, or composed only of such values.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -397,7 +397,7 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// For fields of answers that may be `null` where the type has an empty value.
+/// Deserializes `null` as the type's default, for nullable response fields.
 pub fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,

@@ -1,5 +1,4 @@
-//! What a caller is told when something is wrong: a status code and Consul's plain text, with what only the log
-//! may know kept apart.
+//! API errors: a status code and Consul's plain-text message for the client, and separate details for the log.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -7,39 +6,39 @@ use std::io::{self, ErrorKind};
 use tribune_core::CommandRefusal;
 use tribune_core::acl::PermissionDenied;
 
-/// An error on its way to a client. Its body is [`ApiError::message`] and nothing else.
+/// An error response. Its body is exactly [`ApiError::message`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
     /// HTTP status code.
     pub status: u16,
-    /// The body: Consul's text where Consul has one, since clients match it.
+    /// The response body. Uses Consul's text where one exists, because clients match on it.
     pub message: String,
-    /// What the log should hold beside it. Never sent.
+    /// Additional detail for the log. Never sent to the client.
     pub detail: Option<String>,
 }
 
-/// Text of an answer when the datacenter has no leader; clients look for it.
+/// Error text when the datacenter has no leader. Clients match on it.
 pub const NO_CLUSTER_LEADER: &str = "No cluster leader";
-/// Text of an answer when no server of the datacenter that was asked for is known.
+/// Error text when no server of the requested datacenter is known.
 pub const NO_PATH_TO_DATACENTER: &str = "No path to datacenter";
-/// Text of a client agent's answer when it knows no server to ask.
+/// Error text when a client agent knows no servers.
 pub const NO_KNOWN_SERVERS: &str = "No known Consul servers";
-/// Text of an answer when the datacenter is known but nobody there answers.
+/// Error text when the datacenter is known but none of its servers responds.
 pub const REMOTE_DC_UNREACHABLE: &str = "Remote DC has no server currently reachable";
-/// Text of an answer when a server has not applied enough of the log yet for the read that was asked for.
+/// Error text when a server has not yet applied enough of the log to serve the read.
 pub const NOT_READY: &str = "Not ready to serve consistent reads";
 
 impl ApiError {
-    /// An error with any status.
+    /// Creates an error with any status.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), detail: None }
     }
 
-    /// The body of the request did not arrive, for this reason. The listener gives up those that come too slowly
-    /// ([`ErrorKind::TimedOut`], 408) or hold too much memory ([`ErrorKind::QuotaExceeded`], 429).
+    /// Creates the error for a request body that was not received. The listener aborts bodies that arrive too slowly
+    /// ([`ErrorKind::TimedOut`], 408) or use too much memory ([`ErrorKind::QuotaExceeded`], 429).
     pub fn body_not_received(reason: &(dyn Error + 'static)) -> Self {
-        // Servers wrap what the listener says.
+        // The HTTP server wraps the listener's error.
         let wrapped = || reason.source()?.downcast_ref::<io::Error>();
         let status = match reason.downcast_ref().or_else(wrapped).map(io::Error::kind) {
             Some(ErrorKind::TimedOut) => 408,
@@ -54,23 +53,23 @@ impl ApiError {
         Self::new(400, message)
     }
 
-    /// There is no such thing (404).
+    /// The resource does not exist (404).
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(404, message)
     }
 
-    /// The server could not do it (500). Consul also answers so to requests that its servers, not its agents,
-    /// find wrong.
+    /// The server failed (500). Consul also uses this status for requests that its servers, rather than its agents,
+    /// reject.
     pub fn server_error(message: impl Into<String>) -> Self {
         Self::new(500, message)
     }
 
-    /// The method is not one of this path's (405).
+    /// The path does not support the method (405).
     pub fn method_not_allowed(method: &str) -> Self {
         Self::new(405, format!("method {method} not allowed"))
     }
 
-    /// Adds what the log should know.
+    /// Attaches detail for the log.
     #[must_use]
     pub fn with_detail(mut self, detail: impl ToString) -> Self {
         self.detail = Some(detail.to_string());
@@ -85,7 +84,7 @@ impl From<PermissionDenied> for ApiError {
 }
 
 impl From<CommandRefusal> for ApiError {
-    /// A command that the state refused. Consul raises these on its servers, hence 500.
+    /// Maps a command that the state rejected. Consul raises these errors on its servers, hence 500.
     fn from(refusal: CommandRefusal) -> Self {
         Self::server_error(match refusal {
             CommandRefusal::Kv { key, why } => crate::txn::refused_key_text(key.as_str(), &why),

@@ -5,26 +5,26 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use tribune_core::event;
 
-/// A user event as it is sent and listed.
+/// A user event, as fired and listed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EventBody {
-    /// Its id.
+    /// Event ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// What it is about.
+    /// Event name.
     pub name: String,
     /// The payload in base64; `null` when it is empty.
     pub payload: Option<String>,
-    /// Only nodes whose name matches.
+    /// Restricts the event to nodes whose name matches.
     pub node_filter: String,
-    /// Only nodes with a service whose name matches.
+    /// Restricts the event to nodes with a service whose name matches.
     pub service_filter: String,
-    /// Of those only where a tag matches.
+    /// Further restricts the event to services with a matching tag.
     pub tag_filter: String,
     /// The version of the format.
     pub version: u32,
-    /// When it was sent, by the members' Lamport clock; zero in the answer to its sender.
+    /// Lamport time at which the event was fired; zero in the response to the sender.
     #[serde(rename = "LTime")]
     pub ltime: u64,
 }

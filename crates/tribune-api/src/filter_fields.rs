@@ -1,7 +1,7 @@
-//! The fields that filter expressions may name, for each kind of thing that is listed.
+//! The fields available to filter expressions, for each listed type.
 //!
-//! The names are those of the JSON, with the reference version's exceptions: log positions and the definition of a
-//! check cannot be filtered on.
+//! Names match the JSON fields, with the same exceptions as in the reference Consul version: Raft indexes and check
+//! definitions are not filterable.
 
 use smol_str::SmolStr;
 use tribune_core::filter::{Filter, FilterField, FilterFieldType, FilterValue, Filterable};
@@ -13,7 +13,7 @@ use crate::error::ApiError;
 use crate::mesh::match_proxy;
 use crate::render::{AgentServiceJson, CatalogServiceJson, CheckJson, HealthEntryJson, NodeJson, ServiceJson};
 
-/// Reads the `?filter` of a request for a list of `T`. A bad one is answered as the reference version does (500).
+/// Compiles the `?filter` of a request for a list of `T`. An invalid filter yields 500, as in the reference version.
 pub fn compile_filter<T: Filterable>(text: &str) -> Result<Filter, ApiError> {
     Filter::compile::<T>(text)
         .map_err(|why| ApiError::server_error(format!("Failed to create boolean expression evaluator: {why}")))
@@ -131,7 +131,7 @@ const CHECK: &[FilterField] = &[
     field("ExposedPort", FilterFieldType::Number),
 ];
 
-/// Filters see what is stored, whatever addresses are shown.
+/// Filters match the stored addresses, regardless of address translation.
 fn node_json<'a>(instance: &InstanceView<'a>, datacenter: &'a str) -> NodeJson<'a> {
     NodeJson { node: instance.node, datacenter, addresses: AddressTranslation::Off }
 }

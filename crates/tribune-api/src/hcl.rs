@@ -1,9 +1,9 @@
-//! Reads HCL and JSON into a [`ConfigNode`] tree: configurations, and the rules of policies.
+//! Parses HCL and JSON into a [`ConfigNode`] tree, for configuration files and policy rules.
 //!
-//! Consul's texts are written in the first version of HCL, which allows what the second refuses: several
-//! attributes on one line, quoted keys in blocks, JSON inside `.hcl`. This reader takes both versions as far as
-//! plain values go; expressions, functions and variables are refused with an explanation. `${…}` in a string is
-//! text. JSON is the same grammar with `:` for `=`, after serde_json has found it to be strictly JSON.
+//! Consul uses HCL 1, which allows constructs that HCL 2 rejects: several attributes on one line, quoted keys in
+//! blocks, and JSON inside `.hcl`. This parser accepts the literal values of both versions. Expressions, functions and
+//! variables are rejected with an explanation, and `${…}` in a string is literal text. JSON is first validated by
+//! serde_json and then parsed by the same grammar, with `:` in place of `=`.
 
 mod nearest_name;
 mod tree;
@@ -13,24 +13,24 @@ use std::sync::Arc;
 pub use nearest_name::nearest_name;
 pub use tree::{ConfigNode, ConfigValue, Diagnostic, Entries, SourceLocation, whole};
 
-/// How deep lists and blocks may be nested. Real configurations stay below ten; the bound keeps a hostile file
-/// from exhausting the stack.
+/// Maximum nesting depth of lists and blocks. Real configurations stay below ten; the limit prevents a hostile file
+/// from overflowing the stack.
 const DEPTH_MAX: usize = 64;
 
-/// How a text is to be read.
+/// The input format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigFormat {
-    /// HCL, first or second version; a text that begins with `{` may be JSON.
+    /// HCL 1 or 2. Input that begins with `{` may be JSON.
     Hcl,
     /// Strict JSON.
     Json,
 }
 
-/// Reads a whole text; the result is always a [`ConfigValue::Map`]. `source` names it in errors.
+/// Parses a document. The result is always a [`ConfigValue::Map`]. `source` identifies it in errors.
 pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNode, Diagnostic> {
     let source: Arc<str> = source.into();
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    // A file that says nothing is what templates leave where there is nothing to say.
+    // Accept empty files, which templates produce when they have nothing to render.
     let format = if text.trim().is_empty() { ConfigFormat::Hcl } else { format };
     if format == ConfigFormat::Json {
         serde_json::from_str::<serde::de::IgnoredAny>(text).map_err(|error| json_error(&source, &error))?;
@@ -40,13 +40,13 @@ pub fn parse(text: &str, source: &str, format: ConfigFormat) -> Result<ConfigNod
     let place = reader.current_place();
     let is_block = reader.take_char('{');
     if format == ConfigFormat::Json && !is_block {
-        return Err(reader.error_here("expected an object: JSON begins with '{' here"));
+        return Err(reader.error_here("expected a JSON object starting with '{'"));
     }
     let entries = reader.parse_entries(is_block, 1)?;
     reader.skip_blank()?;
     match reader.rest.chars().next() {
         None => Ok(ConfigNode { place, value: ConfigValue::Map(entries) }),
-        Some(found) => Err(reader.error_here(format!("{found:?} after the end of the block"))),
+        Some(found) => Err(reader.error_here(format!("unexpected {found:?} after the end of the block"))),
     }
 }
 
@@ -54,7 +54,7 @@ fn json_error(source: &Arc<str>, error: &serde_json::Error) -> Diagnostic {
     let (line, column) = (error.line() as u32, error.column() as u32);
     let whole = error.to_string();
     let message = whole.split(" at line ").next().unwrap_or(&whole);
-    SourceLocation { source: source.clone(), line, column }.diagnostic(format!("this is not JSON: {message}"))
+    SourceLocation { source: source.clone(), line, column }.diagnostic(format!("invalid JSON: {message}"))
 }
 
 struct ConfigParser<'a> {
@@ -66,7 +66,7 @@ struct ConfigParser<'a> {
 }
 
 impl ConfigParser<'_> {
-    /// Entries up to and including the end of the block, or of the whole text.
+    /// Parses entries through the end of the block or of the input.
     fn parse_entries(&mut self, is_block: bool, depth: usize) -> Result<Entries, Diagnostic> {
         let mut entries = Vec::new();
         loop {
@@ -75,7 +75,7 @@ impl ConfigParser<'_> {
                 return Ok(entries);
             }
             if self.rest.is_empty() {
-                return Err(self.error_here("the text ends inside a block: a '}' is missing"));
+                return Err(self.error_here("unexpected end of input inside a block: missing '}'"));
             }
             entries.push(self.parse_entry(depth)?);
             self.skip_blank()?;
@@ -83,10 +83,10 @@ impl ConfigParser<'_> {
         }
     }
 
-    /// `key = value`, `key: value`, `key { … }` or `key "label" { … }`, which means `key { label { … } }`.
+    /// Parses `key = value`, `key: value`, `key { … }` or `key "label" { … }`, which means `key { label { … } }`.
     fn parse_entry(&mut self, depth: usize) -> Result<(String, ConfigNode), Diagnostic> {
         if depth > DEPTH_MAX {
-            return Err(self.error_here(format!("blocks are nested more than {DEPTH_MAX} deep")));
+            return Err(self.error_here(format!("blocks are nested more than {DEPTH_MAX} levels deep")));
         }
         let place = self.current_place();
         let key = self.parse_key()?;
@@ -104,7 +104,7 @@ impl ConfigParser<'_> {
         Ok((key, ConfigNode { place, value }))
     }
 
-    /// Whether a word stands here with a block behind it, as in `key web { … }`.
+    /// Returns whether the input is at an unquoted label followed by a block, as in `key web { … }`.
     fn is_at_bare_label(&self) -> bool {
         let after = self.rest.trim_start_matches(is_word_char);
         after.len() < self.rest.len() && after.trim_start().starts_with('{')
@@ -124,7 +124,7 @@ impl ConfigParser<'_> {
 
     fn parse_value(&mut self, depth: usize) -> Result<ConfigNode, Diagnostic> {
         if depth > DEPTH_MAX {
-            return Err(self.error_here(format!("lists are nested more than {DEPTH_MAX} deep")));
+            return Err(self.error_here(format!("lists are nested more than {DEPTH_MAX} levels deep")));
         }
         let place = self.current_place();
         let value = match self.rest.chars().next() {
@@ -137,7 +137,7 @@ impl ConfigParser<'_> {
             Some('<') if self.rest.starts_with("<<") => ConfigValue::Text(self.parse_heredoc()?),
             Some(first) if first == '-' || first.is_ascii_digit() => ConfigValue::Number(self.parse_number()?),
             Some(_) => self.parse_bare_word()?,
-            None => return Err(self.error_here("the text ends where a value is expected")),
+            None => return Err(self.error_here("unexpected end of input: expected a value")),
         };
         Ok(ConfigNode { place, value })
     }
@@ -170,7 +170,8 @@ impl ConfigParser<'_> {
                 Err(self.error_here(format!("expected a value, found {found:?}")))
             }
             _ => Err(start.diagnostic(format!(
-                "{word} is not a value: strings stand in quotes (\"{word}\"), and there are no variables or functions"
+                "{word} is not a value: strings must be quoted (\"{word}\"), and variables and functions are not \
+                 supported"
             ))),
         }
     }
@@ -185,7 +186,7 @@ impl ConfigParser<'_> {
             None => text.parse().ok(),
         };
         let number = number.ok_or_else(|| {
-            start.diagnostic(format!("{text} is not a number; a duration or an address stands in quotes"))
+            start.diagnostic(format!("{text} is not a number; durations and addresses must be quoted"))
         })?;
         self.skip_bytes(text.len());
         Ok(number)
@@ -198,12 +199,12 @@ impl ConfigParser<'_> {
         let mut interpolations = 0_usize;
         loop {
             let Some(next) = self.next_char() else {
-                return Err(start.diagnostic("this string has no end"));
+                return Err(start.diagnostic("unterminated string"));
             };
             match next {
                 '"' if interpolations == 0 => return Ok(text),
                 '\n' if interpolations == 0 => {
-                    return Err(start.diagnostic("this string has no end on its line; use <<EOF for several lines"));
+                    return Err(start.diagnostic("unterminated string on this line; use <<EOF for multi-line strings"));
                 }
                 '\\' if interpolations == 0 => text.push(self.parse_escape()?),
                 '$' if self.format == ConfigFormat::Hcl && self.rest.starts_with('{') => {
@@ -240,10 +241,10 @@ impl ConfigParser<'_> {
             _ => None,
         };
         code.and_then(char::from_u32)
-            .ok_or_else(|| place.diagnostic("unknown escape; a backslash itself is written \\\\"))
+            .ok_or_else(|| place.diagnostic("unknown escape sequence; write \\\\ for a literal backslash"))
     }
 
-    /// Four hex digits, or two groups of them that form one character (as JSON writes those beyond U+FFFF).
+    /// Parses four hex digits, or a surrogate pair (JSON's encoding of characters beyond U+FFFF).
     fn parse_unicode(&mut self) -> Option<u32> {
         let high = self.parse_hex(4)?;
         if !(0xD800..0xDC00).contains(&high) {
@@ -264,7 +265,7 @@ impl ConfigParser<'_> {
         Some(code)
     }
 
-    /// `<<EOF` or `<<-EOF`, which takes the common indentation away.
+    /// Parses `<<EOF` or `<<-EOF`, which strips the common indentation.
     fn parse_heredoc(&mut self) -> Result<String, Diagnostic> {
         let start = self.current_place();
         self.skip_bytes(2);
@@ -273,11 +274,11 @@ impl ConfigParser<'_> {
         let mut lines = Vec::new();
         self.take_char('\r');
         if marker.is_empty() || !self.take_char('\n') {
-            return Err(start.diagnostic("expected a word and a line break after <<, as in <<EOF"));
+            return Err(start.diagnostic("expected a marker and a line break after <<, as in <<EOF"));
         }
         loop {
             if self.rest.is_empty() {
-                let text = format!("the text begun by <<{marker} has no end; put {marker} on its own line");
+                let text = format!("unterminated heredoc <<{marker}; end it with {marker} on its own line");
                 return Err(start.diagnostic(text));
             }
             let line = self.rest.split('\n').next().unwrap_or_default();
@@ -312,7 +313,7 @@ impl ConfigParser<'_> {
                 self.skip_bytes(end);
             } else if self.rest.starts_with("/*") {
                 let Some(end) = self.rest.find("*/") else {
-                    return Err(self.error_here("this comment has no end; put */ behind it"));
+                    return Err(self.error_here("unterminated comment; close it with */"));
                 };
                 self.skip_bytes(end + 2);
             } else {
@@ -335,7 +336,7 @@ impl ConfigParser<'_> {
         Some(next)
     }
 
-    /// Moves on by so many bytes, keeping count of lines and columns.
+    /// Advances by `bytes`, tracking the line and column.
     fn skip_bytes(&mut self, bytes: usize) {
         let (skipped, rest) = self.rest.split_at(bytes);
         for char in skipped.chars() {
@@ -411,18 +412,18 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_explained_with_its_place() {
-        refuse("a = 1\nb = web", ConfigFormat::Hcl, "x:2:5: web is not a value: strings stand in quotes");
-        refuse("a = 10s", ConfigFormat::Hcl, "x:1:5: 10s is not a number; a duration");
-        refuse("a {\n b = 1", ConfigFormat::Hcl, "x:2:7: the text ends inside a block");
-        refuse("a = \"x\ny\"", ConfigFormat::Hcl, "x:1:5: this string has no end on its line");
+        refuse("a = 1\nb = web", ConfigFormat::Hcl, "x:2:5: web is not a value: strings must be quoted");
+        refuse("a = 10s", ConfigFormat::Hcl, "x:1:5: 10s is not a number; durations");
+        refuse("a {\n b = 1", ConfigFormat::Hcl, "x:2:7: unexpected end of input inside a block");
+        refuse("a = \"x\ny\"", ConfigFormat::Hcl, "x:1:5: unterminated string on this line");
         refuse("a = \"\\q\"", ConfigFormat::Hcl, "unknown escape");
         refuse("a", ConfigFormat::Hcl, "expected '=' or '{' after the key \"a\"");
         refuse("a = [1 2]", ConfigFormat::Hcl, "expected ',' or ']'");
         refuse("{\"a\": 1} b", ConfigFormat::Hcl, "after the end");
-        refuse("{\"a\": 1,}", ConfigFormat::Json, "x:1:9: this is not JSON: key must be");
-        refuse("[]", ConfigFormat::Json, "begins with '{'");
-        refuse("/* x", ConfigFormat::Hcl, "comment has no end");
-        refuse("a = <<EOF\nx", ConfigFormat::Hcl, "has no end");
+        refuse("{\"a\": 1,}", ConfigFormat::Json, "x:1:9: invalid JSON: key must be");
+        refuse("[]", ConfigFormat::Json, "starting with '{'");
+        refuse("/* x", ConfigFormat::Hcl, "unterminated comment");
+        refuse("a = <<EOF\nx", ConfigFormat::Hcl, "unterminated heredoc");
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Names and values of the headers Consul's clients know.
+//! Names and values of the HTTP headers that Consul clients use.
 //!
-//! Names are in lower case, as the HTTP library wants them; a server that sends title-case headers gives them
-//! Consul's capitals on the wire.
+//! Names are lowercase, as the `http` crate requires. A server that sends title-case headers restores Consul's
+//! capitalization on the wire.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,25 +11,25 @@ use tribune_core::ReadConsistency;
 use crate::error::ApiError;
 use crate::query_parameters::{QueryParameters, routed_path};
 
-/// The index of an answer; never 0.
+/// The index of a response; never 0.
 pub const INDEX: &str = "x-consul-index";
-/// Whether the answering server knows a leader.
+/// Whether the responding server knows a leader.
 pub const KNOWN_LEADER: &str = "x-consul-knownleader";
-/// Milliseconds since the answering server's last contact with the leader; 0 on the leader.
+/// Milliseconds since the responding server's last contact with the leader; 0 on the leader.
 pub const LAST_CONTACT: &str = "x-consul-lastcontact";
-/// The consistency mode of the answer.
+/// The consistency mode of the response.
 pub const EFFECTIVE_CONSISTENCY: &str = "x-consul-effective-consistency";
-/// Hash of an agent's service, for blocking by hash.
+/// Hash of an agent's service, for hash-based blocking queries.
 pub const CONTENT_HASH: &str = "x-consul-contenthash";
-/// The status behind an answer about local health.
+/// The status that determined a local health response.
 pub const REASON: &str = "x-consul-reason";
 /// `HIT` or `MISS`.
 pub const CACHE: &str = "x-cache";
-/// Age of a cached answer in whole seconds.
+/// Age of a cached response in whole seconds.
 pub const AGE: &str = "age";
-/// What holds where no rule of access control does: `allow` or `deny`.
+/// The default ACL policy: `allow` or `deny`.
 pub const DEFAULT_ACL_POLICY: &str = "x-consul-default-acl-policy";
-/// `true` on an answer from which something was left out that the bearer of a token may not see.
+/// `true` if ACLs removed results that the caller's token may not read.
 pub const RESULTS_FILTERED: &str = "x-consul-results-filtered-by-acls";
 /// A caller's token.
 pub const TOKEN: &str = "x-consul-token";
@@ -37,9 +37,9 @@ pub const TOKEN: &str = "x-consul-token";
 pub const NAMESPACE: &str = "x-consul-namespace";
 /// The client's address, followed by those of proxies: the meaning of `near=_ip`.
 pub const FORWARDED_FOR: &str = "x-forwarded-for";
-/// Marks all responses of an agent that translates the addresses of other datacenters.
+/// Set on all responses of an agent that translates the addresses of other datacenters.
 pub const TRANSLATE_ADDRESSES: &str = "x-consul-translate-addresses";
-/// Lists the rules of a stored policy that may not mean what they seem to.
+/// Lists lint warnings about the rules of a stored policy.
 pub const POLICY_WARNINGS: &str = "x-tribune-policy-warnings";
 
 /// Returns the client's address from the value of [`FORWARDED_FOR`].
@@ -53,7 +53,7 @@ pub fn depends_on_client_address(path: &str) -> bool {
     routed_path(path).starts_with("/v1/query/")
 }
 
-/// A consistency as `X-Consul-Effective-Consistency` names it.
+/// Returns the `X-Consul-Effective-Consistency` value for a consistency mode.
 pub fn consistency_name(consistency: ReadConsistency) -> &'static str {
     match consistency {
         ReadConsistency::Default => "leader",
@@ -62,7 +62,7 @@ pub fn consistency_name(consistency: ReadConsistency) -> &'static str {
     }
 }
 
-/// The token of a request: `?token`, else `X-Consul-Token`, else a bearer in `Authorization`.
+/// Returns a request's token from `?token`, `X-Consul-Token` or an `Authorization` bearer, in that order.
 pub fn find_token<'a>(
     query: &'a QueryParameters,
     header: Option<&'a str>,
@@ -76,7 +76,7 @@ pub fn find_token<'a>(
     query.get_non_empty("token").or(header.filter(given)).or_else(|| bearer().filter(given))
 }
 
-/// Refuses `X-Consul-Namespace` unless it names the only namespace there is.
+/// Rejects an `X-Consul-Namespace` other than the default namespace.
 pub fn refuse_namespace(header: Option<&str>) -> Result<(), ApiError> {
     match header {
         None | Some("" | "default") => Ok(()),
@@ -86,19 +86,19 @@ pub fn refuse_namespace(header: Option<&str>) -> Result<(), ApiError> {
     }
 }
 
-/// What a caller accepts from the cache.
+/// The cache directives of a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// Nothing older than this.
+    /// Maximum age of a cached response.
     pub max_age: Option<Duration>,
-    /// Only what was just confirmed.
+    /// Whether a cached response must be revalidated.
     pub must_revalidate: bool,
-    /// How old an answer may be when no newer one can be had.
+    /// Maximum age of a cached response when a newer one cannot be fetched.
     pub stale_if_error: Option<Duration>,
 }
 
 impl CacheControl {
-    /// Reads a `Cache-Control` request header. Directives that mean nothing here are passed over.
+    /// Parses a `Cache-Control` request header. Unsupported directives are ignored.
     pub fn parse(header: &str) -> Result<Self, ApiError> {
         let seconds = |text: &str| match text.trim().parse() {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),

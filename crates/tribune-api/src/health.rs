@@ -1,5 +1,5 @@
-//! Checks and health answers as they are read, and the definition of a check, which bodies and configuration
-//! files share.
+//! Decoding of checks and health responses, and of the check definition shared by request bodies and configuration
+//! files.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,22 @@ use crate::catalog::{NodeBody, NodeService};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, or_default};
 use crate::render::{CheckDefinitionJson, SecretVisibility, SparseMapWriter};
 
-/// A check as all lists of checks show it, and as it is registered in the catalog.
+/// A check, as in check lists and catalog registrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthCheck {
-    /// Name of its node; to be registered, empty means the node that is.
+    /// Node name. In a registration, empty means the node being registered.
     pub node: String,
-    /// Unique on its node; to be registered, empty means the name.
+    /// Unique on its node. In a registration, empty defaults to the name.
     #[serde(rename = "CheckID")]
     pub check_id: String,
-    /// For people.
+    /// Human-readable name.
     pub name: String,
-    /// `passing`, `warning` or `critical`; to be registered, empty means the last.
+    /// `passing`, `warning` or `critical`. In a registration, empty means `critical`.
     pub status: String,
-    /// For people.
+    /// Human-readable notes.
     pub notes: String,
-    /// What the last probe said.
+    /// Output of the last probe.
     pub output: String,
     /// The instance it belongs to, or empty.
     #[serde(rename = "ServiceID")]
@@ -38,14 +38,14 @@ pub struct HealthCheck {
     /// The tags of that instance.
     #[serde(deserialize_with = "or_default")]
     pub service_tags: Vec<String>,
-    /// What kind of check it is, or empty; to be registered, empty means what its definition says.
+    /// Check type, or empty. In a registration, empty derives it from the definition.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// Time between two probes (`10s`), or empty.
+    /// Probe interval (`10s`), or empty.
     pub interval: String,
-    /// Time limit of a probe, or empty.
+    /// Probe timeout, or empty.
     pub timeout: String,
-    /// How it is probed, where the catalog knows.
+    /// The probe definition, if the catalog has one.
     #[serde(deserialize_with = "definition")]
     pub definition: CheckDefinition,
     /// When it was created.
@@ -54,7 +54,7 @@ pub struct HealthCheck {
     pub modify_index: u64,
 }
 
-/// An instance with its node and the checks that bear on it.
+/// An instance with its node and the checks that affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthEntry {
@@ -81,23 +81,23 @@ impl HealthCheck {
             kind: object.take_text(&["Type"])?,
             definition: object
                 .take_nested(&["Definition"], |value| {
-                    // Whatever else a definition holds is passed over, as Consul does.
+                    // Other fields of a definition are ignored, as in Consul.
                     decode_check_definition(&mut ObjectDecoder::new(value)?)
                 })?
                 .unwrap_or_default(),
             ..Self::default()
         };
-        // What follows is shown in answers and decided by us: whoever writes back what they read is understood.
+        // Ignore server-set response fields so that clients can write back what they read.
         object.skip_fields(&["ServiceName", "ServiceTags", "CreateIndex", "ModifyIndex"])?;
         object.skip_fields(&["Interval", "Timeout", "ExposedPort"])?;
-        object.refuse_unsupported(&["PeerName"], "cluster peering is not part of Tribune; leave it out")?;
+        object.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         object.refuse_enterprise()?;
         object.finish(read)
     }
 }
 
 impl Serialize for HealthCheck {
-    /// What a registration holds.
+    /// Serializes the fields that a registration contains.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut out = serializer.serialize_map(None)?;
         let mut entry = SparseMapWriter(&mut out);
@@ -120,7 +120,7 @@ impl Serialize for HealthCheck {
     }
 }
 
-/// Reads the fields of a definition out of a larger object, in Consul's two spellings of each.
+/// Takes the fields of a check definition from an enclosing object, in both of Consul's spellings.
 pub(crate) fn decode_check_definition(object: &mut ObjectDecoder) -> Result<CheckDefinition, DecodeError> {
     let h2ping = object.take_text(&["H2PING", "h2ping"])?;
     let h2ping_use_tls = object.take_bool(&["H2PingUseTLS", "h2ping_use_tls"])?;
@@ -164,7 +164,7 @@ fn to_boxed_texts(texts: Vec<String>) -> Box<[SmolStr]> {
     texts.into_iter().map(SmolStr::from).collect()
 }
 
-/// For clients: what cannot be understood of a definition is an error of the answer.
+/// Deserializes a check definition for clients. An invalid definition fails the whole response.
 fn definition<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<CheckDefinition, D::Error> {
     let value = Value::deserialize(deserializer)?;
     let read = ObjectDecoder::new(value).and_then(|mut object| decode_check_definition(&mut object));

@@ -1,5 +1,5 @@
-//! Bodies of `/v1/tribune/history` and `/v1/tribune/since`: what happened, and since when checks have their status. Own
-//! routes, so that Consul's bodies stay as they are.
+//! Bodies of `/v1/tribune/history` and `/v1/tribune/since`: past changes, and the time at which each check entered its
+//! status. These are separate routes so that Consul's bodies stay unchanged.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,32 +10,32 @@ use crate::error::ApiError;
 use crate::query_parameters::QueryParameters;
 use crate::timestamp::{format_rfc3339_millis, parse_rfc3339};
 
-/// Changes in an answer when its request does not say how many.
+/// Default number of changes per response.
 const LIMIT_DEFAULT: u64 = 100;
 
-/// More than a page that anybody reads, and less than what would keep a server busy.
+/// Maximum number of changes per response: more than a person reads at once, yet cheap for a server.
 const LIMIT_MAX: u64 = 1000;
 
-/// A part of the history.
+/// A page of the history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HistoryBody {
-    /// What comes next is behind this.
+    /// Cursor from which to read newer changes.
     pub cursor: String,
-    /// Where older changes are, if there may be any.
+    /// Cursor for older changes, if there may be any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub older: Option<String>,
-    /// What happened.
+    /// The changes.
     pub changes: Vec<PastChangeBody>,
 }
 
-/// The answer to whoever asks for what is gone.
+/// The response to a request for history that is no longer retained.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HistoryGoneBody {
-    /// What is wrong, for people.
+    /// Human-readable error message.
     pub error: String,
-    /// From here on everything is known.
+    /// Cursor from which the history is complete.
     pub oldest: String,
 }
 
@@ -43,15 +43,15 @@ pub struct HistoryGoneBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PastChangeBody {
-    /// The position behind it.
+    /// Cursor just after this change.
     pub cursor: String,
-    /// The index of what did it, as `ModifyIndex` of the record shows it; zero for a gap.
+    /// Index of the write, as in the record's `ModifyIndex`; zero for a gap.
     pub index: u64,
-    /// When the server that answers learned of it, in RFC 3339.
+    /// Time at which the responding server learned of the change, in RFC 3339 format.
     pub time: String,
-    /// What it is about: `check`, `key`, …
+    /// The kind of object: `check`, `key`, …
     pub kind: String,
-    /// What became of it: `added`, `written`, …
+    /// The action: `added`, `written`, …
     pub what: String,
     /// The node on which it happened, or the server that was elected.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,55 +71,55 @@ pub struct PastChangeBody {
     /// The check.
     #[serde(rename = "CheckID", skip_serializing_if = "Option::is_none")]
     pub check_id: Option<String>,
-    /// Its name for people.
+    /// The check's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check_name: Option<String>,
-    /// Its status before.
+    /// The check's previous status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Its status afterwards.
+    /// The check's new status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// The beginning of its output.
+    /// The start of the check's output.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
     /// The key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Its flags.
+    /// The key's flags.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flags: Option<u64>,
-    /// Its value in base64, unless that is long.
+    /// The value in base64; omitted if long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The length of its value.
+    /// Length of the value in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_bytes: Option<u64>,
-    /// Its value before, in base64, unless that is long.
+    /// The previous value in base64; omitted if long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous: Option<String>,
-    /// The length of its value before.
+    /// Length of the previous value in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_bytes: Option<u64>,
     /// The session that began, ended, or holds or held the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// Its name for people.
+    /// The session's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_name: Option<String>,
-    /// Why it ended.
+    /// The reason the session ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The term in which a server leads.
+    /// The Raft term of the elected leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub term: Option<u64>,
-    /// The other datacenter.
+    /// The remote datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
 }
 
 impl PastChangeBody {
-    /// A change as it is shown.
+    /// Builds the API representation of a change.
     pub fn new(cursor: String, index: Index, time: Timestamp, change: &Change) -> Self {
         let node = change.node().map(ToString::to_string);
         let service = change.service().map(ToString::to_string);
@@ -181,7 +181,7 @@ impl PastChangeBody {
         }
     }
 
-    /// The place where something is missing.
+    /// Builds the marker for a gap in the history.
     pub fn gap(cursor: String, time: Timestamp) -> Self {
         let (kind, what) = ("gap".to_owned(), "incomplete".to_owned());
         Self { cursor, time: format_rfc3339_millis(time), kind, what, ..Self::default() }
@@ -204,7 +204,7 @@ fn encode_value(value: Option<&ChangedValue>) -> Option<String> {
     Some(STANDARD.encode(value?.value.as_ref()?.as_bytes()))
 }
 
-/// Since when a check has its status.
+/// The time at which a check entered its current status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StatusSinceBody {
@@ -219,20 +219,20 @@ pub struct StatusSinceBody {
     /// The check.
     #[serde(rename = "CheckID")]
     pub check_id: String,
-    /// Its name for people.
+    /// The check's name.
     pub check_name: String,
     /// Its status.
     pub status: String,
-    /// When it turned to it, in RFC 3339.
+    /// Time of the status change, in RFC 3339 format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
-    /// Stands instead where that is not known: it had the status then already.
+    /// Replaces `since` if the exact time is unknown: the check already had the status at this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<String>,
 }
 
 impl StatusSinceBody {
-    /// A check of a node, which has had its status since a moment that is known exactly, or for longer than since then.
+    /// Builds the entry for a check. `since` is the time of the status change if `is_exact`, otherwise an upper bound.
     pub fn new(node: &str, service: Option<&str>, check: &Check, since: Timestamp, is_exact: bool) -> Self {
         let time = Some(format_rfc3339_millis(since));
         let (since, before) = if is_exact { (time, None) } else { (None, time) };
@@ -250,27 +250,27 @@ impl StatusSinceBody {
 }
 
 impl QueryParameters {
-    /// `?kind=check,key`: what changes shall be about; empty for everything.
+    /// Parses `?kind=check,key`, the kinds of changes to return. Empty means all.
     pub fn parse_change_kinds(&self) -> Result<Vec<ChangeKind>, ApiError> {
         let names = self.get_all("kind").flat_map(|list| list.split(',')).filter(|name| !name.is_empty());
         let find = |name: &str| {
             ChangeKind::ALL.into_iter().find(|kind| kind.as_str() == name).ok_or_else(|| {
                 let known = ChangeKind::ALL.map(ChangeKind::as_str).join(", ");
-                ApiError::bad_request(format!("Invalid kind {name:?}: there are {known}"))
+                ApiError::bad_request(format!("Invalid kind {name:?}: must be one of {known}"))
             })
         };
         names.map(find).collect()
     }
 
-    /// `?limit`: how many changes an answer may hold.
+    /// Parses `?limit`, the maximum number of changes in a response.
     pub fn parse_change_limit(&self) -> Result<usize, ApiError> {
         let text = self.get_non_empty("limit");
         let limit = text.map_or(Ok(LIMIT_DEFAULT), str::parse).ok().filter(|limit| *limit > 0);
-        let limit = limit.ok_or_else(|| ApiError::bad_request("Invalid limit: it must be a number above 0"))?;
+        let limit = limit.ok_or_else(|| ApiError::bad_request("Invalid limit: must be a positive integer"))?;
         Ok(limit.min(LIMIT_MAX) as usize)
     }
 
-    /// `?since`: a time of day in RFC 3339, or how long ago that was.
+    /// Parses `?since`: an RFC 3339 timestamp, or a duration before now.
     pub fn parse_since(&self, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
         let Some(text) = self.get_non_empty("since") else { return Ok(None) };
         let ago = || {
@@ -279,7 +279,7 @@ impl QueryParameters {
         };
         let time = parse_rfc3339(text).or_else(ago);
         let invalid =
-            || ApiError::bad_request("Invalid since: it must be a time (2026-12-20T08:00:00Z) or a span (1h30m)");
+            || ApiError::bad_request("Invalid since: must be a timestamp (2026-12-20T08:00:00Z) or a duration (1h30m)");
         time.map(Some).ok_or_else(invalid)
     }
 }

@@ -1,7 +1,7 @@
-//! JSON as Go writes it: `<`, `>`, `&` and the line separators U+2028 and U+2029 escaped, short numbers, compact
-//! or indented by four blanks with a line feed at the end.
+//! JSON serialization that matches Go's output: `<`, `>`, `&` and the line separators U+2028 and U+2029 are escaped,
+//! numbers use their shortest form, and the layout is compact or indented by four spaces with a trailing newline.
 //!
-//! Everything is written straight into one buffer; no tree is built on the way.
+//! Values are written directly into one buffer without building an intermediate tree.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -12,17 +12,17 @@ use serde_json::ser::{CharEscape, CompactFormatter, Formatter, PrettyFormatter};
 
 use crate::error::ApiError;
 
-/// How the text is laid out.
+/// The output layout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Layout {
-    /// No blanks, no line feed: what programs get.
+    /// No whitespace and no trailing newline; the default for programs.
     #[default]
     Compact,
-    /// Indented by four blanks and ended by a line feed: `?pretty`, and always in development mode.
+    /// Indented by four spaces, with a trailing newline. Used for `?pretty`, and always in development mode.
     Pretty,
 }
 
-/// One value as JSON text.
+/// Serializes a value as JSON.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T, layout: Layout) -> Result<Vec<u8>, ApiError> {
     let mut out = Vec::new();
     let written = match layout {
@@ -34,19 +34,19 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T, layout: Layout) -> Result<Vec<u8
             value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, indented))
         }
     };
-    written.map_err(|error| ApiError::server_error("the answer could not be written as JSON").with_detail(error))?;
+    written.map_err(|error| ApiError::server_error("failed to serialize the response as JSON").with_detail(error))?;
     if layout == Layout::Pretty {
         out.push(b'\n');
     }
     Ok(out)
 }
 
-/// A value as JSON text; nothing at all when there is none.
+/// Serializes a value as JSON, or returns an empty buffer for `None`.
 pub fn found_to_vec<T: Serialize>(found: Option<T>, layout: Layout) -> Result<Vec<u8>, ApiError> {
     found.map_or_else(|| Ok(Vec::new()), |found| to_vec(&found, layout))
 }
 
-/// The items as a JSON list, written one after the other; `[]` when there are none.
+/// Streams the items into a JSON array; `[]` if there are none.
 pub fn list_to_vec<I>(items: I, layout: Layout) -> Result<Vec<u8>, ApiError>
 where
     I: IntoIterator,
@@ -55,8 +55,8 @@ where
     to_vec(&SeqJson::new(items), layout)
 }
 
-/// The pairs as a JSON object in the order given; `{}` when there are none. Go writes maps in the order of their
-/// keys, so callers pass them in that order.
+/// Serializes the pairs as a JSON object in the given order; `{}` if there are none. Go sorts maps by key, so callers
+/// pass the pairs sorted.
 pub fn object_to_vec<I, K, V>(pairs: I, layout: Layout) -> Result<Vec<u8>, ApiError>
 where
     I: IntoIterator<Item = (K, V)>,
@@ -66,7 +66,7 @@ where
     to_vec(&MapJson::new(pairs), layout)
 }
 
-/// Go's spelling on top of another formatter's layout.
+/// Applies Go's escaping and number format on top of another formatter's layout.
 struct GoFormatter<F>(F);
 
 macro_rules! delegate {
@@ -134,7 +134,7 @@ impl<F: Formatter> Formatter for GoFormatter<F> {
     }
 }
 
-/// A list that is written from an iterator, once.
+/// Serializes an iterator as a JSON array. Can be serialized only once.
 pub(crate) struct SeqJson<I>(Cell<Option<I>>);
 
 impl<I> SeqJson<I> {
@@ -149,7 +149,7 @@ impl<I: IntoIterator<Item: Serialize>> Serialize for SeqJson<I> {
     }
 }
 
-/// An object that is written from an iterator, once.
+/// Serializes an iterator of pairs as a JSON object. Can be serialized only once.
 pub(crate) struct MapJson<I>(Cell<Option<I>>);
 
 impl<I> MapJson<I> {
@@ -164,7 +164,7 @@ impl<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>> Serialize for M
     }
 }
 
-/// Anything that prints itself, as a JSON string.
+/// Serializes a `Display` value as a JSON string.
 pub(crate) struct DisplayJson<T>(pub(crate) T);
 
 impl<T: Display> Serialize for DisplayJson<T> {

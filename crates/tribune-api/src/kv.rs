@@ -1,5 +1,4 @@
-//! Bodies of `/v1/kv/…`: entries as they are written and as clients read them, and what a request may say about
-//! a key.
+//! Bodies of `/v1/kv/…`: serialization of entries, their client-side form, and parsing of write requests.
 
 use base64::Engine as _;
 use base64::display::Base64Display;
@@ -12,16 +11,16 @@ use crate::error::ApiError;
 use crate::json::DisplayJson;
 use crate::query_parameters::QueryParameters;
 
-/// Most bytes of one value unless the configuration says otherwise (`limits.kv_max_value_size`).
+/// Default maximum size of a value, in bytes (`limits.kv_max_value_size`).
 pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
-/// Text of the answer to a session id that is none; clients of the API see it wherever one is looked up.
+/// Error text for a malformed session ID, returned wherever a session is looked up.
 pub const BAD_SESSION_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
 
-/// Text of the answer when a key has to be named.
+/// Error text for a request that lacks a required key.
 pub const MISSING_KEY: &str = "Missing key name";
 
-/// An entry, written.
+/// JSON representation of an entry.
 #[derive(Debug, Clone, Copy)]
 pub struct KvEntryJson<'a>(pub &'a Versioned<KvEntry>);
 
@@ -43,19 +42,19 @@ impl Serialize for KvEntryJson<'_> {
     }
 }
 
-/// An entry as clients read it, and as Consul's Go client shows it: in this order of fields.
+/// An entry as clients decode it. The field order matches Consul's Go client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct KvPair {
     /// The key.
     pub key: String,
-    /// When it was created.
+    /// Index at which the entry was created.
     pub create_index: u64,
-    /// When it last changed.
+    /// Index of the last modification.
     pub modify_index: u64,
-    /// How often the key was locked.
+    /// Number of times the key has been locked.
     pub lock_index: u64,
-    /// A number that belongs to whoever uses the key.
+    /// An opaque number for use by the application.
     pub flags: u64,
     /// The value.
     #[serde(serialize_with = "write_value", deserialize_with = "read_value")]
@@ -64,7 +63,7 @@ pub struct KvPair {
     pub session: String,
 }
 
-/// Base64, or `null` for nothing.
+/// Decodes base64; `null` is the empty value.
 fn read_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     let text: Option<String> = Option::deserialize(deserializer)?;
     STANDARD.decode(text.unwrap_or_default()).map_err(serde::de::Error::custom)
@@ -74,8 +73,8 @@ fn write_value<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::E
     (!value.is_empty()).then(|| STANDARD.encode(value)).serialize(serializer)
 }
 
-/// The names of keys as `?keys` lists them: with a separator, names are cut after its first occurrence behind the
-/// prefix, and each is listed once. The names come in order, so equal ones stand side by side.
+/// Returns key names as `?keys` lists them: each is truncated after the first separator that follows the prefix, and
+/// duplicates are removed. The input is sorted, so duplicates are adjacent.
 pub fn list_key_names<'a>(
     names: impl Iterator<Item = &'a str>,
     prefix: &'a str,
@@ -90,7 +89,7 @@ pub fn list_key_names<'a>(
     })
 }
 
-/// Reads a key; there is none when the path ends before it.
+/// Parses the key in a URL path. An empty key is an error.
 pub fn parse_key(text: &str) -> Result<KvKey, ApiError> {
     if text.is_empty() {
         return Err(ApiError::bad_request(MISSING_KEY));
@@ -98,7 +97,7 @@ pub fn parse_key(text: &str) -> Result<KvKey, ApiError> {
     KvKey::new(text).map_err(|why| ApiError::bad_request(format!("Invalid key: {why}")))
 }
 
-/// What a PUT asks for.
+/// Parses a PUT request.
 pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvPut, ApiError> {
     let key = parse_key(path)?;
     refuse_conflict(query, &["cas", "acquire", "release"])?;
@@ -115,7 +114,7 @@ pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvP
     Ok(KvPut { key, value: KvValue::from(body), flags, mode })
 }
 
-/// What a DELETE asks for.
+/// Parses a DELETE request.
 pub fn parse_delete(path: &str, query: &QueryParameters) -> Result<KvChange, ApiError> {
     refuse_conflict(query, &["recurse", "cas"])?;
     if query.has_flag("recurse") {
@@ -125,7 +124,7 @@ pub fn parse_delete(path: &str, query: &QueryParameters) -> Result<KvChange, Api
     Ok(KvChange::Delete { key, only_at: query.parse_number("cas")?.map(Index) })
 }
 
-/// Refuses a request that names more than one of these.
+/// Rejects a request that sets more than one of these parameters.
 fn refuse_conflict(query: &QueryParameters, names: &[&str]) -> Result<(), ApiError> {
     if names.iter().filter(|name| query.has_flag(name)).count() < 2 {
         return Ok(());
@@ -133,7 +132,7 @@ fn refuse_conflict(query: &QueryParameters, names: &[&str]) -> Result<(), ApiErr
     Err(ApiError::bad_request(format!("Conflicting flags: {}\n", query.encode_sorted())))
 }
 
-/// The session that a lock is asked for or given back with.
+/// Parses the ID of the session that acquires or releases a lock.
 pub(crate) fn parse_session_id(id: &str) -> Result<SessionId, ApiError> {
     if id.is_empty() {
         return Err(ApiError::server_error("missing session"));
@@ -141,7 +140,7 @@ pub(crate) fn parse_session_id(id: &str) -> Result<SessionId, ApiError> {
     SessionId::new(id).map_err(|_| ApiError::server_error(BAD_SESSION_ID))
 }
 
-/// A body beyond its limit, which the configuration sets under `setting`.
+/// Returns the error for a body that exceeds the limit configured by `setting`.
 pub fn body_too_large(bytes: u64, bytes_max: usize, setting: &str) -> ApiError {
     ApiError::new(413, format!("Request body({bytes} bytes) too large, max size: {bytes_max} bytes. See {setting}."))
 }

@@ -1,23 +1,24 @@
-//! How Consul *spells* it: JSON bodies, query parameters, headers, error texts, and the conversions to and from the
-//! core's types. Pure: nothing here reads, writes, waits or decides.
+//! Consul's wire format: JSON bodies, query parameters, headers, error texts, and conversions to and from the core
+//! types. The crate is pure: it performs no I/O, never blocks and makes no decisions.
 //!
-//! Types that write an answer borrow from the core's views; their names end in Json (`NodeJson`). Types that are read
-//! own their fields; where the core has a type of the same plain name, theirs ends in Body (`NodeBody`).
+//! Types that serialize a response borrow from the core's views and have names ending in Json (`NodeJson`).
+//! Deserialized types own their fields, and their names end in Body (`NodeBody`) where the core has a type with the
+//! plain name.
 //!
-//! The reference is Consul 1.8.7: field names, their order, what is `null`, what is left out and the texts of
-//! errors are its own, and `testdata` holds its answers to compare with. Where we differ, it is on purpose:
+//! The reference version is Consul 1.8.7. Field names and order, `null` and omitted fields, and error texts follow it,
+//! and `testdata` contains its responses for comparison. The deliberate differences are:
 //!
-//! - Catalog registrations that lack something are answered with 400, as later versions do; the reference says
-//!   500, which makes clients try again.
-//! - Fields of later versions are read where they mean something here, and written only when they are set
+//! - Incomplete catalog registrations get 400, as in later versions. The reference returns 500, which makes clients
+//!   retry.
+//! - Fields of later versions are decoded where they have a meaning here. They are serialized only when set
 //!   (`SocketPath`) or in bodies that no old client compares (`/v1/agent/self`).
-//! - Checks look the same in all lists; the reference shows them in `/v1/agent/health/…` in a form of its own.
-//! - A field under two letter cases of its key is refused, a number too large for its field as well, and a text
-//!   that is not UTF-8. The reference takes one of them, cuts it, or replaces it.
-//! - Namespaces and partitions are accepted when they name the only ones there are.
-//! - What services say of a service mesh is kept and shown, though there is none.
-//! - In filters, a key that a map does not have matches no regular expression, and texts can be asked whether
-//!   they are empty, as in later versions.
+//! - Checks have the same form in all lists. The reference uses a different one in `/v1/agent/health/…`.
+//! - A key given in two capitalizations, a number too large for its field and invalid UTF-8 are rejected. The reference
+//!   picks one key, truncates the number and replaces the invalid bytes.
+//! - Namespaces and partitions are accepted if they name the default.
+//! - The service mesh fields of services are stored and returned, although there is no mesh.
+//! - In filters, a missing map key matches no regular expression, and strings can be tested for emptiness, as in later
+//!   versions.
 
 pub mod error;
 pub mod headers;

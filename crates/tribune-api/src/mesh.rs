@@ -1,5 +1,5 @@
-//! What proxies and gateways of a service mesh say of themselves. Tribune runs no mesh: it keeps their descriptions and
-//! gives them back, so that nothing of a registration is lost.
+//! Service mesh fields of proxies and gateways. Tribune runs no mesh, but it stores and returns these fields so that no
+//! part of a registration is lost.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,10 +10,10 @@ use tribune_core::{CONNECT_PROXY, MeshRole};
 use crate::agent::{DefinitionOrigin, ServiceDefinition};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 
-/// Names of fields: in answers, and in configurations.
+/// A field's name in responses and in configuration files.
 type FieldNames = [&'static str; 2];
 
-/// Of an upstream, newer versions' included.
+/// The fields of an upstream, including those of newer Consul versions.
 const UPSTREAM: &[FieldNames] = &[
     ["DestinationType", "destination_type"],
     ["DestinationNamespace", "destination_namespace"],
@@ -40,14 +40,14 @@ const EXPOSED_PATH: &[FieldNames] = &[
     ["ParsedFromCheck", "parsed_from_check"],
 ];
 
-/// How a proxy is described. What it holds in detail is kept as it was given.
+/// The configuration of a proxy. Nested settings are stored as given.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ProxyBody {
-    /// The service that it stands in front of.
+    /// The proxied service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination_service_name: String,
-    /// The instance that it stands in front of, if that is on its host.
+    /// The proxied instance, if it is on the same host.
     #[serde(rename = "DestinationServiceID", skip_serializing_if = "String::is_empty")]
     pub destination_service_id: String,
     /// Address of that instance.
@@ -59,31 +59,31 @@ pub struct ProxyBody {
     /// Path of a Unix socket of that instance, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_service_socket_path: String,
-    /// How traffic gets to it (`direct`, `transparent`), or empty.
+    /// The proxy mode (`direct`, `transparent`), or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
     /// Settings for a transparent proxy.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub transparent_proxy: Value,
-    /// Settings of the proxy program.
+    /// Opaque settings for the proxy implementation.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub config: Value,
-    /// The services that it gives its own access to.
+    /// The upstream services that the proxy makes available to its service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<Map<String, Value>>,
-    /// Which gateways it uses.
+    /// Mesh gateway settings.
     pub mesh_gateway: Map<String, Value>,
-    /// Which paths it gives access to without the mesh.
+    /// Paths exposed outside the mesh.
     pub expose: Map<String, Value>,
 }
 
-/// What a service says of the mesh.
+/// The service mesh fields of a service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct MeshFields {
     pub(crate) kind: String,
     pub(crate) proxy: Option<ProxyBody>,
     pub(crate) is_native: bool,
-    /// The proxy that is to be registered with it. The catalog knows none.
+    /// The sidecar proxy to register with the service. Catalog registrations do not support one.
     pub(crate) sidecar: Option<ServiceDefinition>,
 }
 
@@ -92,7 +92,7 @@ fn is_zero(port: &u16) -> bool {
 }
 
 impl MeshFields {
-    /// Takes them out of a service.
+    /// Takes the mesh fields from a service object.
     pub(crate) fn decode(object: &mut ObjectDecoder, origin: DefinitionOrigin) -> Result<Self, DecodeError> {
         let mut fields = Self {
             kind: object.take_text(&["Kind"])?,
@@ -128,30 +128,30 @@ impl ProxyBody {
             mesh_gateway: object.take_nested(&["MeshGateway", "mesh_gateway"], decode_gateway)?.unwrap_or_default(),
             expose: object.take_nested(&["Expose"], decode_expose)?.unwrap_or_default(),
         };
-        // For programs that the mesh starts; here is none.
+        // These configure processes that the mesh runs, and Tribune runs none.
         object.skip_fields(&["EnvoyExtensions", "envoy_extensions", "AccessLogs", "access_logs"])?;
         object.finish(read)
     }
 
-    /// What the catalog is to keep of a service of this kind; `None` for one that has nothing to do with a mesh.
+    /// Returns the mesh role to store in the catalog, or `None` for a service that is not part of a mesh.
     pub(crate) fn to_role(this: Option<&Self>, kind: &str) -> Option<MeshRole> {
         if this.is_none() && kind.is_empty() {
             return None;
         }
         let proxy = this.cloned().unwrap_or_default();
-        // Texts, numbers, lists and maps with texts as keys: nothing that JSON could not hold.
+        // Cannot fail: the proxy contains only strings, numbers, lists and maps with string keys.
         let text = serde_json::to_string(&proxy).unwrap_or_default();
         let destination = SmolStr::from(proxy.destination_service_name);
         Some(MeshRole { kind: kind.into(), destination, proxy: text.into(), is_sidecar: false })
     }
 
-    /// As it is kept. An ordinary service has an empty one.
+    /// Decodes the stored proxy configuration. It is empty for an ordinary service.
     pub(crate) fn of(role: Option<&MeshRole>) -> Self {
         role.and_then(|role| serde_json::from_str(&role.proxy).ok()).unwrap_or_default()
     }
 }
 
-/// The fields of an object under the names that answers give them.
+/// Takes the given fields and keys them by their response names.
 fn decode_fields(object: &mut ObjectDecoder, fields: &[FieldNames]) -> Result<Map<String, Value>, DecodeError> {
     let mut read = Map::new();
     for names in fields {
@@ -191,7 +191,7 @@ fn decode_expose(value: Value) -> Result<Map<String, Value>, DecodeError> {
     object.finish(read)
 }
 
-/// Checks what Consul asks of proxies and gateways.
+/// Validates Consul's requirements for proxies and gateways.
 pub(crate) fn validate_role(kind: &str, proxy: Option<&ProxyBody>, has_port: bool) -> Result<(), DecodeError> {
     let why = match kind {
         CONNECT_PROXY if proxy.is_none_or(|proxy| proxy.destination_service_name.is_empty()) => {
@@ -206,8 +206,8 @@ pub(crate) fn validate_role(kind: &str, proxy: Option<&ProxyBody>, has_port: boo
     Err(DecodeError::from_reason(DecodeReason::Invalid(why)))
 }
 
-/// Offers the values of a proxy under a path of fields to a filter. Through a list, each element counts; through one
-/// without elements nothing holds.
+/// Passes the proxy's values at a field path to a filter predicate. A path through a list matches if any element does,
+/// so it never matches through an empty list.
 pub(crate) fn match_proxy(
     role: Option<&MeshRole>,
     path: &[SmolStr],
@@ -232,7 +232,7 @@ fn match_json(value: &Value, path: &[SmolStr], probe: &mut dyn FnMut(FilterValue
     }
 }
 
-/// The zero value of a field of a proxy that is not set, by the field's type.
+/// Returns the zero value of an unset proxy field, according to its type.
 fn absent_value(name: &str) -> FilterValue<'static> {
     match name {
         "Upstreams" | "Paths" => FilterValue::ObjectCount(0),
@@ -242,7 +242,7 @@ fn absent_value(name: &str) -> FilterValue<'static> {
     }
 }
 
-/// The kinds of configuration entries that clients may ask for.
+/// The configuration entry kinds that clients may request.
 pub const CONFIG_KINDS: [&str; 18] = [
     "service-defaults",
     "proxy-defaults",
@@ -292,14 +292,14 @@ pub struct CaRoot {
 }
 
 impl CaRoots {
-    /// Only this root, which is active.
+    /// Creates a list with `root` as the only, active root.
     pub fn new(trust_domain: &str, root: CaRoot) -> Self {
         Self { active_root_id: root.id.clone(), trust_domain: trust_domain.to_owned(), roots: [root] }
     }
 }
 
 impl CaRoot {
-    /// The root of a cluster with a key of the curve P-256, as PEM, valid between these two times.
+    /// Creates a cluster's root from a PEM certificate with a P-256 key and its validity period.
     pub fn new(cluster_id: &str, certificate: String, [not_before, not_after]: [String; 2]) -> Self {
         Self {
             id: cluster_id.to_owned(),

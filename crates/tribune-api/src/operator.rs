@@ -20,7 +20,7 @@ pub use autopilot::{
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RaftConfigurationBody {
-    /// All servers, whether they vote or not.
+    /// All servers, both voters and non-voters.
     #[serde(deserialize_with = "or_default")]
     pub servers: Vec<RaftServerBody>,
     /// The log index of this configuration.
@@ -31,20 +31,20 @@ pub struct RaftConfigurationBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RaftServerBody {
-    /// Its stable id.
+    /// Stable server ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its node name, or `(unknown)`.
+    /// Node name, or `(unknown)`.
     pub node: String,
-    /// Where other servers reach it.
+    /// Address at which other servers reach it.
     pub address: String,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leader: bool,
-    /// The version of the protocol it speaks.
+    /// Raft protocol version.
     pub protocol_version: String,
-    /// Whether its vote counts.
+    /// Whether it is a voter.
     pub voter: bool,
-    /// Index of its last log entry, where that is known; of later versions of Consul.
+    /// Index of its last log entry, if known. Added in later Consul versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
 }
@@ -53,11 +53,11 @@ pub struct RaftServerBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TransferLeaderResponse {
-    /// Whether it was done.
+    /// Whether leadership was transferred.
     pub success: bool,
 }
 
-/// Body of a change at `/v1/operator/keyring`.
+/// Body of a write to `/v1/operator/keyring`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KeyringRequest {
@@ -66,7 +66,7 @@ pub struct KeyringRequest {
 }
 
 impl KeyringRequest {
-    /// Reads a request body.
+    /// Decodes a request body.
     pub fn from_body(body: &[u8]) -> Result<Self, ApiError> {
         let read = || {
             let mut object = ObjectDecoder::new(parse_body(body)?)?;
@@ -84,19 +84,19 @@ pub struct KeyringPool {
     /// Whether it is the WAN pool: the servers of all datacenters.
     #[serde(rename = "WAN")]
     pub wan: bool,
-    /// The datacenter that was asked.
+    /// The datacenter that was queried.
     pub datacenter: String,
-    /// Always empty: a datacenter is one segment.
+    /// Always empty: a datacenter has a single segment.
     pub segment: String,
-    /// What went wrong, by member.
+    /// Error messages by member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "or_default")]
     pub messages: BTreeMap<String, String>,
-    /// How many members have each key.
+    /// Number of members that have each key installed.
     #[serde(deserialize_with = "or_default")]
     pub keys: BTreeMap<String, usize>,
-    /// How many members encrypt with each key; of later versions of Consul.
+    /// Number of members that use each key as their primary key. Added in later Consul versions.
     #[serde(deserialize_with = "or_default")]
     pub primary_keys: BTreeMap<String, usize>,
-    /// How many members were asked.
+    /// Number of members queried.
     pub num_nodes: usize,
 }

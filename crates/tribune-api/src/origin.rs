@@ -35,9 +35,9 @@ pub struct EntrySettings {
     pub translates_addresses: bool,
     /// Whether JSON is indented even without `?pretty`, as in development mode.
     pub is_pretty: bool,
-    /// Longest value of a key, in bytes (`limits.kv_max_value_size`).
+    /// Maximum size of a KV value, in bytes (`limits.kv_max_value_size`).
     pub value_bytes_max: usize,
-    /// Longest body of a transaction, in bytes (`limits.txn_max_req_len`).
+    /// Maximum size of a transaction body, in bytes (`limits.txn_max_req_len`).
     pub txn_bytes_max: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Bodies of `/v1/query/…`: prepared queries as they are written and read, and what executing one gives.
+//! Bodies of `/v1/query/…`: prepared query definitions and execution results.
 
 mod decode;
 
@@ -11,13 +11,13 @@ pub use decode::decode_prepared_query;
 
 use crate::render::NullablePairsJson;
 
-/// The one type of templates.
+/// The only template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
 
-/// Shown in the place of a token.
+/// Replaces a redacted token.
 pub const REDACTED: &str = "<hidden>";
 
-/// A prepared query, written.
+/// JSON representation of a prepared query.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PreparedQueryJson<'a> {
@@ -64,69 +64,69 @@ struct QueryFailoverJson<'a> {
     datacenters: Option<&'a [String]>,
 }
 
-/// How DNS answers with a query.
+/// DNS options of a query.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueryDnsOptions {
-    /// How long answers may be kept.
+    /// TTL of DNS answers.
     #[serde(rename = "TTL")]
     pub ttl: String,
 }
 
-/// What executing a query gives, whoever answered.
+/// The result of executing a query, locally or in another datacenter.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueryExecuteResponse {
-    /// The service that was asked for.
+    /// The queried service.
     pub service: String,
     /// The instances, as in `/v1/health/service/:name`.
     pub nodes: Box<RawValue>,
-    /// How long DNS answers may be kept.
+    /// DNS options of the query.
     #[serde(rename = "DNS")]
     pub dns: QueryDnsOptions,
-    /// The datacenter that answered.
+    /// The datacenter that provided the result.
     pub datacenter: String,
-    /// How many other datacenters were asked.
+    /// Number of other datacenters that were tried.
     pub failovers: u64,
-    /// Metadata of the answer.
+    /// Response metadata.
     #[serde(flatten)]
     pub meta: QueryMeta,
 }
 
-/// Metadata of an answer, in its body.
+/// Response metadata that is included in the body.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct QueryMeta {
     /// Always zero.
     pub index: u64,
-    /// Time since the answering server's last contact with its leader: in nanoseconds, in milliseconds for transactions.
+    /// Time since the responding server's last contact with its leader, in nanoseconds (milliseconds for transactions).
     pub last_contact: u64,
-    /// Whether it knew one.
+    /// Whether the server knew a leader.
     pub known_leader: bool,
     /// `leader`, `consistent` or `stale`; empty for transactions.
     pub consistency_level: String,
 }
 
-/// What a query means for a name, with its template filled in.
+/// The query that a name resolves to, with its template rendered.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueryExplainResponse<'a> {
-    /// The query with what it asks for filled in.
+    /// The rendered query.
     pub query: PreparedQueryJson<'a>,
-    /// Metadata of the answer.
+    /// Response metadata.
     #[serde(flatten)]
     pub meta: QueryMeta,
 }
 
 impl QueryExecuteResponse {
-    /// Whether no instance was found.
+    /// Returns whether no instance was found.
     pub fn is_empty(&self) -> bool {
         self.nodes.get().split_ascii_whitespace().eq(["[]"]) || self.nodes.get() == "null"
     }
 }
 
 impl<'a> PreparedQueryJson<'a> {
-    /// A stored query. Only those who may do everything see its token.
+    /// Represents a stored query. Its token is shown only to callers with unrestricted access.
     pub fn from_stored(stored: &'a Versioned<PreparedQueryDefinition>, shows_token: bool) -> Self {
         let shown = Self::from(&stored.value);
         let token = if shown.token.is_empty() || shows_token { shown.token } else { REDACTED };
@@ -135,7 +135,7 @@ impl<'a> PreparedQueryJson<'a> {
 }
 
 impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
-    /// With everything, its token too: for another server.
+    /// Includes every field, even the token, for sending to another server.
     fn from(query: &'a PreparedQueryDefinition) -> Self {
         let template = query.template.as_ref().map(|template| QueryTemplateJson {
             r#type: NAME_PREFIX_MATCH,

@@ -1,4 +1,5 @@
-//! Query parameters: `?dc`, `?index`, `?wait`, `?stale` and the rest, with Consul's answers to bad ones.
+//! Parsing of query parameters (`?dc`, `?index`, `?wait`, `?stale` and others), with Consul's errors for invalid
+//! values.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,50 +11,50 @@ use tribune_core::{ReadConsistency, parse_bool};
 use crate::duration::GoDuration;
 use crate::error::ApiError;
 
-/// How long blocking queries wait.
+/// Limits on the wait time of blocking queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WaitLimits {
-    /// When they do not say.
+    /// Wait time if the request specifies none.
     pub default: Duration,
-    /// At most; asking for more gives this.
+    /// Maximum wait time. Longer requests are capped.
     pub max: Duration,
 }
 
 impl Default for WaitLimits {
-    /// Five minutes, and ten: what clients set their time limits by.
+    /// Five minutes by default and ten at most. Clients base their timeouts on these values.
     fn default() -> Self {
         Self { default: Duration::from_secs(5 * 60), max: Duration::from_secs(10 * 60) }
     }
 }
 
-/// More parameters than any client sends; a longer list is refused before it is looked through again and again.
+/// Maximum number of parameters, far more than any client sends. Bounds the cost of repeated linear lookups.
 pub const PARAMETERS_MAX: usize = 256;
 
-/// The parameters of one request, decoded, in their order.
+/// The decoded parameters of a request, in their original order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueryParameters(Vec<(SmolStr, SmolStr)>);
 
-/// What every read understands.
+/// The options common to all reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The mode asked for; `None` when the request leaves it to the agent's settings.
+    /// The requested consistency mode; `None` defers to the agent's settings.
     pub consistency: Option<ReadConsistency>,
-    /// How far behind the leader a stale answer may be.
+    /// Maximum lag behind the leader for a stale response.
     pub max_stale: Option<Duration>,
-    /// Whether an answer from the agent's cache will do.
+    /// Whether a response from the agent's cache is acceptable.
     pub cached: bool,
-    /// Answer only what is newer than this; zero answers at once.
+    /// Block until the result is newer than this index; zero responds immediately.
     pub index: u64,
-    /// Answer after this time at the latest. Servers add a random jitter, so that clients do not return all at once.
+    /// Maximum time to block. Servers add random jitter so that clients do not all return at once.
     pub wait: Duration,
-    /// Filter expression, not empty.
+    /// Filter expression; never empty.
     pub filter: Option<String>,
-    /// Pairs that the metadata of a node must hold.
+    /// Key-value pairs that a node's metadata must contain.
     pub node_meta: Vec<(String, String)>,
 }
 
 impl QueryParameters {
-    /// Reads the part of a URL after `?`.
+    /// Parses a query string (the part of a URL after `?`).
     pub fn parse(raw: &str) -> Result<Self, ApiError> {
         let parts = raw.split('&').filter(|part| !part.is_empty());
         let mut pairs = Vec::new();
@@ -69,32 +70,32 @@ impl QueryParameters {
         Ok(Self(pairs))
     }
 
-    /// The first value under a name: of duplicates, the first counts.
+    /// Returns the first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// The first value under a name, unless it is empty.
+    /// Returns the first value of a parameter, unless it is empty.
     pub fn get_non_empty(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// Whether the name is there at all: `?stale`, `?stale=` and `?stale=false` are the same.
+    /// Returns whether a parameter is present: `?stale`, `?stale=` and `?stale=false` are equivalent.
     pub fn has_flag(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// All values under a name, in their order.
+    /// Returns all values of a parameter, in order.
     pub fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// All names with their values, in their order.
+    /// Returns all name-value pairs, in order.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// All parameters as Go writes them: ordered by name, escaped.
+    /// Encodes the parameters as Go does: sorted by name and escaped.
     pub fn encode_sorted(&self) -> String {
         let mut pairs: Vec<_> = self.0.iter().collect();
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
@@ -103,7 +104,7 @@ impl QueryParameters {
         pairs.collect::<Vec<_>>().join("&")
     }
 
-    /// A whole number, if the name is there; a malformed one is refused with the text of Go's `strconv`.
+    /// Parses an optional unsigned integer. A malformed one is rejected with the message of Go's `strconv`.
     pub fn parse_number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.get(name) else { return Ok(None) };
         let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -113,12 +114,12 @@ impl QueryParameters {
         })
     }
 
-    /// Whether the answer is to be indented.
+    /// Returns whether the response should be indented.
     pub fn is_pretty(&self) -> bool {
         self.has_flag("pretty")
     }
 
-    /// `?passing`: alone or true it asks for passing instances only.
+    /// Parses `?passing`, which selects only passing instances if it is true or has no value.
     pub fn parse_passing(&self) -> Result<bool, ApiError> {
         match self.get("passing") {
             None => Ok(false),
@@ -127,13 +128,13 @@ impl QueryParameters {
         }
     }
 
-    /// `?enable`, which maintenance must be given.
+    /// Parses `?enable`, which maintenance requests require.
     pub fn parse_enable(&self) -> Result<bool, ApiError> {
         let text = self.get("enable").ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
         parse_bool(text).ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {text:?}")))
     }
 
-    /// What every read understands, or why the request contradicts itself.
+    /// Parses the options common to all reads. Fails if they are invalid or conflict.
     pub fn read_options(&self, waits: WaitLimits) -> Result<ReadOptions, ApiError> {
         self.refuse_enterprise()?;
         let (index, wait) = (self.parse_index()?, self.parse_wait(waits)?);
@@ -169,7 +170,7 @@ impl QueryParameters {
         text.parse().map_err(|_| ApiError::bad_request("Invalid index"))
     }
 
-    /// `?wait` within its limits.
+    /// Parses `?wait` and applies `limits`.
     pub fn parse_wait(&self, limits: WaitLimits) -> Result<Duration, ApiError> {
         let Some(text) = self.get_non_empty("wait") else { return Ok(limits.default) };
         let span: GoDuration = text.parse().map_err(|_| ApiError::bad_request("Invalid wait time"))?;
@@ -183,20 +184,20 @@ impl QueryParameters {
             .map_err(|_| ApiError::bad_request(format!("Invalid max_stale value {text:?}")))
     }
 
-    /// Refuses parameters of Consul features that Tribune does not have, unless they name the default. Reads take
-    /// `?peer`, and find nothing there.
+    /// Rejects parameters of Consul features that Tribune does not support, unless they name the default. Reads instead
+    /// accept `?peer` and return no results for it.
     pub fn refuse_unsupported(&self) -> Result<(), ApiError> {
         self.refuse_enterprise()?;
         if self.get_non_empty("peer").is_some() {
             return Err(ApiError::bad_request(
-                "Invalid query parameter: \"peer\" - cluster peering is not part of Tribune; use ?dc to ask \
+                "Invalid query parameter: \"peer\" - cluster peering is not supported by Tribune; use ?dc to query \
                  another datacenter",
             ));
         }
         Ok(())
     }
 
-    /// `ns` and `partition`, of which there is one each.
+    /// Rejects any `ns` or `partition` other than the default.
     fn refuse_enterprise(&self) -> Result<(), ApiError> {
         for (name, feature) in [("ns", "Namespaces"), ("partition", "Partitions")] {
             if self.get_non_empty(name).is_some_and(|value| value != "default") {
@@ -210,7 +211,7 @@ impl QueryParameters {
 }
 
 impl fmt::Display for QueryParameters {
-    /// The parameters as they stand in a URL.
+    /// Formats the parameters as a URL query string.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (number, (name, value)) in self.0.iter().enumerate() {
             let mark = if number == 0 { "" } else { "&" };
@@ -220,7 +221,7 @@ impl fmt::Display for QueryParameters {
     }
 }
 
-/// A text with everything percent-encoded that has a meaning in a URL.
+/// Displays a string with all reserved URL characters percent-encoded.
 #[derive(Debug, Clone, Copy)]
 pub struct PercentEncoded<'a>(pub &'a str);
 
@@ -238,37 +239,37 @@ impl fmt::Display for PercentEncoded<'_> {
     }
 }
 
-/// Whether the part of a URL after `?` looks like that of a blocking query. A guess that is cheap enough for every request:
-/// nothing is decoded or validated.
+/// Returns whether a query string looks like that of a blocking query. This heuristic is cheap enough to run on every
+/// request because it decodes and validates nothing.
 pub fn is_likely_blocking(raw: &str) -> bool {
     let mut pairs = raw.split('&').filter_map(|part| part.split_once('='));
     pairs.any(|(name, value)| matches!(name, "index" | "hash") && !matches!(value, "" | "0"))
 }
 
-/// Whether a query string can have a parameter of this name, perhaps escaped: one that cannot need not be parsed for it.
+/// Returns whether a query string may contain this parameter, possibly escaped. If not, parsing can be skipped.
 pub fn may_name(raw: &str, name: &str) -> bool {
     raw.contains(name) || raw.contains('%')
 }
 
-/// A text as Go encodes it in a query, where a blank becomes `+`.
+/// Encodes a string for a query as Go does, with spaces as `+`.
 fn encode_query_text(text: &str) -> String {
     PercentEncoded(text).to_string().replace("%20", "+")
 }
 
-/// `key:value`; without a colon the value is empty.
+/// Splits `key:value`. Without a colon the value is empty.
 fn split_meta(text: &str) -> (String, String) {
     let (key, value) = text.split_once(':').unwrap_or((text, ""));
     (key.to_owned(), value.to_owned())
 }
 
-/// Undoes percent escapes in a segment of a path; `+` stands for itself there.
+/// Percent-decodes a path segment. `+` is literal in paths.
 pub fn decode_path_segment(segment: &str) -> Result<String, ApiError> {
     percent_decode(segment, false).ok_or_else(|| {
-        ApiError::bad_request(format!("Invalid URL path: bad percent escape or not UTF-8 in {segment:?}"))
+        ApiError::bad_request(format!("Invalid URL path: invalid percent escape or UTF-8 in {segment:?}"))
     })
 }
 
-/// A path as a router reads it. What cannot be decoded reaches no route and is left as it is.
+/// Returns a path as the router sees it. A path that cannot be decoded matches no route and is returned unchanged.
 pub fn routed_path(path: &str) -> Cow<'_, str> {
     match path.contains('%').then(|| percent_decode(path, false)).flatten() {
         Some(decoded) => Cow::Owned(decoded),
@@ -281,7 +282,7 @@ fn decode_query_text(text: &str) -> Result<SmolStr, ApiError> {
         return Ok(text.into());
     }
     percent_decode(text, true).map(SmolStr::from).ok_or_else(|| {
-        ApiError::bad_request(format!("Invalid query string: bad percent escape or not UTF-8 in {text:?}"))
+        ApiError::bad_request(format!("Invalid query string: invalid percent escape or UTF-8 in {text:?}"))
     })
 }
 
@@ -354,9 +355,9 @@ mod tests {
             ("cached&consistent", "Cannot specify ?cached with ?consistent, conflicting semantics."),
             ("ns=foo", "Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature"),
             ("partition=p", "Invalid query parameter: \"partition\" - Partitions are a Consul Enterprise feature"),
-            ("a=%zz", "Invalid query string: bad percent escape or not UTF-8 in \"%zz\""),
-            ("a=%f", "Invalid query string: bad percent escape or not UTF-8 in \"%f\""),
-            ("a=%ff", "Invalid query string: bad percent escape or not UTF-8 in \"%ff\""),
+            ("a=%zz", "Invalid query string: invalid percent escape or UTF-8 in \"%zz\""),
+            ("a=%f", "Invalid query string: invalid percent escape or UTF-8 in \"%f\""),
+            ("a=%ff", "Invalid query string: invalid percent escape or UTF-8 in \"%ff\""),
         ] {
             assert_eq!(options(raw).unwrap_err(), message, "{raw}");
         }

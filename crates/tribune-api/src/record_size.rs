@@ -1,23 +1,23 @@
-//! How much text one record may hold: a service, a check, a node, a session, a prepared query. Every request body is
-//! measured as a whole before its fields are read, so that no field can be without a limit.
+//! The size limit for a single record: a service, check, node, session or prepared query. Each request body is measured
+//! as a whole before its fields are decoded, so that no field is unbounded.
 
 use serde_json::Value;
 
 use crate::decode::{DecodeError, DecodeReason};
 
-/// Most bytes of text in one record, all its fields and their keys together. Usual ones hold a few kilobytes; the
-/// largest that Consul takes of metadata, for a node and its service at once, comes to 90.
+/// Maximum bytes of text in one record, including all keys and values. Typical records have a few kilobytes; the most
+/// metadata that Consul accepts for a node and its service together is 90 kilobytes.
 pub const RECORD_BYTES_MAX: usize = 128 << 10;
 
-/// Overhead counted for each text, list and key besides its bytes, so that the number of empty ones is limited too.
+/// Fixed overhead counted per string, list and key, which also limits the number of empty ones.
 const TEXT_BYTES: usize = 24;
 
-/// Texts with limits of their own, by the object they stand in and their key: values of keys
-/// (`limits.kv_max_value_size`), and the output of checks, of which the beginning is kept.
+/// Fields with their own limits, as (parent key, key): KV values (`limits.kv_max_value_size`) and check output, which
+/// is truncated.
 const LIMITED_ELSEWHERE: [(&str, &str); 4] =
     [("KV", "Value"), ("", "Output"), ("Check", "Output"), ("Checks", "Output")];
 
-/// Refuses a body with a record that holds more than [`RECORD_BYTES_MAX`].
+/// Rejects a body that contains a record larger than [`RECORD_BYTES_MAX`].
 pub(crate) fn check_body(body: &Value) -> Result<(), DecodeError> {
     check_record("", body)
 }
@@ -31,11 +31,11 @@ fn check_record(key: &str, record: &Value) -> Result<(), DecodeError> {
     let weighed = fields.filter_map(|(name, value)| Some((measure_text(name, value).ok()?, name)));
     let longest = weighed.max().map_or(String::new(), |(_, name)| format!(", most of them in {name:.64}"));
     let text =
-        format!("Request holds {bytes} bytes of text for one thing{longest}: at most {RECORD_BYTES_MAX} can be kept");
+        format!("Request contains a record with {bytes} bytes of text{longest}: the limit is {RECORD_BYTES_MAX}");
     Err(DecodeError::from_reason(DecodeReason::Invalid(text)))
 }
 
-/// The bytes of a value that stands under `key`. The objects of a list are records of their own.
+/// Returns the size in bytes of the value under `key`. Objects in a list count as separate records.
 fn measure_text(key: &str, value: &Value) -> Result<usize, DecodeError> {
     Ok(match value {
         Value::String(text) => TEXT_BYTES + text.len(),
@@ -101,7 +101,7 @@ mod tests {
                     for refusal in refusals.chain([decode_prepared_query(body).err()]) {
                         let refusal = refusal.expect(field);
                         assert_eq!(refusal.status, 400);
-                        assert!(refusal.message.contains("at most 131072 can be kept"), "{}", refusal.message);
+                        assert!(refusal.message.contains("the limit is 131072"), "{}", refusal.message);
                         assert!(refusal.message.len() < 300);
                     }
                 }

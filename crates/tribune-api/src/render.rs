@@ -1,7 +1,7 @@
-//! Answers as they are written: straight from the core's views into the buffer, borrowing everything.
+//! Zero-copy serialization of responses directly from the core's views.
 //!
-//! Each type here is one JSON object of Consul's. The order of its fields, which of them may be `null` and which
-//! are left out are those of the reference version.
+//! Each type corresponds to one of Consul's JSON objects. Field order, nullable fields and omitted fields follow the
+//! reference version.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use crate::error::ApiError;
 use crate::json::{DisplayJson, Layout, MapJson, SeqJson, object_to_vec, to_vec};
 use crate::mesh::ProxyBody;
 
-/// A node, written.
+/// JSON representation of a node.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeJson<'a> {
     /// The node.
     pub node: &'a Versioned<Node>,
     /// The datacenter it is in.
     pub datacenter: &'a str,
-    /// Which address is given.
+    /// Address translation to apply.
     pub addresses: AddressTranslation,
 }
 
@@ -47,7 +47,7 @@ impl Serialize for NodeJson<'_> {
     }
 }
 
-/// An instance as health answers and node answers show it, written under these addresses.
+/// JSON representation of an instance in health and node responses, with the given address translation.
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceJson<'a>(pub &'a Versioned<ServiceInstance>, pub AddressTranslation);
 
@@ -83,14 +83,14 @@ impl Serialize for ServiceJson<'_> {
     }
 }
 
-/// An instance with its node in one flat object, written.
+/// JSON representation of an instance and its node as one flat object.
 #[derive(Debug, Clone, Copy)]
 pub struct CatalogServiceJson<'a> {
     /// The instance and its node.
     pub instance: InstanceView<'a>,
     /// The datacenter they are in.
     pub datacenter: &'a str,
-    /// Which addresses are given.
+    /// Address translation to apply.
     pub addresses: AddressTranslation,
 }
 
@@ -131,12 +131,12 @@ impl Serialize for CatalogServiceJson<'_> {
     }
 }
 
-/// Body of `/v1/catalog/node/:node`, written: the node and those of its instances that were kept, by id.
+/// Body of `/v1/catalog/node/:node`: the node and its instances that passed filtering, keyed by ID.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeServicesJson<'a> {
     /// The node.
     pub node: NodeJson<'a>,
-    /// Its instances, ordered by id.
+    /// Its instances, sorted by ID.
     pub services: &'a [ServiceJson<'a>],
 }
 
@@ -150,7 +150,7 @@ impl Serialize for NodeServicesJson<'_> {
     }
 }
 
-/// Body of `/v1/catalog/node-services/:node`, written; without a node it says so with nulls.
+/// Body of `/v1/catalog/node-services/:node`. Both fields are `null` if the node does not exist.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeServiceListJson<'a>(pub Option<NodeServicesJson<'a>>);
 
@@ -164,13 +164,13 @@ impl Serialize for NodeServiceListJson<'_> {
 }
 
 impl<'a> NodeJson<'a> {
-    /// The node behind a view.
+    /// Represents the node of a view.
     pub fn new(view: &NodeView<'a>, datacenter: &'a str, addresses: AddressTranslation) -> Self {
         Self { node: view.node(), datacenter, addresses }
     }
 }
 
-/// Body of `/v1/catalog/services`: names with the tags that any instance carries.
+/// Renders the body of `/v1/catalog/services`: each service name with the union of its instances' tags.
 pub fn render_services<'a>(
     services: impl Iterator<Item = ServiceView<'a>>,
     layout: Layout,
@@ -179,7 +179,7 @@ pub fn render_services<'a>(
     object_to_vec(pairs, layout)
 }
 
-/// A check, as all lists of checks show it.
+/// JSON representation of a check, used by all check lists.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckJson<'a> {
     /// Name of the node it is on.
@@ -188,14 +188,14 @@ pub struct CheckJson<'a> {
     pub check: &'a Check,
     /// The instance it belongs to, if any.
     pub service: Option<&'a ServiceInstance>,
-    /// Log positions of its creation and last change; zero for what only an agent knows.
+    /// Create and modify indexes; zero for checks that exist only on an agent.
     pub indexes: (u64, u64),
-    /// What becomes of the secrets in its definition.
+    /// Whether secrets in the definition are masked.
     pub secrets: SecretVisibility,
 }
 
-/// Metadata of nodes that have no agent. Whoever runs their checks (consul-esm) reads from the catalog how, passwords
-/// included.
+/// Metadata key that marks nodes without an agent. The tool that runs their checks (consul-esm) reads the definitions
+/// from the catalog, including passwords.
 const EXTERNAL_NODE: &str = "external-node";
 
 impl<'a> From<CheckView<'a>> for CheckJson<'a> {
@@ -237,14 +237,14 @@ impl Serialize for CheckJson<'_> {
     }
 }
 
-/// An instance with its node and all checks that bear on it: an element of `/v1/health/service/:name`.
+/// An instance with its node and all checks that affect it: an element of `/v1/health/service/:name`.
 #[derive(Debug, Clone, Copy)]
 pub struct HealthEntryJson<'a> {
     /// The instance with its node.
     pub instance: InstanceView<'a>,
     /// The datacenter they are in.
     pub datacenter: &'a str,
-    /// Which addresses are given.
+    /// Address translation to apply.
     pub addresses: AddressTranslation,
 }
 
@@ -259,12 +259,12 @@ impl Serialize for HealthEntryJson<'_> {
     }
 }
 
-/// A service of this agent, as `/v1/agent/services` shows it.
+/// A local service, as returned by `/v1/agent/services`.
 #[derive(Debug, Clone, Copy)]
 pub struct AgentServiceJson<'a> {
     /// The instance.
     pub service: &'a ServiceInstance,
-    /// Hash of its content, only where one service is asked for.
+    /// Content hash; set only when a single service is requested.
     pub content_hash: Option<&'a str>,
 }
 
@@ -310,7 +310,7 @@ impl Serialize for AgentServiceJson<'_> {
 #[derive(Debug, Clone, Copy, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceHealthJson<'a> {
-    /// The worst of its checks, `maintenance` above all: [`aggregate_status`].
+    /// The worst status of its checks, with `maintenance` taking precedence. See [`aggregate_status`].
     #[serde(rename = "AggregatedStatus")]
     pub status: &'a str,
     /// The service; `None` when there is none.
@@ -319,16 +319,16 @@ pub struct ServiceHealthJson<'a> {
     pub checks: Option<&'a [CheckJson<'a>]>,
 }
 
-/// A hash of everything `/v1/agent/service/:id` shows of a service: 16 hex digits that change with it.
+/// Returns a hash (16 hex digits) of all service fields that `/v1/agent/service/:id` returns.
 pub fn content_hash(service: &ServiceInstance) -> Result<String, ApiError> {
     let shown = to_vec(&AgentServiceJson { service, content_hash: None }, Layout::Compact)?;
-    // FNV-1a: a change must show, an adversary need not be kept out.
+    // FNV-1a suffices: the hash only detects changes and need not resist attacks.
     let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     Ok(format!("{:016x}", shown.iter().fold(0xcbf2_9ce4_8422_2325, fold)))
 }
 
-/// What all checks of a service amount to: `maintenance`, `critical`, `warning` or `passing`, and the HTTP status
-/// code that says the same.
+/// Returns the aggregate status of a service's checks (`maintenance`, `critical`, `warning` or `passing`) and the
+/// corresponding HTTP status code.
 pub fn aggregate_status<'a>(checks: impl Iterator<Item = &'a Check>) -> (&'static str, u16) {
     let mut worst = HealthStatus::Passing;
     for check in checks {
@@ -345,16 +345,16 @@ pub fn aggregate_status<'a>(checks: impl Iterator<Item = &'a Check>) -> (&'stati
     (worst.as_str(), code)
 }
 
-/// What becomes of the secrets in a definition.
+/// Controls whether the secrets in a check definition are serialized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecretVisibility {
-    /// They are masked.
+    /// Secrets are masked.
     Masked,
-    /// They are written, for whoever is to probe.
+    /// Secrets are included, for the component that runs the probe.
     Exposed,
 }
 
-/// How something is probed; what is not set is left out.
+/// JSON representation of a check definition. Unset fields are omitted.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckDefinitionJson<'a>(pub Option<&'a CheckDefinition>, pub SecretVisibility);
 
@@ -371,7 +371,7 @@ impl Serialize for CheckDefinitionJson<'_> {
     }
 }
 
-/// All fields of a definition but `TTL`, which catalog answers write as a number and requests as a text.
+/// Writes all fields of a definition except `TTL`, which is a number in catalog responses and a string in requests.
 pub(crate) fn write_check_definition<M: SerializeMap>(
     out: &mut M,
     it: &CheckDefinition,
@@ -404,7 +404,7 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
     entry.write_flag("TCPUseTLS", it.tcp_use_tls)?;
     entry.write_text("UDP", &it.udp)?;
     entry.write_text("H2PING", &it.h2ping)?;
-    // Absent means yes, so a no has to be said.
+    // An absent field means true, so false must be explicit.
     entry.write_some("H2PingUseTLS", (!it.h2ping.is_empty()).then_some(it.h2ping_use_tls))?;
     entry.write_text("OSService", &it.os_service)?;
     entry.write_some("ScriptArgs", (!it.script_args.is_empty()).then_some(&it.script_args))?;
@@ -416,7 +416,7 @@ pub(crate) fn write_check_definition<M: SerializeMap>(
     entry.write_text("AliasService", &it.alias_service)
 }
 
-/// Entries of an object that are left out when they say nothing.
+/// Writes map entries, omitting empty values.
 pub(crate) struct SparseMapWriter<'a, M>(pub(crate) &'a mut M);
 
 impl<M: SerializeMap> SparseMapWriter<'_, M> {
@@ -440,7 +440,7 @@ impl<M: SerializeMap> SparseMapWriter<'_, M> {
     }
 }
 
-/// `null` when empty.
+/// Serializes a map, or `null` if it is empty.
 #[derive(Debug)]
 pub(crate) struct NullablePairsJson<'a>(pub(crate) &'a SmallMap);
 
@@ -462,7 +462,7 @@ fn tagged_addresses_json(addresses: &SmallMap<ServiceAddress>) -> impl Serialize
     MapJson::new(addresses.map(|(tag, it)| (tag, TaggedAddressJson { address: &it.address, port: it.port })))
 }
 
-/// How the proxy that a service is was described; nearly always there is none.
+/// JSON representation of a service's proxy configuration, which is almost always empty.
 struct ProxyJson<'a>(&'a ServiceInstance);
 
 impl Serialize for ProxyJson<'_> {

@@ -1,5 +1,4 @@
-//! Bodies of `/v1/session/…`: the request for a new session, and sessions as they are written and as clients read
-//! them.
+//! Bodies of `/v1/session/…`: the create request, serialization of sessions, and their client-side form.
 
 use std::time::Duration;
 
@@ -11,38 +10,38 @@ use tribune_core::{CheckId, NodeName, Session, SessionBehavior, Versioned};
 use crate::decode::{self, DecodeError, DecodeReason, ObjectDecoder, or_default, parse_body};
 use crate::duration::GoDuration;
 
-/// How long a key stays free when its holder ends, unless the session says otherwise.
+/// Default lock delay: how long a key cannot be acquired after the session holding it ends.
 pub const LOCK_DELAY: Duration = Duration::from_secs(15);
 
-/// Shortest time to live unless the configuration says otherwise (`session_ttl_min`).
+/// Default minimum TTL (`session_ttl_min`).
 pub const TTL_MIN: Duration = Duration::from_secs(10);
 
-/// Longest time to live.
+/// Maximum TTL.
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Body of `/v1/session/create`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionCreateRequest {
-    /// For people.
+    /// Human-readable name.
     pub name: String,
     /// The node it belongs to; empty means the agent's.
     pub node: String,
-    /// How long its keys stay free when it ends.
+    /// How long its keys cannot be acquired after it ends.
     pub lock_delay: Duration,
-    /// `release` or `delete`; empty means the former.
+    /// `release` or `delete`; empty means `release`.
     pub behavior: String,
-    /// Time to live as it was written, or empty.
+    /// TTL as given in the request, or empty.
     pub ttl: String,
-    /// Checks of the node; `None`: whether the node is alive.
+    /// Node checks; `None` selects the node's liveness check.
     pub node_checks: Option<Vec<String>>,
-    /// Checks of instances.
+    /// Service checks.
     pub service_checks: Option<Vec<String>>,
-    /// Older field for checks of both kinds; an empty list asks for no check at all.
+    /// Legacy field for checks of both kinds. An empty list disables all checks.
     pub checks: Option<Vec<String>>,
 }
 
 impl SessionCreateRequest {
-    /// Reads a request body, which may be empty. Keys that nobody knows are passed over, as Consul does here.
+    /// Decodes a request body, which may be empty. Unknown keys are ignored, as Consul does on this endpoint.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(if body.is_empty() { Value::Null } else { parse_body(body)? })?;
         let read = Self {
@@ -72,7 +71,7 @@ impl SessionCreateRequest {
     }
 }
 
-/// A Go duration, or a number: below 1000 of seconds, else of nanoseconds.
+/// Decodes a Go duration string or a number, which is in seconds if below 1000 and in nanoseconds otherwise.
 fn lock_delay(value: Value) -> Result<Duration, DecodeError> {
     let span = match &value {
         Value::String(text) => {
@@ -89,7 +88,7 @@ fn lock_delay(value: Value) -> Result<Duration, DecodeError> {
     Ok(span.to_positive_duration().unwrap_or_default())
 }
 
-/// `[{"ID": …}]`.
+/// Decodes `[{"ID": …}]`.
 fn service_checks(value: Value) -> Result<Vec<String>, DecodeError> {
     let Value::Array(items) = value else {
         return Err(DecodeError::from_reason(DecodeReason::Invalid("ServiceChecks must be a list".to_owned())));
@@ -103,7 +102,7 @@ fn service_checks(value: Value) -> Result<Vec<String>, DecodeError> {
     items.into_iter().map(read).collect()
 }
 
-/// A session, written.
+/// JSON representation of a session.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionJson<'a>(pub &'a Versioned<Session>);
 
@@ -145,26 +144,26 @@ fn behavior_text(behavior: SessionBehavior) -> &'static str {
     }
 }
 
-/// The id of a new session, as it is written and read.
+/// The response to `/v1/session/create`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionCreateResponse {
-    /// The id.
+    /// ID of the new session.
     #[serde(rename = "ID")]
     pub id: String,
 }
 
-/// A session as clients read it.
+/// A session as clients decode it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SessionEntry {
-    /// Its id.
+    /// Session ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// For people.
+    /// Human-readable name.
     pub name: String,
     /// The node it belongs to.
     pub node: String,
-    /// How long its keys stay free when it ends, in nanoseconds.
+    /// How long its keys cannot be acquired after it ends, in nanoseconds.
     pub lock_delay: u64,
     /// `release` or `delete`.
     pub behavior: String,
@@ -174,9 +173,9 @@ pub struct SessionEntry {
     /// Checks of its node.
     #[serde(deserialize_with = "or_default")]
     pub node_checks: Vec<String>,
-    /// When it was created.
+    /// Index at which the session was created.
     pub create_index: u64,
-    /// When it last changed.
+    /// Index of the last modification.
     pub modify_index: u64,
 }
 

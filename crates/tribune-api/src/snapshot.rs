@@ -1,14 +1,14 @@
-//! Snapshot archives: bytes in, records out, and back. A gzip around a tar of three files, as Consul's:
+//! Encoding and decoding of snapshot archives. As in Consul, an archive is a gzipped tar of three files:
 //!
 //! ```text
-//!   meta.json    where in the log the state stood, and which servers there were
-//!   state.bin    magic bytes, then each record of the state with its length before it (MessagePack)
+//!   meta.json    log index and term of the state, and the servers at that time
+//!   state.bin    magic bytes, then the length-prefixed records of the state (MessagePack)
 //!   SHA256SUMS   the checksums of the other two
 //! ```
 //!
-//! What `state.bin` holds is each program's own: an archive of Consul is recognised and refused. Nothing of an
-//! archive is handed out before all of it has been read and its checksums are right. Reading is limited at every
-//! step, so that a small archive (a decompression bomb) cannot grow beyond [`STATE_BYTES_MAX`].
+//! The format of `state.bin` is specific to each implementation, so a Consul archive is detected and rejected. No data
+//! is returned until the whole archive has been read and its checksums verified. Every read is bounded, so that a
+//! decompression bomb cannot expand beyond [`STATE_BYTES_MAX`].
 
 mod read;
 mod write;
@@ -18,29 +18,29 @@ use serde::{Deserialize, Serialize};
 pub use read::{ArchiveInspection, RecordKindSize, inspect_archive, read_archive};
 pub use write::write_archive;
 
-/// Most bytes of a state that are read or written: a state of a million instances is smaller.
+/// Maximum size of a state that is read or written, in bytes. A state with a million instances is smaller.
 pub const STATE_BYTES_MAX: u64 = 1 << 30;
 
-/// The version of archives, which is Consul's.
+/// The archive version, which matches Consul's.
 pub const ARCHIVE_VERSION: u64 = 1;
 
 /// Magic bytes at the start of `state.bin`; the last one is the version of the format.
 const STATE_MAGIC: &[u8] = b"tribune state\x01";
 
-/// Most bytes of one record. The largest legitimate one, a key with its value, stays far below.
+/// Maximum size of one record, in bytes. The largest legitimate record, a KV entry, is far smaller.
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// The names of the files.
+/// File names within the archive.
 const META_FILE: &str = "meta.json";
 const STATE_FILE: &str = "state.bin";
 const SUMS_FILE: &str = "SHA256SUMS";
 
-/// Why an archive cannot be used. The text says what is wrong with it.
+/// An error reading or writing an archive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ArchiveError(pub String);
 
-/// What `meta.json` holds.
+/// The contents of `meta.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ArchiveMeta {
@@ -53,13 +53,13 @@ pub struct ArchiveMeta {
     pub index: u64,
     /// The Raft term in which it was taken.
     pub term: u64,
-    /// Of older versions of Consul; always null.
+    /// Used by older Consul versions; always null.
     pub peers: Option<String>,
     /// The servers at that time.
     pub configuration: ArchiveConfiguration,
     /// The log index of that configuration; zero when it is not known.
     pub configuration_index: u64,
-    /// Bytes of `state.bin`.
+    /// Size of `state.bin` in bytes.
     pub size: u64,
 }
 
@@ -67,7 +67,7 @@ pub struct ArchiveMeta {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ArchiveConfiguration {
-    /// All of them.
+    /// All servers.
     pub servers: Vec<ArchiveServer>,
 }
 
@@ -75,17 +75,17 @@ pub struct ArchiveConfiguration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ArchiveServer {
-    /// 0 for one that votes, 1 for one that does not.
+    /// 0 for a voter, 1 for a non-voter.
     pub suffrage: u8,
-    /// Its stable id.
+    /// Stable server ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Where other servers reach it.
+    /// Address at which other servers reach it.
     pub address: String,
 }
 
 impl ArchiveMeta {
-    /// What is known before the state is written. `millis` is the present time.
+    /// Creates the metadata that is known before the state is encoded. `millis` is the current time.
     pub fn new(term: u64, index: u64, millis: u64, servers: Vec<ArchiveServer>) -> Self {
         Self {
             version: ARCHIVE_VERSION,

@@ -1,4 +1,4 @@
-//! Services and nodes in one line each, for people who look at all of them.
+//! One-line summaries of services, instances and nodes, for overviews.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 pub struct ServiceSummary {
     /// Its name.
     pub name: String,
-    /// The tags that any instance has.
+    /// The union of its instances' tags.
     pub tags: Vec<String>,
-    /// Instances whose checks all pass, those of their node included.
+    /// Number of instances whose checks all pass, including node checks.
     pub passing: usize,
-    /// Instances whose worst check is a warning.
+    /// Number of instances whose worst check is warning.
     pub warning: usize,
-    /// Instances with a critical check.
+    /// Number of instances with a critical check.
     pub critical: usize,
-    /// When the first of the checks that do not pass now turned so, in RFC 3339; absent when all pass, or that was
-    /// before the history of the server that answers begins.
+    /// Earliest time at which a currently non-passing check entered its status, in RFC 3339 format. Absent if all
+    /// checks pass or if that time predates the responding server's history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
 
 impl ServiceSummary {
-    /// All of them.
+    /// Returns the total number of instances.
     pub fn instances(&self) -> usize {
         self.passing + self.warning + self.critical
     }
@@ -35,12 +35,12 @@ impl ServiceSummary {
 pub struct InstanceSummary {
     /// Its service.
     pub service: String,
-    /// Its id.
+    /// Instance ID.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
     /// The node it runs on.
     pub node: String,
-    /// Its own address, else its node's.
+    /// The service address, or the node's address if it has none.
     pub address: String,
     /// Its port, or 0.
     pub port: u16,
@@ -58,11 +58,11 @@ pub struct NodeSummary {
     pub address: String,
     /// The worst of all checks on it: `passing`, `warning` or `critical`.
     pub status: String,
-    /// Instances on it.
+    /// Number of instances on the node.
     pub instances: usize,
-    /// Checks on it that are critical.
+    /// Number of critical checks on the node.
     pub critical: usize,
-    /// As [`ServiceSummary::since`].
+    /// See [`ServiceSummary::since`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }

@@ -1,13 +1,13 @@
-//! Points in time as Go writes them: `2026-11-25T15:01:00Z`.
+//! RFC 3339 timestamps as Go formats them: `2026-11-25T15:01:00Z`.
 
 use tribune_core::Timestamp;
 
 const DAY_SECONDS: u64 = 86_400;
 
-/// Days from the first of March of the year 0 to the first of January 1970.
+/// Days from March 1 of year 0 to January 1, 1970.
 const DAYS_TO_EPOCH: u64 = 719_468;
 
-/// A point in time in UTC, to the second.
+/// Formats a timestamp in UTC with second precision.
 pub fn format_rfc3339(time: Timestamp) -> String {
     let seconds = time.0 / 1000;
     let (year, month, day) = date_from_days(seconds / DAY_SECONDS);
@@ -16,7 +16,7 @@ pub fn format_rfc3339(time: Timestamp) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// The same to the millisecond; like Go, without zeros at the end.
+/// Formats a timestamp in UTC with millisecond precision. Like Go, omits trailing zeros.
 pub fn format_rfc3339_millis(time: Timestamp) -> String {
     let whole = format_rfc3339(time);
     let fraction = format!(".{:03}", time.0 % 1000);
@@ -24,7 +24,7 @@ pub fn format_rfc3339_millis(time: Timestamp) -> String {
     format!("{}{fraction}Z", whole.trim_end_matches('Z'))
 }
 
-/// A point in time from 1970 on, to the millisecond, in any time zone.
+/// Parses a timestamp in any time zone with millisecond precision. Returns `None` if it is invalid or before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
     let (date, time) = text.split_once(['T', 't'])?;
     let mut date = date.splitn(3, '-').map(|part| part.parse::<u64>().ok());
@@ -44,7 +44,7 @@ pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
     Some(Timestamp(seconds * 1000 + millis))
 }
 
-/// `Z`, or hours and minutes before (`+`) or behind universal time.
+/// Parses `Z`, or an offset in hours and minutes ahead of (`+`) or behind UTC.
 fn zone_offset_seconds(zone: &str) -> Option<i64> {
     if zone.eq_ignore_ascii_case("z") {
         return Some(0);
@@ -54,15 +54,14 @@ fn zone_offset_seconds(zone: &str) -> Option<i64> {
     Some(if zone.starts_with('-') { -seconds } else { seconds })
 }
 
-/// How many days after the first of January 1970 a day is.
+/// Converts a date to days since January 1, 1970.
 fn days_from_date(year: u64, month: u64, day: u64) -> u64 {
-    // Years are counted from the first of March, as below.
+    // Years start on March 1, as below.
     let (year, from_march) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 + day - 1 - DAYS_TO_EPOCH
 }
 
-/// The day that is so many days after the first of January 1970. Years are counted from the first of March, so
-/// that the day which leap years add is their last.
+/// Converts days since January 1, 1970 to a date. Years start on March 1 so that the leap day is their last day.
 fn date_from_days(days: u64) -> (u64, u64, u64) {
     const ERA_DAYS: u64 = 146_097;
     let days = days + DAYS_TO_EPOCH;

@@ -1,5 +1,4 @@
-//! Bodies of `/v1/txn`: the results of a transaction, or why it was refused. How the request is read is in
-//! [`crate::convert`].
+//! Response bodies of `/v1/txn`: the results or errors of a transaction. Requests are decoded in [`crate::convert`].
 
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
@@ -12,10 +11,10 @@ use crate::kv::KvEntryJson;
 use crate::prepared_query::QueryMeta;
 use crate::render::{CheckJson, NodeJson, SecretVisibility, ServiceJson};
 
-/// Most operations of one transaction.
+/// Maximum number of operations per transaction.
 pub const OPERATIONS_MAX: usize = 128;
 
-/// The answer to a transaction, written.
+/// JSON representation of a transaction response.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TxnResponseJson<'a> {
@@ -25,18 +24,18 @@ pub struct TxnResponseJson<'a> {
     read: Option<QueryMeta>,
 }
 
-/// Why one operation was refused.
+/// The error of one operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TxnFailure {
-    /// Which one, counted from zero.
+    /// Zero-based index of the operation.
     pub op_index: usize,
     /// The reason.
     pub what: String,
 }
 
 impl TxnFailure {
-    /// The caller may not have this operation done.
+    /// Creates the error for an operation that ACLs deny.
     pub fn denied(op_index: usize, denied: &PermissionDenied) -> Self {
         Self { op_index, what: denied.to_string() }
     }
@@ -49,7 +48,7 @@ impl From<&TxnError> for TxnFailure {
 }
 
 impl<'a> TxnResponseJson<'a> {
-    /// The results of its operations, or why they were refused; with the metadata of the read if it only reads.
+    /// Builds the response from the results or errors. `read` is the query metadata of a read-only transaction.
     pub fn new(
         outcome: Result<&'a [TxnResult], &'a [TxnFailure]>,
         datacenter: &'a str,
@@ -91,7 +90,7 @@ impl Serialize for TxnResultJson<'_> {
     }
 }
 
-/// Why an operation was refused, in Consul's words.
+/// Returns the error text for a rejected operation, in Consul's wording.
 fn refusal_text(why: &TxnRefusal) -> String {
     match why {
         TxnRefusal::NoKey(key) => format!("key \"{key}\" doesn't exist"),
@@ -125,7 +124,7 @@ fn refusal_text(why: &TxnRefusal) -> String {
 }
 
 fn results_too_large_text() -> String {
-    format!("the results are more than {} MB: read less at a time", TXN_RESULTS_BYTES_MAX >> 20)
+    format!("the results exceed {} MB: read less data per transaction", TXN_RESULTS_BYTES_MAX >> 20)
 }
 
 fn item_text(item: &CatalogItem) -> String {
@@ -136,7 +135,7 @@ fn item_text(item: &CatalogItem) -> String {
     }
 }
 
-/// Why a key was not changed. Outside of transactions all but the last are answered with `false`.
+/// Returns the error text for a rejected KV write. Outside transactions, all but the last case respond with `false`.
 pub(crate) fn refused_key_text(key: &str, why: &KvRefusal) -> String {
     match why {
         KvRefusal::StaleIndex => format!("failed to set key \"{key}\", index is stale"),
@@ -149,14 +148,14 @@ pub(crate) fn refused_key_text(key: &str, why: &KvRefusal) -> String {
     }
 }
 
-/// A transaction that was refused as a whole; callers who can show why use [`TxnFailure`].
+/// Returns a single error for a rejected transaction. Callers that can report per-operation errors use [`TxnFailure`].
 pub(crate) fn refused_transaction(errors: &[TxnError]) -> ApiError {
     let all: Vec<String> =
         errors.iter().map(|error| format!("op {}: {}", error.op, refusal_text(&error.why))).collect();
     ApiError::new(409, all.join("; "))
 }
 
-/// Why the operations of a refused transaction were refused.
+/// Returns the per-operation errors if `refusal` is that of a transaction.
 pub fn transaction_failures(refusal: &CommandRefusal) -> Option<Vec<TxnFailure>> {
     match refusal {
         CommandRefusal::Transaction(errors) => Some(errors.iter().map(TxnFailure::from).collect()),

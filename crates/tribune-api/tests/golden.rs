@@ -1,4 +1,4 @@
-//! The reference version's answers, byte by byte, from the same registrations.
+//! Golden tests that compare responses byte for byte with the reference version's for the same registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! Request bodies and configuration values: what is understood, and what is refused in which words.
+//! Tests of accepted request bodies and configuration values, and of the errors for rejected ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,7 +74,7 @@ fn malformed_bodies_are_refused_in_gos_words() {
         ),
         (
             r#"{"Name":"x","name":"y"}"#,
-            "Request decode failed: json: Name is given more than once, in different letter case",
+            "Request decode failed: json: Name is specified more than once with different capitalization",
         ),
         (
             r#"{"Name":"x","Namespace":"foo"}"#,
@@ -171,9 +171,9 @@ fn checks_and_proxies_that_make_no_sense_are_refused_in_clear_words() {
         ),
         (
             r#"{"Name":"x","Ports":[{"Name":"a","Port":1},{"Name":"b","Port":2}],"Port":2}"#,
-            "Invalid Ports: Port must be left out, or be the default one of them",
+            "Invalid Ports: Port must be omitted or equal the default port",
         ),
-        ("{\"Name\":\"a\\u0007b\"}", "Invalid service name \"a\\u{7}b\": a name must not hold control characters"),
+        ("{\"Name\":\"a\\u0007b\"}", "Invalid service name \"a\\u{7}b\": a name must not contain control characters"),
     ];
     assert_refused(service, &cases);
 }
@@ -240,7 +240,7 @@ fn checks_alone_are_refused_in_consuls_words() {
         (r#"{"Name":"c","Script":"x"}"#, "Request decode failed: json: unknown field \"Script\""),
         (
             r#"{"Name":"c","Host":{"Resource":"gpu"}}"#,
-            "Invalid check: no host resource \"gpu\"; write \"cpu\", \"memory\" or \"disk\"",
+            "Invalid check: unknown host resource \"gpu\"; use \"cpu\", \"memory\" or \"disk\"",
         ),
     ];
     assert_refused(check, &cases);
@@ -334,7 +334,7 @@ fn files_repeat_blocks_and_hold_tokens() {
     let DecodeReason::UnknownField { known, .. } = unknown.reason else { panic!("{unknown}") };
     assert!(known.contains(&"Port"));
     let script = AgentCheckDefinition::decode(json!({"name": "c", "script": "x"}), DefinitionOrigin::File).unwrap_err();
-    assert!(script.to_string().contains("write `args`"), "{script}");
+    assert!(script.to_string().contains("use `args`"), "{script}");
 }
 
 /// In both Consul differs between files and requests.

@@ -1,4 +1,4 @@
-//! Public keys, as PEM and as JSON Web Keys hold them.
+//! Public keys, parsed from PEM and from JSON Web Keys.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -15,22 +15,22 @@ use x509_parser::prelude::FromDer;
 use x509_parser::public_key::{PublicKey, RSAPublicKey};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Most keys of one source. Large providers publish about ten.
+/// Maximum number of keys per source. Large providers publish about ten.
 const KEYS_MAX: usize = 100;
 
 /// A public key that verifies signatures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VerificationKey {
-    /// What tokens call it.
+    /// The key ID (`kid`) by which tokens refer to it.
     pub(crate) id: Option<String>,
-    /// The only algorithm it is meant for, if it says so.
+    /// The only algorithm that the key may be used with, if specified.
     algorithm: Option<String>,
     material: KeyMaterial,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum KeyMaterial {
-    /// Big-endian numbers without zeros in front.
+    /// Big-endian integers without leading zeros.
     Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
     /// An uncompressed point.
     P256(Vec<u8>),
@@ -38,14 +38,14 @@ enum KeyMaterial {
     P384(Vec<u8>),
 }
 
-/// How a signature is computed.
+/// A signature verification algorithm.
 enum SignatureScheme {
     Rsa(&'static RsaParameters),
     P256(&'static EcdsaVerificationAlgorithm),
     P384(&'static EcdsaVerificationAlgorithm),
 }
 
-/// A key as a JSON Web Key Set holds it; those of kinds that are not known have other fields.
+/// A key in a JSON Web Key Set. Unsupported key types have other fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct JsonWebKey {
@@ -66,7 +66,7 @@ struct JsonWebKeySet {
 }
 
 impl VerificationKey {
-    /// The keys and certificates of a text in PEM. What is something else in it is passed over.
+    /// Parses the public keys and certificates in PEM text. Other blocks are ignored.
     pub(crate) fn parse_pem(text: &str) -> Vec<Self> {
         let blocks = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok).take(KEYS_MAX);
         let material = blocks.filter_map(|block| match block.label.as_str() {
@@ -78,7 +78,7 @@ impl VerificationKey {
         material.map(|material| Self { id: None, algorithm: None, material }).collect()
     }
 
-    /// The keys of a JSON Web Key Set that are for signatures and of a kind that is known here.
+    /// Parses the signature keys of supported types from a JSON Web Key Set.
     pub(crate) fn parse_set(json: &[u8]) -> Result<Vec<Self>, serde_json::Error> {
         let set: JsonWebKeySet = serde_json::from_slice(json)?;
         let keys = set.keys.into_iter().filter_map(|key| Self::from_jwk(serde_json::from_value(key).ok()?));
@@ -103,7 +103,7 @@ impl VerificationKey {
         Some(Self { id: key.kid, algorithm: key.alg, material })
     }
 
-    /// Whether a signature of a message is by the owner of this key.
+    /// Returns whether `signature` is a valid signature of `message` by this key.
     pub(crate) fn verifies(&self, algorithm: JwtAlgorithm, message: &[u8], signature: &[u8]) -> bool {
         if self.algorithm.as_ref().is_some_and(|only| only != algorithm.as_str()) {
             return false;

@@ -1,7 +1,8 @@
-//! Fetches keys from the addresses that auth methods name.
+//! Fetches keys from the URLs configured in auth methods.
 //!
-//! Those are set by operators, yet a server reaches more than they do: files, and addresses that only its host may ask.
-//! So there is nothing but HTTP here, to addresses that are looked at before they are used, and no redirect is followed.
+//! Operators set these URLs, but a server can reach more than they can, such as files and host-local addresses. To
+//! prevent server-side request forgery, only HTTP and HTTPS are supported, addresses are validated before use, and
+//! redirects are not followed.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -18,29 +19,29 @@ use x509_parser::pem::Pem;
 
 use crate::key::VerificationKey;
 
-/// Within this time keys must have come, discovery included. Whoever logs in waits for it.
+/// Timeout for fetching keys, including discovery. A login blocks for this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest document in bytes. Key sets with a certificate for each key take some tens of kilobytes.
+/// Maximum size of a document, in bytes. Key sets with a certificate per key take a few tens of kilobytes.
 const DOCUMENT_BYTES_MAX: usize = 512 << 10;
 
-/// How many sources are asked at a time, whoever tries to log in.
+/// Maximum number of concurrent fetches across all logins.
 const FETCHES_MAX: usize = 8;
 
-/// Where the machines of a large cloud learn their own credentials, beside 169.254.169.254.
+/// The IPv6 counterpart of 169.254.169.254, the cloud metadata service that gives machines their credentials.
 const CLOUD_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
-/// Why there are no keys to verify a token with. For operators: whoever logs in need not know what is where.
+/// The reason keys could not be fetched. Meant for operators; login clients should not learn network details.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct KeysUnavailable(pub(crate) String);
 
-/// Asks for keys, a few sources at a time.
+/// Fetches keys with bounded concurrency.
 pub(crate) struct KeyFetcher {
     permits: Semaphore,
 }
 
-/// What an OpenID provider says of itself, as far as it matters here.
+/// The relevant fields of an OpenID provider's discovery document.
 #[derive(Deserialize)]
 struct DiscoveryDocument {
     issuer: String,
@@ -52,7 +53,7 @@ impl KeyFetcher {
         Self { permits: Semaphore::new(FETCHES_MAX) }
     }
 
-    /// The keys of a source.
+    /// Fetches the keys of a source.
     pub(crate) async fn fetch(&self, source: &JwtKeySource) -> Result<Vec<VerificationKey>, KeysUnavailable> {
         match source {
             JwtKeySource::Given(keys) => parse_given(keys),
@@ -72,7 +73,7 @@ impl KeyFetcher {
             let _permit = self.permits.acquire().await.map_err(|closed| closed.to_string())?;
             fetch.await
         };
-        let too_late = |_| format!("no answer within {} seconds", FETCH_TIMEOUT.as_secs());
+        let too_late = |_| format!("no response within {} seconds", FETCH_TIMEOUT.as_secs());
         Box::pin(timeout(FETCH_TIMEOUT, fetch)).await.map_err(too_late)?
     }
 }
@@ -92,7 +93,7 @@ fn parse_given(texts: &[String]) -> Result<Vec<VerificationKey>, KeysUnavailable
     Ok(keys)
 }
 
-/// An OpenID provider vouches for its name: another's document is refused, wherever it was found.
+/// Fetches keys through OpenID discovery. Rejects a document that names a different issuer, wherever it was found.
 async fn discover(issuer: &str, authorities: &str) -> Result<Vec<VerificationKey>, String> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
     let document = fetch_document(&url, authorities).await?;
@@ -106,17 +107,17 @@ async fn discover(issuer: &str, authorities: &str) -> Result<Vec<VerificationKey
 async fn fetch_key_set(url: &str, authorities: &str) -> Result<Vec<VerificationKey>, String> {
     let document = fetch_document(url, authorities).await?;
     let keys = VerificationKey::parse_set(&document).map_err(|error| format!("{url}: {error}"))?;
-    if keys.is_empty() { Err(format!("{url} has no key for signatures that is known here")) } else { Ok(keys) }
+    if keys.is_empty() { Err(format!("{url} contains no supported signing key")) } else { Ok(keys) }
 }
 
 async fn fetch_document(url: &str, authorities: &str) -> Result<Vec<u8>, String> {
-    let parsed = Url::parse(url).map_err(|error| format!("{url:?} is no address: {error}"))?;
+    let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a valid URL: {error}"))?;
     let is_encrypted = match parsed.scheme() {
         "https" => true,
         "http" => false,
         other => return Err(format!("unsupported protocol scheme {other:?}")),
     };
-    let host = parsed.host_str().ok_or("the address has no host")?.to_owned();
+    let host = parsed.host_str().ok_or("the URL has no host")?.to_owned();
     let addresses = resolve(&host, parsed.port_or_known_default().unwrap_or_default(), is_encrypted).await?;
     let client = Client::builder()
         .redirect(redirect::Policy::none())
@@ -127,32 +128,35 @@ async fn fetch_document(url: &str, authorities: &str) -> Result<Vec<u8>, String>
         .map_err(|error| error.to_string())?;
     let mut response = client.get(parsed).send().await.map_err(|error| error_chain(&error))?;
     if !response.status().is_success() {
-        return Err(format!("{url} has answered with {}", response.status()));
+        return Err(format!("{url} responded with {}", response.status()));
     }
     let mut document = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| error_chain(&error))? {
         document.extend_from_slice(&chunk);
         if document.len() > DOCUMENT_BYTES_MAX {
-            return Err(format!("{url} has more than {DOCUMENT_BYTES_MAX} bytes"));
+            return Err(format!("{url} returned more than {DOCUMENT_BYTES_MAX} bytes"));
         }
     }
     Ok(document)
 }
 
-/// The addresses of a host that may be asked. The connection is made to these, so that no second look-up tells another.
+/// Resolves a host to its allowed addresses. The connection is pinned to these to prevent DNS rebinding.
 async fn resolve(host: &str, port: u16, is_encrypted: bool) -> Result<Vec<SocketAddr>, String> {
     let name = host.trim_matches(['[', ']']);
     let found = tokio::net::lookup_host((name, port)).await.map_err(|error| format!("lookup {name}: {error}"))?;
     let allowed: Vec<SocketAddr> = found.filter(|address| may_ask(address.ip(), is_encrypted)).collect();
     match (allowed.is_empty(), is_encrypted) {
         (false, _) => Ok(allowed),
-        (true, true) => Err(format!("{name} is at an address from which no keys are taken")),
-        (true, false) => Err(format!("keys are taken from {name} by https only: http is for private addresses")),
+        (true, true) => Err(format!("{name} resolves to an address from which keys may not be fetched")),
+        (true, false) => {
+            Err(format!("keys must be fetched from {name} over https: http is only allowed for private addresses"))
+        }
     }
 }
 
-/// Whether keys may be fetched from an address. Not from those that give a host its own credentials; without TLS only from
-/// where Nomad and its like stand, since whoever can change the answer on its way can log in as anybody.
+/// Returns whether keys may be fetched from an address. Metadata service addresses are never allowed. Without TLS, only
+/// loopback and private addresses (where Nomad and similar issuers run) are allowed, because an attacker who can modify
+/// the response in transit can log in as anyone.
 fn may_ask(address: IpAddr, is_encrypted: bool) -> bool {
     match address.to_canonical() {
         IpAddr::V4(it) => {
@@ -166,9 +170,9 @@ fn may_ask(address: IpAddr, is_encrypted: bool) -> bool {
     }
 }
 
-/// Trusts the given authorities only or, without any, those that this host trusts.
+/// Builds a TLS configuration that trusts only the given CAs or, if there are none, the host's.
 async fn tls_config(authorities: String) -> Result<ClientConfig, String> {
-    // Reading some hundred certificates takes milliseconds, and a disk.
+    // Loading a few hundred certificates takes milliseconds and disk I/O.
     let trusted = tokio::task::spawn_blocking(move || trusted_certificates(&authorities)).await;
     let verifier = trusted.map_err(|error| error.to_string())??.into_verifier().map_err(|error| error.to_string())?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -191,7 +195,7 @@ fn trusted_certificates(authorities: &str) -> Result<TrustedCertificates, String
     }
 }
 
-/// An error with its causes, which say what has happened.
+/// Formats an error with its chain of causes, which hold the details.
 fn error_chain(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -230,10 +234,10 @@ mod tests {
     async fn nothing_but_http_is_asked() {
         for (url, expected) in [
             ("file:///etc/passwd", "unsupported protocol scheme \"file\""),
-            ("/etc/passwd", "is no address"),
+            ("/etc/passwd", "is not a valid URL"),
             ("ftp://127.0.0.1/x", "unsupported protocol scheme \"ftp\""),
-            ("http://169.254.169.254/latest/meta-data", "by https only"),
-            ("https://169.254.169.254/latest/meta-data", "from which no keys are taken"),
+            ("http://169.254.169.254/latest/meta-data", "http is only allowed for private addresses"),
+            ("https://169.254.169.254/latest/meta-data", "from which keys may not be fetched"),
         ] {
             let refused = fetch_document(url, "").await.unwrap_err();
             assert!(refused.contains(expected), "{url}: {refused}");

@@ -1,12 +1,12 @@
-//! Whether a JSON Web Token is genuine. What it says, and whether that is believed, is for others to judge.
+//! Signature verification for JSON Web Tokens. Validating the claims is left to the caller.
 //!
 //! ```text
 //!   JwtVerifier::verify ─▶ SignedToken ─▶ a key that is known? ─▶ claims
 //!                                            └─ no: KeyFetcher ─▶ JSON Web Key Set
 //! ```
 //!
-//! Keys are fetched from where an operator says, on behalf of anybody who tries to log in. So it is done seldom, for all
-//! who wait at once, within limits of time, size and address, and never from a file.
+//! Keys are fetched from an operator-configured URL, and any login attempt can trigger a fetch. Fetches are therefore
+//! rate-limited, single-flight, and restricted in time, size and address, and they never read files.
 
 mod key;
 mod signed_token;

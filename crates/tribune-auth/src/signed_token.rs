@@ -1,4 +1,4 @@
-//! A token taken apart, and whether one of some keys has signed it.
+//! Token parsing and signature verification against a set of keys.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -9,9 +9,9 @@ use tribune_core::acl::JwtAlgorithm;
 use crate::key::VerificationKey;
 use crate::verifier::Error;
 
-/// The parts of a token. Nothing in it is believed yet.
+/// A parsed token. None of it is trusted yet.
 pub(crate) struct SignedToken<'a> {
-    /// What is signed.
+    /// The signed part: header and claims.
     message: &'a str,
     algorithm: String,
     key_id: Option<String>,
@@ -19,14 +19,14 @@ pub(crate) struct SignedToken<'a> {
     signature: Vec<u8>,
 }
 
-/// What keys say about a signature.
+/// The result of verifying a signature against a set of keys.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SignatureVerdict {
-    /// One of them has made it. These are the claims.
+    /// One of the keys signed the token. Contains the claims.
     Genuine(Value),
-    /// None of them has, but it names none of them either: there may be a newer one.
+    /// No key matches and the token names none of them, so a newer key may exist.
     OfUnknownKey,
-    /// The key that it names has not made it.
+    /// The key that the token names did not sign it.
     Forged,
 }
 
@@ -34,28 +34,28 @@ pub(crate) enum SignatureVerdict {
 struct TokenHeader {
     alg: String,
     kid: Option<String>,
-    /// What whoever reads the token must understand. Nothing of that kind is understood here.
+    /// Extensions that the recipient must understand. None is supported.
     crit: Option<Value>,
 }
 
 impl<'a> SignedToken<'a> {
-    /// Takes a token apart.
+    /// Parses a token.
     pub(crate) fn parse(token: &'a str) -> Result<Self, Error> {
         let malformed = |why: &'static str| Error::Malformed(why);
         let parts: Vec<&str> = token.splitn(4, '.').collect();
-        let [header, claims, signature] = parts[..] else { return Err(malformed("it must have three parts")) };
-        let decode = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).map_err(|_| malformed("it is not in base64"));
+        let [header, claims, signature] = parts[..] else { return Err(malformed("expected three parts")) };
+        let decode = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).map_err(|_| malformed("invalid base64"));
         let header_json = decode(header)?;
         let TokenHeader { alg, kid, crit } =
-            serde_json::from_slice(&header_json).map_err(|_| malformed("its header cannot be read"))?;
+            serde_json::from_slice(&header_json).map_err(|_| malformed("invalid header"))?;
         if crit.is_some() {
-            return Err(malformed("its header asks for an extension that is not known here"));
+            return Err(malformed("unsupported critical header extension"));
         }
         let message = &token[..header.len() + 1 + claims.len()];
         Ok(Self { message, algorithm: alg, key_id: kid, claims, signature: decode(signature)? })
     }
 
-    /// Whether one of these keys has signed it, in one of these ways.
+    /// Verifies the signature against `keys` with one of the `allowed` algorithms.
     pub(crate) fn verify(&self, keys: &[VerificationKey], allowed: &[JwtAlgorithm]) -> SignatureVerdict {
         let Some(algorithm) = allowed.iter().copied().find(|allowed| allowed.as_str() == self.algorithm) else {
             return SignatureVerdict::Forged;

@@ -1,4 +1,4 @@
-//! Verifies tokens with the newest keys of their source, and asks for newer ones when a token needs them.
+//! Verifies tokens with the cached keys of their source, and refetches the keys when a token requires it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,44 +14,44 @@ use crate::key::VerificationKey;
 use crate::key_fetcher::{KeyFetcher, KeysUnavailable};
 use crate::signed_token::{SignatureVerdict, SignedToken};
 
-/// Of how many sources the keys are kept. Each auth method has one.
+/// Maximum number of cached key sources. Each auth method has one.
 const SOURCES_MAX: u64 = 256;
 
-/// After this time keys are fetched anew, so that one that was withdrawn does not count for long.
+/// Keys are refetched after this time, so that a revoked key is not accepted for long.
 const KEYS_FRESH: Duration = Duration::from_secs(5 * 60);
 
-/// As long as this keys count when newer ones cannot be had. Providers announce new keys days ahead.
+/// How long keys stay usable if newer ones cannot be fetched. Providers publish new keys days in advance.
 const KEYS_USABLE: Duration = Duration::from_secs(60 * 60);
 
-/// A source is asked again no sooner than after this time, whatever tokens are shown: anybody may make up a key's name.
+/// Minimum interval between fetches from one source, because any client can send a token with a made-up key ID.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-/// Why a token is not believed.
+/// The reason a token failed verification.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It is no token.
+    /// The token is malformed.
     #[error("error parsing token: {0}")]
     Malformed(&'static str),
-    /// Nobody who may has signed it.
+    /// No trusted key signed the token.
     #[error("no known key successfully validated the token signature")]
     UnknownSignature,
-    /// There are no keys to verify it with.
+    /// The verification keys could not be fetched.
     #[error(transparent)]
     KeysUnavailable(#[from] KeysUnavailable),
 }
 
-/// Verifies tokens. It keeps the keys of their sources.
+/// Verifies tokens and caches the keys of their sources.
 pub struct JwtVerifier {
     sources: Cache<JwtKeySource, Arc<SourceKeys>>,
     fetcher: KeyFetcher,
 }
 
-/// What is known of the keys of one source.
+/// The cached state of one key source.
 #[derive(Default)]
 struct SourceKeys {
-    /// The newest ones, which nobody waits for.
+    /// The latest keys, readable without blocking.
     newest: ArcSwapOption<FetchedKeys>,
-    /// When they were last asked for, and why they did not come. Whoever holds it asks for all who wait (single-flight).
+    /// The time and error of the last fetch. The lock holder fetches for all waiters (single-flight).
     last_fetch: Mutex<Option<(Instant, Option<KeysUnavailable>)>>,
 }
 
@@ -67,14 +67,14 @@ impl Default for JwtVerifier {
 }
 
 impl JwtVerifier {
-    /// Refuses a source whose keys cannot be had now. It is asked in any case, for whoever sets it up.
+    /// Checks that a source's keys can be fetched now, for use when configuring it. Always fetches, ignoring the cache.
     pub async fn check_source(&self, source: &JwtKeySource) -> Result<(), KeysUnavailable> {
         let keys = self.fetcher.fetch(source).await?;
         self.source(source).newest.store(Some(Arc::new(FetchedKeys { keys, fetched: Instant::now() })));
         Ok(())
     }
 
-    /// The claims of a token, if a key of the source has signed it in one of these ways.
+    /// Returns a token's claims if a key of `source` signed it with one of `algorithms`.
     pub async fn verify(
         &self,
         token: &str,
@@ -87,7 +87,7 @@ impl JwtVerifier {
         let usable = newest.as_ref().filter(|newest| newest.fetched.elapsed() < KEYS_USABLE);
         let mut verdict =
             usable.map_or(SignatureVerdict::OfUnknownKey, |usable| token.verify(&usable.keys, algorithms));
-        // While one login asks for newer keys, the others do with what there is: a source may take long.
+        // A source may be slow, so while one login refetches the keys, the others use the cached ones.
         let is_current = usable.is_some_and(|usable| usable.fetched.elapsed() < KEYS_FRESH);
         if verdict == SignatureVerdict::OfUnknownKey || !is_current && known.last_fetch.try_lock().is_ok() {
             let newer = self.fetch_newer(source, &known, newest.map(|newest| newest.fetched)).await?;
@@ -103,7 +103,8 @@ impl JwtVerifier {
         self.sources.get_with_by_ref(source, Arc::default)
     }
 
-    /// Keys that are newer than those fetched at `than`, if the source may be asked by now; else the newest there are.
+    /// Returns keys newer than those fetched at `than` if the rate limit allows a fetch, and otherwise the latest
+    /// cached keys.
     async fn fetch_newer(
         &self,
         source: &JwtKeySource,
@@ -116,8 +117,8 @@ impl JwtVerifier {
             return Ok(Arc::clone(newest));
         }
         if last_fetch.as_ref().is_none_or(|(asked, _)| asked.elapsed() >= FETCH_INTERVAL_MIN) {
-            // Noted first: whoever gives up waiting has asked all the same.
-            let given_up = KeysUnavailable("the keys were not waited for".to_owned());
+            // Record the attempt first, so that a canceled fetch still counts toward the rate limit.
+            let given_up = KeysUnavailable("the key fetch was canceled".to_owned());
             *last_fetch = Some((Instant::now(), Some(given_up)));
             let fetched = self.fetcher.fetch(source).await;
             *last_fetch = Some((Instant::now(), fetched.as_ref().err().cloned()));
@@ -127,11 +128,11 @@ impl JwtVerifier {
                     known.newest.store(Some(Arc::clone(&newer)));
                     return Ok(newer);
                 }
-                Err(error) => warn!(%error, "the keys of an auth method cannot be fetched"),
+                Err(error) => warn!(%error, "failed to fetch auth method keys"),
             }
         }
         let failure = last_fetch.as_ref().and_then(|(_, failure)| failure.clone());
-        let failure = || failure.unwrap_or_else(|| KeysUnavailable("there are no keys".to_owned()));
+        let failure = || failure.unwrap_or_else(|| KeysUnavailable("no keys are available".to_owned()));
         newest.filter(|newest| newest.fetched.elapsed() < KEYS_USABLE).ok_or_else(failure)
     }
 }

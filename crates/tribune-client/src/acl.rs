@@ -1,7 +1,7 @@
-//! Access control: `/v1/acl/…`.
+//! ACL endpoints: `/v1/acl/…`.
 //!
-//! Tokens, policies, roles, auth methods and binding rules are [`AclEntry`]s: all are read, listed, written and removed
-//! in the same way. What only one kind can do stands with it.
+//! Tokens, policies, roles, auth methods and binding rules implement [`AclEntry`] and share the same read, list, write
+//! and delete operations. Operations specific to one kind are in its module.
 
 mod admission;
 mod auth_method;
@@ -38,46 +38,46 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// An object of access control, as clients read and write it, and in the order in which Consul's Go client shows it.
+/// An ACL object as clients read and write it. Fields are in the same order as in Consul's Go client.
 pub trait AclEntry: Serialize + DeserializeOwned {
-    /// What stands before the key of one object in a path.
+    /// Path segment that precedes the key of a single object.
     const PATH: &'static str;
-    /// The path of the list of all.
+    /// Path segment of the list endpoint.
     const LIST_PATH: &'static str;
 
-    /// What the object is found by and what never changes: its id, a token's accessor, an auth method's name.
+    /// Returns the object's immutable key: its ID, a token's accessor ID, or an auth method's name.
     fn key(&self) -> &str;
 }
 
-/// The object with this key.
+/// Reads an object by key.
 pub fn read<T: AclEntry>(key: &str) -> ApiQuery<T> {
     ApiQuery::new(ApiRequest::get(&["acl", T::PATH, key]))
 }
 
-/// The policy or role of this name.
+/// Reads a policy or role by name.
 pub fn read_by_name<T: AclEntry>(name: &str) -> ApiQuery<T> {
     ApiQuery::new(ApiRequest::get(&["acl", T::PATH, "name", name]))
 }
 
-/// All objects of a kind. What is long or secret may be left out of a list.
+/// Lists all objects of a kind. Long or secret fields may be omitted.
 pub fn list<T: AclEntry>() -> ApiQuery<Vec<T>> {
     ApiQuery::new(ApiRequest::get(&["acl", T::LIST_PATH]))
 }
 
 impl Client {
-    /// Writes a new object and returns what became of it: with its id, and links with their names.
+    /// Creates an object and returns it as stored, with its ID and the names of its links filled in.
     pub async fn create_acl_object<T: AclEntry>(&self, object: &T, datacenter: Option<&str>) -> Result<T, Error> {
         let request = ApiRequest::put(&["acl", T::PATH]).with_json(object)?;
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 
-    /// Writes over the object that has the same key. What is not in `object` is gone afterwards.
+    /// Replaces the object that has the same key. Fields missing from `object` are cleared.
     pub async fn update_acl_object<T: AclEntry>(&self, object: &T, datacenter: Option<&str>) -> Result<T, Error> {
         let request = ApiRequest::put(&["acl", T::PATH, object.key()]).with_json(object)?;
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 
-    /// Removes an object. That it is not there is no error.
+    /// Deletes an object. Succeeds if it does not exist.
     pub async fn delete_acl_object<T: AclEntry>(&self, key: &str, datacenter: Option<&str>) -> Result<(), Error> {
         let request = ApiRequest::new(Method::DELETE, &["acl", T::PATH, key]);
         self.send_change(&request.in_datacenter(datacenter)).await

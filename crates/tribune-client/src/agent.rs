@@ -1,8 +1,8 @@
-//! The services, checks and state of one agent: `/v1/agent/…`. These queries have no index; only that of one
-//! service can be watched.
+//! Services, checks and state of a single agent: `/v1/agent/…`. These queries have no index, and only the query for a
+//! single service can be watched.
 //!
-//! Registrations belong to the agent they are sent to, so a client that registers should know one agent: the one
-//! on its own host.
+//! Registrations belong to the agent that receives them, so a client that registers services should be configured with
+//! only its local agent.
 
 use std::collections::BTreeMap;
 
@@ -20,51 +20,51 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// The agent's configuration, its member entry and its statistics.
+/// Reads the agent's configuration, member entry and statistics.
 pub fn info() -> ApiQuery<AgentSelf> {
     ApiQuery::new(ApiRequest::get(&["agent", "self"]))
 }
 
-/// The members of the agent's datacenter, or with [`ApiQuery::wan`] the servers of all datacenters.
+/// Lists the members of the agent's datacenter or, with [`ApiQuery::wan`], the servers of all datacenters.
 pub fn members() -> ApiQuery<Vec<MemberBody>> {
     ApiQuery::new(ApiRequest::get(&["agent", "members"]))
 }
 
-/// The metrics of the agent's last whole interval.
+/// Reads the agent's metrics for the last complete interval.
 pub fn metrics() -> ApiQuery<AgentMetrics> {
     ApiQuery::new(ApiRequest::get(&["agent", "metrics"]))
 }
 
-/// Information about the agent's machine.
+/// Reads information about the agent's host.
 pub fn host() -> ApiQuery<BTreeMap<String, Value>> {
     ApiQuery::new(ApiRequest::get(&["agent", "host"]))
 }
 
-/// The services registered with the agent, by id.
+/// Lists the services registered with the agent, keyed by ID.
 pub fn services() -> ApiQuery<BTreeMap<String, NodeService>> {
     ApiQuery::new(ApiRequest::get(&["agent", "services"]))
 }
 
-/// One service registered with the agent, by its id. Alone of the queries here it can be watched.
+/// Reads a service registered with the agent by ID. This is the only query in this module that can be watched.
 pub fn service(service_id: &str) -> ApiQuery<NodeService> {
     ApiQuery::new(ApiRequest::get(&["agent", "service", service_id]))
 }
 
-/// The checks registered with the agent, by id.
+/// Lists the checks registered with the agent, keyed by ID.
 pub fn checks() -> ApiQuery<BTreeMap<String, HealthCheck>> {
     ApiQuery::new(ApiRequest::get(&["agent", "checks"]))
 }
 
-/// What an agent uses a token of its own for.
+/// The purpose of one of an agent's own tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentTokenKind {
     /// Requests and registrations without a token.
     Default,
-    /// Its own work, such as its entry in the catalog.
+    /// Internal operations, such as updating the agent's catalog entry.
     Agent,
     /// Access to this agent while no server can be reached.
     Recovery,
-    /// Copying access control from the primary datacenter.
+    /// ACL replication from the primary datacenter.
     Replication,
     /// Services and checks from configuration files.
     ConfigFileServiceRegistration,
@@ -73,7 +73,7 @@ pub enum AgentTokenKind {
 }
 
 impl AgentTokenKind {
-    /// The name in the path, and the one that older agents know.
+    /// Returns the name used in the path, and the legacy name for older agents.
     fn path_names(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::Default => ("default", None),
@@ -87,7 +87,7 @@ impl AgentTokenKind {
 }
 
 impl Client {
-    /// Has the agent use this token from now on, or none if the secret is empty.
+    /// Sets one of the agent's tokens. An empty secret clears it.
     pub async fn set_agent_token(&self, kind: AgentTokenKind, secret: &str) -> Result<(), Error> {
         let (name, older_name) = kind.path_names();
         let set = async |name: &str| {
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// Registers a service with the agent, or changes the registration that has the same id.
+    /// Registers a service with the agent, or updates the registration with the same ID.
     ///
     /// ```no_run
     /// # async fn run(client: tribune_client::Client) -> Result<(), tribune_client::Error> {
@@ -119,7 +119,7 @@ impl Client {
         self.send_change(&ApiRequest::put(&["agent", "service", "deregister", service_id])).await
     }
 
-    /// Registers a check with the agent, or changes the one that has the same id.
+    /// Registers a check with the agent, or updates the check with the same ID.
     pub async fn register_check(&self, check: &AgentCheckDefinition) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["agent", "check", "register"]).with_json(check)?).await
     }
@@ -129,7 +129,7 @@ impl Client {
         self.send_change(&ApiRequest::put(&["agent", "check", "deregister", check_id])).await
     }
 
-    /// Renews a TTL check with a status and a sentence for people.
+    /// Renews a TTL check with a status and a human-readable note.
     pub async fn update_ttl_check(&self, check_id: &str, status: HealthStatus, note: &str) -> Result<(), Error> {
         let verb = match status {
             HealthStatus::Passing => "pass",
@@ -139,42 +139,42 @@ impl Client {
         self.send_change(&ApiRequest::put(&["agent", "check", verb, check_id]).with_parameter("note", note)).await
     }
 
-    /// Takes the agent's node out of service for a reason, which may be empty, or with `None` brings it back.
+    /// Puts the agent's node into maintenance mode with a reason, which may be empty. `None` ends maintenance.
     pub async fn set_node_maintenance(&self, reason: Option<&str>) -> Result<(), Error> {
         self.send_change(&with_maintenance(ApiRequest::put(&["agent", "maintenance"]), reason)).await
     }
 
-    /// Takes one service out of service for a reason, which may be empty, or with `None` brings it back.
+    /// Puts a service into maintenance mode with a reason, which may be empty. `None` ends maintenance.
     pub async fn set_service_maintenance(&self, service_id: &str, reason: Option<&str>) -> Result<(), Error> {
         let request = ApiRequest::put(&["agent", "service", "maintenance", service_id]);
         self.send_change(&with_maintenance(request, reason)).await
     }
 
-    /// Has the agent read its configuration files again.
+    /// Reloads the agent's configuration files.
     pub async fn reload_agent(&self) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["agent", "reload"])).await
     }
 
-    /// Has the agent leave its datacenter and stop.
+    /// Makes the agent leave its datacenter and shut down.
     pub async fn leave_datacenter(&self) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["agent", "leave"])).await
     }
 
-    /// Has the agent join the pool that the member at `address` is in; with `wan` that of all datacenters' servers.
+    /// Joins the agent to the gossip pool of the member at `address`: the WAN pool if `wan` is set.
     pub async fn join_pool(&self, address: &str, wan: bool) -> Result<(), Error> {
         let request = ApiRequest::put(&["agent", "join", address]);
         self.send_change(&request.with_optional("wan", wan.then_some("1"))).await
     }
 
-    /// Declares a failed member to have left; with `prune` it is also removed from the member list.
+    /// Marks a failed member as left. With `prune`, also removes it from the member list.
     pub async fn force_leave(&self, node: &str, prune: bool, wan: bool) -> Result<(), Error> {
         let request = ApiRequest::put(&["agent", "force-leave", node]);
         let request = request.with_optional("prune", prune.then_some("1"));
         self.send_change(&request.with_optional("wan", wan.then_some("1"))).await
     }
 
-    /// The agent's log from now on, in pieces as they come; ends with the connection. `level` is the lowest that
-    /// is wanted: `trace`, `debug`, `info`, `warn` or `error`.
+    /// Streams the agent's new log output in chunks until the connection closes. `level` is the minimum level: `trace`,
+    /// `debug`, `info`, `warn` or `error`.
     pub async fn stream_log(
         &self,
         level: &str,

@@ -11,14 +11,14 @@ use crate::error::Error;
 /// The address of one agent's HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum AgentAddress {
-    /// `http://host:port` or `https://host:port`; without a port, that of the scheme (80 or 443).
+    /// `http://host:port` or `https://host:port`. The port defaults to the scheme's (80 or 443).
     Tcp(Url),
     /// `unix:///path/to/socket`.
     Unix(PathBuf),
 }
 
 impl AgentAddress {
-    /// The address at which an agent listens unless it was told otherwise.
+    /// Returns the default address of a local agent.
     pub fn local() -> Self {
         Self::from_str("http://127.0.0.1:8500").unwrap_or_else(|_| Self::Unix(PathBuf::new()))
     }
@@ -27,29 +27,29 @@ impl AgentAddress {
 impl FromStr for AgentAddress {
     type Err = Error;
 
-    /// Reads `host:port`, `http://host:port`, `https://host:port` or `unix:///path`.
+    /// Parses `host:port`, `http://host:port`, `https://host:port` or `unix:///path`.
     fn from_str(text: &str) -> Result<Self, Error> {
         let refuse = |reason: &str| {
             Error::InvalidConfig(format!(
-                "the agent address {text:?} {reason}; write host:port, http://host:port, https://host:port or unix:///path"
+                "agent address {text:?} {reason}; use host:port, http://host:port, https://host:port or unix:///path"
             ))
         };
         if let Some(path) = text.strip_prefix("unix://") {
             return match path {
-                "" => Err(refuse("names no socket")),
+                "" => Err(refuse("has no socket path")),
                 path => Ok(Self::Unix(PathBuf::from(path))),
             };
         }
         let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        let url = Url::parse(&full).map_err(|error| refuse(&format!("cannot be read ({error})")))?;
+        let url = Url::parse(&full).map_err(|error| refuse(&format!("is invalid ({error})")))?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err(refuse(&format!("has the unknown scheme {:?}", url.scheme())));
         }
         if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
-            return Err(refuse("has something behind the port"));
+            return Err(refuse("must not have a path, query or fragment"));
         }
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(refuse("holds a user name or password, which would end up in logs"));
+            return Err(refuse("contains a username or password, which would appear in logs"));
         }
         Ok(Self::Tcp(url))
     }
@@ -86,7 +86,7 @@ mod tests {
     fn anything_else_is_refused_with_the_forms_that_work() {
         for bad in ["", "unix://", "ftp://h:1", "http://h:99999", "http://h:1/v1", "http://u:p@h:1"] {
             let error = bad.parse::<AgentAddress>().unwrap_err().to_string();
-            assert!(error.contains("write host:port"), "{bad:?}: {error}");
+            assert!(error.contains("use host:port"), "{bad:?}: {error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A query as a value: built once, sent once or watched for ever.
+//! Query values, which can be sent once or watched indefinitely.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use serde_json::value::RawValue;
 
 use crate::request::ApiRequest;
 
-/// A read of the API whose response holds a value of type `T`.
+/// An API read whose response decodes to a `T`.
 ///
-/// The modules [`catalog`](crate::catalog), [`health`](crate::health), [`agent`](crate::agent) and
-/// [`status`](crate::status) make them; [`Client::query`](crate::Client::query) and
-/// [`Client::watch`](crate::Client::watch) take them.
+/// The [`catalog`](crate::catalog), [`health`](crate::health), [`agent`](crate::agent) and [`status`](crate::status)
+/// modules build queries. Run them with [`Client::query`](crate::Client::query) or
+/// [`Client::watch`](crate::Client::watch).
 ///
 /// ```
 /// use tribune_client::health;
@@ -44,62 +44,61 @@ impl<T> ApiQuery<T> {
         self.with_parameter("dc", name)
     }
 
-    /// Takes the answer of any server, even one that has lost its leader: fast, always there, perhaps a little
-    /// old ([`ApiQueryResponse::last_contact`](crate::ApiQueryResponse::last_contact) tells).
+    /// Allows any server to respond, even one without a leader. Fast and highly available, but possibly stale; see
+    /// [`ApiQueryResponse::last_contact`](crate::ApiQueryResponse::last_contact).
     pub fn stale(self) -> Self {
         self.with_parameter("stale", "")
     }
 
-    /// Takes only an answer from a leader whose leadership a majority has just confirmed (linearizable).
+    /// Requests a linearizable read, for which the leader first confirms its leadership with a quorum.
     pub fn consistent(self) -> Self {
         self.with_parameter("consistent", "")
     }
 
-    /// Takes an answer from the agent's cache.
-    /// [`ApiQueryResponse::cache_age`](crate::ApiQueryResponse::cache_age) tells how old it is.
+    /// Allows a response from the agent's cache. [`ApiQueryResponse::cache_age`](crate::ApiQueryResponse::cache_age)
+    /// reports its age.
     pub fn cached(self) -> Self {
         self.with_parameter("cached", "")
     }
 
-    /// Like [`cached`](Self::cached), and while the agent can get no newer answer, takes one that is up to `age_max`
-    /// old.
+    /// Like [`cached`](Self::cached), but also accepts a response up to `age_max` old if the agent cannot refresh it.
     pub fn cached_if_error(self, age_max: Duration) -> Self {
         let mut query = self.cached();
         query.request.cache_control = Some(format!("stale-if-error={}", age_max.as_secs()));
         query
     }
 
-    /// Only what an expression selects, such as `Service.Meta.version == "2"`.
+    /// Filters the results with an expression, such as `Service.Meta.version == "2"`.
     pub fn filter(self, expression: impl Into<String>) -> Self {
         self.with_parameter("filter", expression)
     }
 
-    /// The nearest to a node first; `_agent` is the node that is asked.
+    /// Sorts the results by distance from a node, nearest first. `_agent` means the queried agent's node.
     pub fn near(self, node: impl Into<String>) -> Self {
         self.with_parameter("near", node)
     }
 
-    /// Only nodes with this pair in their metadata. May be given several times; all must be there.
+    /// Selects nodes with this metadata pair. If repeated, all pairs must match.
     pub fn node_meta(self, key: &str, value: &str) -> Self {
         self.with_parameter("node-meta", format!("{key}:{value}"))
     }
 
-    /// Only instances with this tag. May be given several times; all must be there.
+    /// Selects instances with this tag. If repeated, all tags must match.
     pub fn tag(self, tag: impl Into<String>) -> Self {
         self.with_parameter("tag", tag)
     }
 
-    /// Only instances all of whose checks pass.
+    /// Selects instances whose checks are all passing.
     pub fn passing(self) -> Self {
         self.with_parameter("passing", "1")
     }
 
-    /// Members of the pool that spans datacenters instead of the local one.
+    /// Selects the members of the WAN pool instead of the LAN pool.
     pub fn wan(self) -> Self {
         self.with_parameter("wan", "1")
     }
 
-    /// The same query with the JSON text of the response as its value, for those who pass it on.
+    /// Returns the same query with the response's raw JSON as its value, for callers that forward it.
     pub fn raw(self) -> ApiQuery<Box<RawValue>> {
         ApiQuery::new(self.request)
     }

@@ -1,4 +1,4 @@
-//! The response to a query: its value, how fresh it is, and where it comes from.
+//! Query responses: the value, its freshness and its source.
 
 use std::time::Duration;
 
@@ -11,34 +11,34 @@ use crate::error::Error;
 /// The response to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiQueryResponse<T> {
-    /// What was asked for.
+    /// The query result.
     pub value: T,
-    /// The log index the value belongs to (`X-Consul-Index`); 0 where the API gives none.
+    /// Raft index of the value (`X-Consul-Index`), or 0 if the endpoint returns none.
     pub index: Index,
-    /// Whether the answering server knew a leader.
+    /// Whether the responding server had a known leader.
     pub known_leader: bool,
-    /// Time since the answering server's last contact with its leader.
+    /// Time since the responding server's last contact with the leader.
     pub last_contact: Duration,
-    /// How old the value was in the agent's cache, if it was taken from there.
+    /// Age of the value, if it was served from the agent's cache.
     pub cache_age: Option<Duration>,
-    /// Where the response comes from. Look at it before acting on what may be old.
+    /// Source of the response. Check it before acting on a value that may be stale.
     pub source: ResponseSource,
 }
 
-/// Where a response comes from.
+/// The source of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseSource {
-    /// An agent gave it just now.
+    /// A fresh response from an agent.
     Agent,
-    /// No agent can be reached; this is the response that one gave `age` ago.
+    /// No agent is reachable. This is the last known response, received `age` ago.
     LastKnown {
-        /// Time since then.
+        /// Time since the response was received.
         age: Duration,
     },
 }
 
 impl<T> ApiQueryResponse<T> {
-    /// The value, provided that an agent gave it just now; otherwise [`Error::Outdated`].
+    /// Returns the value if the response is fresh, and [`Error::Outdated`] otherwise.
     pub fn require_fresh(self) -> Result<T, Error> {
         match self.source {
             ResponseSource::Agent => Ok(self.value),
@@ -46,8 +46,8 @@ impl<T> ApiQueryResponse<T> {
         }
     }
 
-    /// Takes the metadata of `value` from the headers it came with. Headers that are missing or cannot be read count
-    /// as "nothing known": only some endpoints have them.
+    /// Reads the metadata of `value` from the response headers. Missing or malformed headers yield defaults, because
+    /// only some endpoints set them.
     pub(crate) fn new(value: T, head: &HeaderMap, source: ResponseSource) -> Self {
         let text = |name| head.get(name).and_then(|value| value.to_str().ok());
         let number = |name| text(name).and_then(|value| value.parse::<u64>().ok());

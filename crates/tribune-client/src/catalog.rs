@@ -1,4 +1,4 @@
-//! What is registered in a datacenter: `/v1/catalog/…`.
+//! Catalog endpoints: `/v1/catalog/…`.
 
 use std::collections::BTreeMap;
 
@@ -11,34 +11,34 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// The names of all known datacenters, the nearest first. Cannot be watched.
+/// Lists all known datacenters, nearest first. Cannot be watched.
 pub fn datacenters() -> ApiQuery<Vec<String>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "datacenters"]))
 }
 
-/// All nodes.
+/// Lists all nodes.
 pub fn nodes() -> ApiQuery<Vec<NodeBody>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "nodes"]))
 }
 
-/// One node with its services; `None` when there is none of that name.
+/// Reads a node and its services. The value is `None` if the node does not exist.
 pub fn node(name: &str) -> ApiQuery<Option<NodeServices>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "node", name]))
 }
 
-/// All services with the tags that their instances have.
+/// Lists all services with the tags of their instances.
 pub fn services() -> ApiQuery<BTreeMap<String, Vec<String>>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "services"]))
 }
 
-/// The instances of a service, whatever their health.
+/// Lists the instances of a service, regardless of health.
 pub fn service(name: &str) -> ApiQuery<Vec<CatalogService>> {
     ApiQuery::new(ApiRequest::get(&["catalog", "service", name]))
 }
 
 impl Client {
-    /// Writes a node, with a service and checks if given, straight into the catalog: for things that no agent
-    /// runs, such as a database that is bought as a service. An agent removes what others put on its own node.
+    /// Writes a node, and optionally a service and checks, directly to the catalog. Intended for external services
+    /// without an agent, such as a managed database. An agent removes entries that others register on its node.
     pub async fn register_external(&self, registration: &RegistrationBody) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["catalog", "register"]).with_json(registration)?).await
     }

@@ -1,4 +1,4 @@
-//! The circuit breaker of one agent. Pure: time comes in as an argument.
+//! A per-agent circuit breaker. Pure: the current time is passed as an argument.
 //!
 //! ```text
 //!            failures_max failures in a row
@@ -9,37 +9,38 @@
 //!     └────────────────────────────────── half-open   (lets `probes` requests through, no more)
 //! ```
 //!
-//! Every request that is let through gets a [`BreakerPermit`]. A result counts only in the phase that gave the
-//! permit: the response to an old request says nothing about how the agent is now.
+//! Every admitted request gets a [`BreakerPermit`]. A result counts only in the phase that issued its permit, because
+//! the response to an old request does not reflect the agent's current health.
 
 use std::time::{Duration, Instant};
 
-/// When a breaker opens and how it closes again.
+/// Thresholds for opening and closing a circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BreakerThresholds {
-    /// Failures in a row that open it; at least 1.
+    /// Number of consecutive failures that open the breaker. At least 1.
     pub failures_max: u32,
-    /// How long it stays open.
+    /// How long the breaker stays open.
     pub cool_down: Duration,
-    /// Requests let through after that; all must succeed. At least 1.
+    /// Number of requests admitted after the cool-down, all of which must succeed. At least 1.
     pub probes: u32,
 }
 
 impl Default for BreakerThresholds {
-    /// Five failures, a minute, three probes.
+    /// Five failures, a one-minute cool-down and three probes.
     fn default() -> Self {
         Self { failures_max: 5, cool_down: Duration::from_secs(60), probes: 3 }
     }
 }
 
 impl BreakerThresholds {
-    /// Thresholds that are never reached. For a client of a single agent that must notice at once when it recovers.
+    /// Returns thresholds that are never reached, for a client with a single agent that must detect recovery
+    /// immediately.
     pub fn disabled() -> Self {
         Self { failures_max: u32::MAX, ..Self::default() }
     }
 }
 
-/// Permission to send one request. It is handed back with the result.
+/// Permission to send one request. Return it to the breaker with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BreakerPermit {
     phase_number: u64,
@@ -49,7 +50,7 @@ pub struct BreakerPermit {
 #[derive(Debug, Clone)]
 pub struct CircuitBreaker {
     thresholds: BreakerThresholds,
-    /// Grows with each change of phase, so that results of earlier phases can be told apart.
+    /// Incremented on each phase change, to identify results from earlier phases.
     phase_number: u64,
     state: BreakerState,
 }
@@ -57,22 +58,22 @@ pub struct CircuitBreaker {
 /// The state of a circuit breaker.
 #[derive(Debug, Clone)]
 enum BreakerState {
-    /// Everything passes.
+    /// All requests are admitted.
     Closed { failures: u32 },
-    /// Nothing passes until the cool-down is over.
+    /// No requests are admitted until the cool-down ends.
     Open { until: Instant },
-    /// A few probes pass.
+    /// A limited number of probes are admitted.
     HalfOpen { under_way: u32, succeeded: u32 },
 }
 
 impl CircuitBreaker {
-    /// A closed breaker.
+    /// Creates a closed breaker.
     pub fn new(thresholds: BreakerThresholds) -> Self {
         Self { thresholds, phase_number: 0, state: BreakerState::Closed { failures: 0 } }
     }
 
-    /// Takes a permit to send a request. The error is how long none will be given; zero means until a probe in flight
-    /// has finished.
+    /// Acquires a permit to send a request. On failure, returns the time until permits are available again; zero means
+    /// until an in-flight probe finishes.
     pub fn try_acquire(&mut self, now: Instant) -> Result<BreakerPermit, Duration> {
         if let BreakerState::Open { until } = self.state {
             if now < until {
@@ -89,7 +90,7 @@ impl CircuitBreaker {
         Ok(BreakerPermit { phase_number: self.phase_number })
     }
 
-    /// The request was answered.
+    /// Records that the agent responded.
     pub fn record_success(&mut self, permit: BreakerPermit) {
         if permit.phase_number != self.phase_number {
             return;
@@ -107,7 +108,7 @@ impl CircuitBreaker {
         }
     }
 
-    /// The request failed in a way that speaks against the agent.
+    /// Records a failure attributable to the agent.
     pub fn record_failure(&mut self, permit: BreakerPermit, now: Instant) {
         if permit.phase_number != self.phase_number {
             return;
@@ -125,7 +126,7 @@ impl CircuitBreaker {
         }
     }
 
-    /// The caller gave up the request before it had a result.
+    /// Releases the permit of a request that was canceled before it had a result.
     pub fn release_permit(&mut self, permit: BreakerPermit) {
         if permit.phase_number == self.phase_number
             && let BreakerState::HalfOpen { under_way, .. } = &mut self.state

@@ -1,4 +1,4 @@
-//! The client: tries one agent after the other, retries, and falls back to remembered responses.
+//! The client, which fails over between agents, retries, and falls back to cached responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,7 +21,7 @@ use crate::request::ApiRequest;
 use crate::retry::RetryBudget;
 use crate::watch::{Watch, start_watch};
 
-/// A client of one or several agents. Clones share connections, circuit breakers and remembered responses.
+/// A client for one or more agents. Clones share connections, circuit breakers and the fallback cache.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), tribune_client::Error> {
@@ -43,24 +43,24 @@ pub struct Client {
 struct ClientInner {
     config: Config,
     endpoints: Vec<AgentEndpoint>,
-    /// The endpoint that answered last.
+    /// Index of the endpoint that responded most recently.
     preferred: AtomicUsize,
     budget: Mutex<RetryBudget>,
     fallback_cache: Mutex<FallbackCache>,
 }
 
 impl Client {
-    /// Makes a client. Connections are made when they are needed; nothing is running in the background.
+    /// Creates a client. Connections are opened on demand, and no background tasks are started.
     pub fn new(config: Config) -> Result<Self, Error> {
         if config.addresses.is_empty() {
-            return Err(Error::InvalidConfig("no agent address is given; at least one is needed".into()));
+            return Err(Error::InvalidConfig("at least one agent address is required".into()));
         }
         let endpoints = config.addresses.iter().map(|address| AgentEndpoint::new(address.clone(), &config));
         let endpoints = endpoints.collect::<Result<_, _>>()?;
         Ok(Self::with_endpoints(config, endpoints))
     }
 
-    /// Makes a client of the agent that runs in this process; the addresses in `config` mean nothing.
+    /// Creates a client for the agent running in this process. The addresses in `config` are ignored.
     pub fn in_process(agent: InProcessAgent, config: Config) -> Result<Self, Error> {
         let endpoint = AgentEndpoint::in_process(agent, &config)?;
         Ok(Self::with_endpoints(config, vec![endpoint]))
@@ -72,13 +72,13 @@ impl Client {
         Self { inner: Arc::new(ClientInner { config, endpoints, preferred, budget, fallback_cache }) }
     }
 
-    /// Its settings.
+    /// Returns the client's configuration.
     pub fn config(&self) -> &Config {
         &self.inner.config
     }
 
-    /// Sends a query. When no agent can answer it, the last known response is given, marked as such in
-    /// [`ApiQueryResponse::source`]; [`ApiQueryResponse::require_fresh`] refuses it.
+    /// Sends a query. If no agent can serve it, returns the last known response, marked as such in
+    /// [`ApiQueryResponse::source`]. [`ApiQueryResponse::require_fresh`] rejects such a response.
     pub async fn query<T: DeserializeOwned>(&self, query: &ApiQuery<T>) -> Result<ApiQueryResponse<T>, Error> {
         let request = &query.request;
         match self.send_with_retries(request).await {
@@ -90,24 +90,24 @@ impl Client {
             Err(error @ Error::Unavailable { .. }) => {
                 let known = self.inner.fallback_cache.lock().get_response(&request.cache_key(), current_instant());
                 let Some((reply, age)) = known else { return Err(error) };
-                debug!(%error, age_s = age.as_secs(), "no agent answered, returning the last known response");
+                debug!(%error, age_s = age.as_secs(), "no agent responded, returning the last known response");
                 decode_response(&reply, ResponseSource::LastKnown { age })
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Follows a query: the present value first, then every change, for as long as the stream is polled.
+    /// Watches a query. The stream yields the current value and then every change, for as long as it is polled.
     pub fn watch<T: DeserializeOwned + Send + 'static>(&self, query: ApiQuery<T>) -> Watch<T> {
         start_watch(self.clone(), query.request)
     }
 
-    /// Sends a change whose response is empty.
+    /// Sends a write whose response is empty.
     pub(crate) async fn send_change(&self, request: &ApiRequest) -> Result<(), Error> {
         self.send_with_retries(request).await.map(drop)
     }
 
-    /// Sends a change and decodes the response.
+    /// Sends a write and decodes the response.
     pub(crate) async fn send_change_and_decode<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, Error> {
         let reply = self.send_with_retries(request).await?;
         decode_response(&reply, ResponseSource::Agent).map(|answer| answer.value)
@@ -145,7 +145,7 @@ impl Client {
         Err(Error::Unavailable { attempts: 1, last })
     }
 
-    /// Sends a request to one agent after the other, and retries as far as the policy and the budget allow.
+    /// Sends a request to each agent in turn, retrying as far as the policy and the budget allow.
     pub(crate) async fn send_with_retries(&self, request: &ApiRequest) -> Result<RawResponse, Error> {
         let policy = &self.inner.config.retry;
         let mut attempts = 0;
@@ -172,7 +172,7 @@ impl Client {
         }
     }
 
-    /// Tries each agent whose circuit breaker allows it once, the one that answered last first, until one answers.
+    /// Tries each agent once until one responds, starting with the preferred one and skipping open circuit breakers.
     pub(crate) async fn try_each_agent(&self, request: &ApiRequest) -> Result<RawResponse, AttemptError> {
         let endpoints = &self.inner.endpoints;
         let first = self.inner.preferred.load(Ordering::Relaxed);
@@ -208,7 +208,7 @@ pub(crate) fn decode_response<T: DeserializeOwned>(
 ) -> Result<ApiQueryResponse<T>, Error> {
     let value = serde_json::from_slice(&reply.body).map_err(|error| Error::Malformed {
         address: reply.address.clone(),
-        reason: format!("it is not the JSON that was expected ({error}); is this the HTTP address of an agent?"),
+        reason: format!("unexpected JSON ({error}); check that this is an agent's HTTP address"),
     })?;
     Ok(ApiQueryResponse::new(value, &reply.headers, source))
 }

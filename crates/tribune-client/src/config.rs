@@ -1,5 +1,5 @@
-//! Configuration of a client: addresses, credentials, timeouts, retries. Reading files and the environment is left to
-//! the program; here everything is a value.
+//! Client configuration: addresses, credentials, timeouts and retries. Reading files and environment variables is left
+//! to the application.
 
 use std::fmt;
 use std::time::Duration;
@@ -22,42 +22,41 @@ use crate::{circuit_breaker, retry};
 /// ```
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Agents of one datacenter, the preferred one first. The others are tried when it fails; the one that answered
-    /// last is tried first the next time.
+    /// Agents of one datacenter, in order of preference. The client fails over to the others and starts the next
+    /// request with the agent that responded last.
     pub addresses: Vec<AgentAddress>,
-    /// Sent with every request.
+    /// ACL token sent with every request.
     pub token: Option<SecretString>,
-    /// User and password for a proxy that asks for them (HTTP basic authentication).
+    /// Username and password for a proxy that requires HTTP basic authentication.
     pub credentials: Option<(String, SecretString)>,
-    /// For `https` addresses.
+    /// TLS settings for `https` addresses.
     pub tls: ClientTls,
-    /// How long making a connection may take.
+    /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// How long a request may take. A blocking query may take that much longer than it was to wait.
+    /// Timeout for a request. For a blocking query, it is added to the wait time.
     pub request_timeout: Duration,
-    /// How long one blocking query of a watch waits for a change before it is sent again; agents allow ten minutes at
-    /// most. A shorter time notices sooner that a connection has silently died.
+    /// Wait time of each blocking query of a watch. Agents cap it at ten minutes. A shorter time detects a dead
+    /// connection sooner.
     pub watch_wait: Duration,
     /// When and how often requests are retried.
     pub retry: retry::RetryPolicy,
     /// When the circuit breaker of a failing agent opens, and for how long.
     pub breaker: circuit_breaker::BreakerThresholds,
-    /// How many responses are kept as a fallback for when no agent can be reached; 0 switches it off.
+    /// Maximum number of responses cached as a fallback for when no agent is reachable. 0 disables the cache.
     pub fallback_responses_max: usize,
-    /// Larger responses are refused, in bytes.
+    /// Maximum response size in bytes. Larger responses are rejected.
     pub response_bytes_max: usize,
 }
 
 impl Config {
-    /// Largest response that is read, unless configured otherwise: a hundred thousand instances of one service
-    /// take about 60 MB.
+    /// Default response size limit. 100,000 instances of one service take about 60 MB.
     pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
-    /// Responses kept as a fallback, unless configured otherwise: more services than one application talks to.
+    /// Default capacity of the fallback cache, chosen to exceed the number of services that one application calls.
     pub const FALLBACK_RESPONSES_MAX: usize = 256;
 }
 
 impl Default for Config {
-    /// The agent on this machine, 5 s per request; retries, circuit breaker and fallback responses are on.
+    /// Uses the local agent and a 5 s request timeout, with retries, circuit breaker and fallback cache enabled.
     fn default() -> Self {
         Self {
             addresses: vec![AgentAddress::local()],
@@ -78,16 +77,16 @@ impl Default for Config {
 /// Certificates for `https` addresses, as the contents of PEM files.
 #[derive(Clone, Default)]
 pub struct ClientTls {
-    /// CA certificates that agents are verified with; empty means those the operating system trusts.
+    /// CA certificates for verifying agents. If empty, the operating system's trust store is used.
     pub authorities: Vec<Vec<u8>>,
-    /// This client's certificate with its chain, if agents ask for one.
+    /// Client certificate and chain, for agents that require one.
     pub certificate: Option<Vec<u8>>,
     /// The private key of `certificate`.
     pub key: Option<Vec<u8>>,
     /// The name expected in the agent's certificate, if it is not the host in its address
     /// (`server.dc1.consul`).
     pub server_name: Option<String>,
-    /// Accepts any certificate. For experiments: anybody on the network path can read and change everything.
+    /// Accepts any certificate. For testing only: an on-path attacker can read and modify all traffic.
     pub skip_verify: bool,
 }
 
@@ -102,7 +101,7 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// A secret that does not show when printed.
+/// A secret that is redacted when printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretString(String);
 

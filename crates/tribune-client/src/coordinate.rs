@@ -5,12 +5,12 @@ pub use tribune_api::coordinate::{CoordinateBody, CoordinateEntry, DatacenterCoo
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
 
-/// The coordinates of the nodes of a datacenter.
+/// Lists the coordinates of a datacenter's nodes.
 pub fn nodes() -> ApiQuery<Vec<CoordinateEntry>> {
     ApiQuery::new(ApiRequest::get(&["coordinate", "nodes"]))
 }
 
-/// The coordinates of the servers of all datacenters. They cannot be compared with those of nodes.
+/// Lists the WAN coordinates of the servers of all datacenters. They are not comparable with node coordinates.
 pub fn datacenters() -> ApiQuery<Vec<DatacenterCoordinates>> {
     ApiQuery::new(ApiRequest::get(&["coordinate", "datacenters"]))
 }

@@ -1,4 +1,4 @@
-//! One agent: its connection pool, its circuit breaker, and which errors allow a retry.
+//! A single agent endpoint: its connection pool, its circuit breaker, and the classification of errors for retries.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,23 +19,23 @@ use crate::in_process::InProcessAgent;
 use crate::request::ApiRequest;
 use crate::tls_config;
 
-/// Longest text of an error response that is kept: enough for any sentence, too little to fill a log.
+/// Maximum retained size of an error response body: enough for any message without flooding a log.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
-/// Texts of status 500 that mean the agent has no leader or server to pass the request to. Nothing was done.
+/// Messages of a 500 response that mean the agent had no leader or server to forward to, so nothing was applied.
 const UNAVAILABLE_TEXTS: [&str; 5] =
     [NO_CLUSTER_LEADER, NO_KNOWN_SERVERS, NOT_READY, REMOTE_DC_UNREACHABLE, NO_PATH_TO_DATACENTER];
 
-/// One agent.
+/// The connection state for one agent.
 #[derive(Debug)]
 pub(crate) struct AgentEndpoint {
-    /// What errors call it.
+    /// The address as shown in errors.
     pub(crate) address: String,
     base: Url,
     http: reqwest::Client,
-    /// Sent with every request: who asks.
+    /// Authentication headers sent with every request.
     headers: HeaderMap,
-    /// Asked instead of the address, if there is one.
+    /// If set, requests go to this agent instead of the address.
     in_process: Option<InProcessAgent>,
     breaker: Mutex<CircuitBreaker>,
     request_timeout: Duration,
@@ -45,7 +45,7 @@ pub(crate) struct AgentEndpoint {
 /// A complete response with a success status.
 #[derive(Debug, Clone)]
 pub(crate) struct RawResponse {
-    /// The agent that gave it.
+    /// Address of the responding agent.
     pub(crate) address: String,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -54,11 +54,11 @@ pub(crate) struct RawResponse {
 /// Why one attempt failed, classified by whether it may be retried.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
-    /// Not to be retried: any agent would give the same error.
+    /// Not retryable: every agent would return the same error.
     Final(Error),
-    /// Certainly nothing was done.
+    /// The request was definitely not applied.
     NotDone(AttemptFailure),
-    /// Something may have been done.
+    /// The request may have been applied.
     OutcomeUnknown(AttemptFailure),
 }
 
@@ -71,7 +71,7 @@ impl AgentEndpoint {
             .no_proxy()
             .tcp_keepalive(Duration::from_secs(15))
             .build()
-            .map_err(|error| Error::InvalidConfig(format!("TLS cannot be set up: {}", root_cause(&error))))?;
+            .map_err(|error| Error::InvalidConfig(format!("failed to set up TLS: {}", root_cause(&error))))?;
         Ok(Self {
             address: address.to_string(),
             base,
@@ -84,20 +84,20 @@ impl AgentEndpoint {
         })
     }
 
-    /// An agent in this process.
+    /// Creates an endpoint for an agent in this process.
     pub(crate) fn in_process(agent: InProcessAgent, config: &Config) -> Result<Self, Error> {
-        // The address gives requests a URL; nothing is connected to.
+        // The address only provides a base URL. No connection is opened.
         let endpoint = Self::new(AgentAddress::local(), config)?;
         Ok(Self { address: "this agent".to_owned(), in_process: Some(agent), ..endpoint })
     }
 
-    /// A permit to send one request to this agent, or the time for which its circuit breaker stays open.
+    /// Acquires a permit to send one request, or returns how long the circuit breaker stays open.
     pub(crate) fn try_acquire(&self) -> Result<AgentPermit<'_>, Duration> {
         let permit = self.breaker.lock().try_acquire(current_instant())?;
         Ok(AgentPermit { endpoint: self, permit: Some(permit) })
     }
 
-    /// Sends `request` and returns once the head of the response is there.
+    /// Sends `request` and returns once the response headers have arrived.
     async fn send_for_head(&self, request: &ApiRequest) -> Result<reqwest::Response, AttemptError> {
         let url = request.to_url(&self.base).map_err(AttemptError::Final)?;
         let mut builder = self.http.request(request.method.clone(), url).headers(self.headers.clone());
@@ -135,13 +135,13 @@ impl AgentEndpoint {
         if !whole {
             return Err(AttemptError::Final(Error::Malformed {
                 address: self.address.clone(),
-                reason: format!("it is larger than {limit} bytes; ask for less with a filter, or raise the limit"),
+                reason: format!("body is larger than {limit} bytes; narrow the query with a filter or raise the limit"),
             }));
         }
         Ok(RawResponse { address: self.address.clone(), headers, body })
     }
 
-    /// Reads at most `limit` bytes; the flag says whether that was all.
+    /// Reads at most `limit` bytes. The flag is `true` if that was the whole body.
     async fn read_body(&self, mut response: reqwest::Response, limit: usize) -> Result<(Bytes, bool), AttemptError> {
         let mut body = BytesMut::new();
         loop {
@@ -239,7 +239,7 @@ fn classify_error_response(status: StatusCode, body: &[u8]) -> AttemptError {
     }
 }
 
-/// The innermost reason: the outer layers only say that sending failed.
+/// Returns the innermost error message. The outer layers report only that sending failed.
 fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {
@@ -249,14 +249,14 @@ fn root_cause(error: &reqwest::Error) -> String {
 }
 
 fn invalid_request(error: &dyn std::error::Error) -> AttemptError {
-    AttemptError::Final(Error::InvalidArgument(format!("the request cannot be written: {error}")))
+    AttemptError::Final(Error::InvalidArgument(format!("failed to build request: {error}")))
 }
 
 fn default_headers(config: &Config) -> Result<HeaderMap, Error> {
     let mut headers = HeaderMap::new();
     let mut add = |name: HeaderName, value: String| {
         let mut value = HeaderValue::try_from(value)
-            .map_err(|_| Error::InvalidConfig(format!("the value for {name} holds characters no header may hold")))?;
+            .map_err(|_| Error::InvalidConfig(format!("value of header {name} contains invalid characters")))?;
         value.set_sensitive(true);
         headers.insert(name, value);
         Ok(())
@@ -274,7 +274,7 @@ fn default_headers(config: &Config) -> Result<HeaderMap, Error> {
     Ok(headers)
 }
 
-/// The base URL for requests to `address` and a client builder that connects there.
+/// Returns the base URL for requests to `address` and a client builder that connects to it.
 fn client_builder(address: &AgentAddress, tls: &ClientTls) -> Result<(Url, reqwest::ClientBuilder), Error> {
     match address {
         AgentAddress::Unix(path) => {
@@ -286,7 +286,7 @@ fn client_builder(address: &AgentAddress, tls: &ClientTls) -> Result<(Url, reqwe
     }
 }
 
-/// A builder that needs no trusted authorities on this machine, for connections that have no TLS.
+/// Returns a builder for plaintext connections, which does not need the system trust store.
 fn without_tls() -> Result<reqwest::ClientBuilder, Error> {
     let config = tls_config::builder()?.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
     Ok(reqwest::Client::builder().tls_backend_preconfigured(config))
@@ -302,7 +302,7 @@ fn with_tls(url: &Url, tls: &ClientTls) -> Result<(Url, reqwest::ClientBuilder),
     let mut named = url.clone();
     named
         .set_host(Some(name))
-        .map_err(|error| Error::InvalidConfig(format!("the TLS server name {name:?} is no host name: {error}")))?;
+        .map_err(|error| Error::InvalidConfig(format!("TLS server name {name:?} is not a valid hostname: {error}")))?;
     Ok((named, builder.dns_resolver(Arc::new(FixedHostResolver { host }))))
 }
 

@@ -1,4 +1,4 @@
-//! Errors of the client, by what the caller can do about them.
+//! Client errors, classified by how the caller can react.
 
 use std::time::Duration;
 
@@ -8,38 +8,38 @@ pub enum Error {
     /// The configuration of the client is invalid. Correct it; a retry will not help.
     #[error("{0}")]
     InvalidConfig(String),
-    /// A name or argument cannot be sent. Correct the call.
+    /// A name or argument is invalid and cannot be sent.
     #[error("{0}")]
     InvalidArgument(String),
-    /// An agent answered, and refused. Nothing was done. Change the request, or the permissions behind it.
+    /// An agent rejected the request, and nothing was applied. Fix the request or the token's permissions.
     #[error("unexpected response code: {status} ({message})")]
     Refused {
         /// HTTP status.
         status: u16,
-        /// The agent's own words.
+        /// The agent's error message.
         message: String,
     },
-    /// No agent could serve the request, and nothing was done. Try later, or look after the agents.
+    /// No agent could serve the request, and nothing was applied. Retry later, or check the agents.
     #[error("failed after {attempts} attempts: {last}")]
     Unavailable {
-        /// How often all agents were tried.
+        /// Number of rounds over all agents.
         attempts: u32,
-        /// What happened last.
+        /// The last failure.
         last: AttemptFailure,
     },
-    /// A change was sent and no response came: it may or may not have happened. Look before sending it again.
-    #[error("the outcome of a change is unknown: {0}; look whether it happened before you repeat it")]
+    /// A write was sent but no response arrived, so it may or may not have been applied. Check before resending it.
+    #[error("write outcome is unknown: {0}; check whether it was applied before retrying")]
     OutcomeUnknown(AttemptFailure),
-    /// The response is not what this client understands, or is larger than its limit. Is this a Tribune agent?
-    #[error("the answer of {address} cannot be used: {reason}")]
+    /// The response could not be decoded or exceeds the size limit. The peer may not be a Tribune agent.
+    #[error("invalid response from {address}: {reason}")]
     Malformed {
-        /// Who answered.
+        /// Address of the responding peer.
         address: String,
-        /// What is wrong with the answer.
+        /// Description of the problem.
         reason: String,
     },
     /// Only an old response is available, and a fresh one was required.
-    #[error("no agent answers; the last known answer is {} s old", age.as_secs())]
+    #[error("no agent is reachable; the last known response is {} s old", age.as_secs())]
     Outdated {
         /// Time since the response was received.
         age: Duration,
@@ -47,7 +47,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Status and text of the agent's answer, if one answered that it cannot or will not do what was asked.
+    /// Returns the status and message of the agent's error response, if there was one.
     pub fn error_response(&self) -> Option<(u16, &str)> {
         match self {
             Self::Refused { status, message }
@@ -63,42 +63,42 @@ impl Error {
 /// Why one attempt with one agent failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptFailure {
-    /// The connection could not be made: the request was never sent.
+    /// The connection could not be established, so the request was never sent.
     #[error("cannot connect to {address}: {reason}")]
     Connect {
         /// The agent.
         address: String,
-        /// The system's or TLS's reason.
+        /// The OS or TLS error.
         reason: String,
     },
-    /// No response came in time.
-    #[error("{address} gave no answer within {} ms", after.as_millis())]
+    /// The request timed out.
+    #[error("{address} did not respond within {} ms", after.as_millis())]
     Timeout {
         /// The agent.
         address: String,
-        /// The time limit.
+        /// The timeout.
         after: Duration,
     },
-    /// The connection broke before the response was complete.
-    #[error("the connection to {address} broke: {reason}")]
+    /// The connection was lost before the response was complete.
+    #[error("lost connection to {address}: {reason}")]
     ConnectionLost {
         /// The agent.
         address: String,
-        /// The system's reason.
+        /// The OS error.
         reason: String,
     },
-    /// The agent answered that it cannot serve.
+    /// The agent reported that it cannot serve the request.
     #[error("unexpected response code: {status} ({message})")]
     ErrorResponse {
         /// HTTP status.
         status: u16,
-        /// The agent's own words.
+        /// The agent's error message.
         message: String,
     },
-    /// The circuit breakers of all agents are open: too many calls failed lately.
-    #[error("all agents failed lately; the next is tried in {} s", retry_in.as_secs_f32().ceil())]
+    /// The circuit breakers of all agents are open after too many recent failures.
+    #[error("all agents failed recently; next attempt in {} s", retry_in.as_secs_f32().ceil())]
     CircuitOpen {
-        /// Time until a request is let through again.
+        /// Time until a request is admitted again.
         retry_in: Duration,
     },
 }

@@ -9,24 +9,24 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// The events that the agent has received, the oldest first; with a name only those.
+/// Lists the events that the agent has received, oldest first, optionally filtered by name.
 pub fn list(name: Option<&str>) -> ApiQuery<Vec<EventBody>> {
     ApiQuery::new(ApiRequest::get(&["event", "list"]).with_optional("name", name))
 }
 
-/// Which nodes an event is for, as regular expressions; an empty one matches all.
+/// Regular expressions that select an event's target nodes. An empty expression matches all.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EventFilters<'a> {
-    /// Of nodes' names.
+    /// Matches node names.
     pub node: &'a str,
-    /// Of names of services on a node.
+    /// Matches the names of a node's services.
     pub service: &'a str,
-    /// Of tags of such a service.
+    /// Matches the tags of the matched service.
     pub tag: &'a str,
 }
 
 impl Client {
-    /// Sends an event to all agents of a datacenter; returns its id.
+    /// Sends an event to all agents of a datacenter and returns its ID.
     pub async fn fire_event(
         &self,
         name: &str,

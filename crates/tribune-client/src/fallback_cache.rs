@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::endpoint::RawResponse;
 
-/// All cached responses together take no more than this. A client that reads more than that has a few giant
-/// responses, and the newest of them are the ones it still needs.
+/// Maximum total size of the cached responses. A client that exceeds it has a few very large responses and most likely
+/// needs the newest.
 const CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Keeps the last response to each read; the oldest one is evicted first.
@@ -18,12 +18,12 @@ pub(crate) struct FallbackCache {
 }
 
 impl FallbackCache {
-    /// An empty cache for so many responses; 0 keeps none.
+    /// Creates a cache for up to `responses_max` responses. 0 disables caching.
     pub(crate) fn new(responses_max: usize) -> Self {
         Self { responses: HashMap::new(), responses_max, bytes: 0 }
     }
 
-    /// Keeps the response that a read was given at `now`.
+    /// Stores a response received at `now`.
     pub(crate) fn insert_response(&mut self, key: String, reply: &RawResponse, now: Instant) {
         if self.responses_max == 0 || reply.body.len() > CACHE_BYTES_MAX {
             return;
@@ -38,7 +38,7 @@ impl FallbackCache {
         }
     }
 
-    /// The last response to a read, and its age at `now`.
+    /// Returns the last response to a read and its age at `now`.
     pub(crate) fn get_response(&self, key: &str, now: Instant) -> Option<(RawResponse, Duration)> {
         let (reply, at) = self.responses.get(key)?;
         Some((reply.clone(), now.saturating_duration_since(*at)))

@@ -1,4 +1,4 @@
-//! What has happened in a datacenter.
+//! Queries for a datacenter's change history.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ pub use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, Sta
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
 
-/// Which changes are asked for. All conditions that are set must hold.
+/// A filter on the history. All conditions that are set must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistorySelection {
     /// Changes of the instances of this service, and of their checks.
@@ -18,9 +18,9 @@ pub struct HistorySelection {
     pub key: Option<String>,
     /// Changes of all keys that begin with this.
     pub prefix: Option<String>,
-    /// What they are about: `check`, `key`, …; several with commas.
+    /// Comma-separated kinds of change: `check`, `key`, ….
     pub kind: Option<String>,
-    /// Nothing older than this time (RFC 3339) or span (`1h30m`).
+    /// Excludes changes older than this time (RFC 3339) or duration (`1h30m`).
     pub since: Option<String>,
 }
 
@@ -35,14 +35,15 @@ impl HistorySelection {
             .with_optional("since", self.since.as_deref())
     }
 
-    /// The newest changes, newest first, or those before the `older` of another answer.
+    /// Lists the latest changes, newest first. To page back, pass the `older` cursor of a previous response as
+    /// `before`.
     pub fn newest(&self, limit: usize, before: Option<&str>) -> ApiQuery<HistoryBody> {
         let request = self.request().with_parameter("reverse", "").with_parameter("limit", limit.to_string());
         ApiQuery::new(request.with_optional("before", before))
     }
 
-    /// What happened behind the cursor of another answer, oldest first. Waits for `wait` at most until there is
-    /// something.
+    /// Lists the changes after the cursor of a previous response, oldest first. Blocks for up to `wait` if there are
+    /// none.
     pub fn after(&self, cursor: &str, wait: Duration) -> ApiQuery<HistoryBody> {
         let mut request = self.request().with_parameter("after", cursor);
         if !wait.is_zero() {
@@ -53,7 +54,7 @@ impl HistorySelection {
     }
 }
 
-/// Since when the checks have their status that are not passing, or all of a service.
+/// Lists the time of the last status change for each non-passing check, or for every check of `service`.
 pub fn status_since(service: Option<&str>) -> ApiQuery<Vec<StatusSinceBody>> {
     ApiQuery::new(ApiRequest::get(&["tribune", "since"]).with_optional("service", service))
 }

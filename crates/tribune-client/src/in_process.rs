@@ -1,4 +1,4 @@
-//! An agent in this process, which is asked without a connection: its answers do not depend on ports, certificates and
+//! Transport to an agent in the same process. It uses no connection, so it does not depend on ports, certificates or
 //! limits.
 
 use std::fmt;
@@ -10,12 +10,12 @@ use http::{Request, Response};
 
 type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
 
-/// Answers requests as an agent does over the network.
+/// A handler that serves requests as an agent does over the network.
 #[derive(Clone)]
 pub struct InProcessAgent(Arc<AnswerRequest>);
 
 impl InProcessAgent {
-    /// The agent that answers by `answer`. Requests have a path and no host.
+    /// Creates an agent that handles requests with `answer`. Request URIs have a path but no host.
     pub fn new(answer: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static) -> Self {
         Self(Arc::new(answer))
     }

@@ -1,4 +1,4 @@
-//! The key-value store: `/v1/kv/…`. For coordination: settings that change while programs run, locks, leader election.
+//! The key-value store: `/v1/kv/…`. Intended for coordination: dynamic configuration, locks and leader election.
 
 use http::Method;
 use serde::Deserialize;
@@ -20,24 +20,24 @@ impl From<Vec<KvPair>> for KvLookup {
     }
 }
 
-/// One key. A watch on one that is not there waits until it is.
+/// Reads a key. A watch on a missing key blocks until the key is created.
 pub fn get(key: &str) -> ApiQuery<KvLookup> {
     ApiQuery::new(ApiRequest::for_key(Method::GET, key).allow_not_found())
 }
 
-/// All keys that start with `prefix`, in the order of their bytes; the empty prefix asks for all there are.
+/// Reads all keys that start with `prefix`, in byte order. The empty prefix matches all keys.
 pub fn get_tree(prefix: &str) -> ApiQuery<Vec<KvPair>> {
     ApiQuery::new(ApiRequest::for_key(Method::GET, prefix).with_parameter("recurse", "").allow_not_found())
 }
 
-/// The names of all keys that start with `prefix`. With a `separator` names are cut behind its first occurrence
-/// after the prefix, as a listing of a folder would.
+/// Lists the names of all keys that start with `prefix`. With a `separator`, names are truncated after its first
+/// occurrence following the prefix, as in a directory listing.
 pub fn list_names(prefix: &str, separator: &str) -> ApiQuery<Vec<String>> {
     let request = ApiRequest::for_key(Method::GET, prefix).with_parameter("keys", "").allow_not_found();
     ApiQuery::new(request.with_optional("separator", Some(separator).filter(|text| !text.is_empty())))
 }
 
-/// A write of one key, and its condition.
+/// A write of one key, with an optional condition.
 ///
 /// ```
 /// use tribune_client::kv::KvPutRequest;
@@ -51,32 +51,32 @@ pub struct KvPutRequest {
 }
 
 impl KvPutRequest {
-    /// Writes `value` under `key`, whatever is there.
+    /// Writes `value` to `key` unconditionally.
     pub fn new(key: &str, value: impl Into<Vec<u8>>) -> Self {
         Self { request: ApiRequest::for_key(Method::PUT, key).with_body(value.into()) }
     }
 
-    /// Sets a number that belongs to whoever uses the key.
+    /// Sets the key's application-defined flags.
     pub fn flags(self, flags: u64) -> Self {
         self.with_parameter("flags", flags.to_string())
     }
 
-    /// Only when the key last changed at this index; 0: only when it is not there.
+    /// Writes only if the key's modify index is `index`. With 0, writes only if the key does not exist.
     pub fn cas(self, index: u64) -> Self {
         self.with_parameter("cas", index.to_string())
     }
 
-    /// Only when this session holds the lock on the key, or can acquire it now.
+    /// Writes only if `session` holds the key's lock or can acquire it now.
     pub fn acquire(self, session: &str) -> Self {
         self.with_parameter("acquire", session)
     }
 
-    /// Only when this session holds the lock on the key, which is then released.
+    /// Writes only if `session` holds the key's lock, and releases the lock.
     pub fn release(self, session: &str) -> Self {
         self.with_parameter("release", session)
     }
 
-    /// In another datacenter.
+    /// Targets another datacenter.
     pub fn datacenter(self, name: &str) -> Self {
         self.with_parameter("dc", name)
     }
@@ -86,7 +86,7 @@ impl KvPutRequest {
     }
 }
 
-/// A removal of one key or of all keys under a prefix.
+/// A deletion of one key or of all keys under a prefix.
 #[must_use]
 #[derive(Debug, Clone)]
 pub struct KvDeleteRequest {
@@ -94,36 +94,36 @@ pub struct KvDeleteRequest {
 }
 
 impl KvDeleteRequest {
-    /// One key. That it is not there is no error.
+    /// Deletes one key. Succeeds if the key does not exist.
     pub fn key(key: &str) -> Self {
         Self { request: ApiRequest::for_key(Method::DELETE, key) }
     }
 
-    /// All keys that start with `prefix`; the empty prefix removes everything.
+    /// Deletes all keys that start with `prefix`. The empty prefix deletes everything.
     pub fn tree(prefix: &str) -> Self {
         Self { request: ApiRequest::for_key(Method::DELETE, prefix).with_parameter("recurse", "") }
     }
 
-    /// Only when the key last changed at this index.
+    /// Deletes only if the key's modify index is `index`.
     pub fn cas(self, index: u64) -> Self {
         Self { request: self.request.with_parameter("cas", index.to_string()) }
     }
 
-    /// In another datacenter.
+    /// Targets another datacenter.
     pub fn datacenter(self, name: &str) -> Self {
         Self { request: self.request.with_parameter("dc", name) }
     }
 }
 
 impl Client {
-    /// Writes a value; returns whether its condition held. Without one it always does.
+    /// Writes a value and returns whether its condition held. An unconditional write returns `true`.
     ///
     /// ```no_run
     /// # async fn run(client: tribune_client::Client) -> Result<(), tribune_client::Error> {
     /// use tribune_client::kv::KvPutRequest;
     ///
     /// if !client.put(&KvPutRequest::new("app/once", "1").cas(0)).await? {
-    ///     println!("somebody was faster");
+    ///     println!("the key already exists");
     /// }
     /// # Ok(())
     /// # }
@@ -132,7 +132,7 @@ impl Client {
         self.send_change_and_decode(&put.request).await
     }
 
-    /// Removes keys; returns whether the condition held. Without one it always does.
+    /// Deletes keys and returns whether the condition held. An unconditional delete returns `true`.
     pub async fn delete(&self, delete: &KvDeleteRequest) -> Result<bool, Error> {
         self.send_change_and_decode(&delete.request).await
     }

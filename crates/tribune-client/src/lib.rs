@@ -1,7 +1,7 @@
 //! The Rust client for applications and for the command line.
 //!
-//! A [`Client`] knows one or several agents. It tries one after the other, retries with exponential backoff, jitter
-//! and a retry budget, skips agents that fail again and again (circuit breaker), and falls back to the last good
+//! A [`Client`] connects to one or more agents. It fails over between them, retries with exponential backoff, jitter
+//! and a retry budget, skips agents that fail repeatedly (circuit breaker), and falls back to the last good
 //! responses while no agent can be reached. An [`ApiQuery`] is a value: [`Client::query`] sends it once,
 //! [`Client::watch`] follows it with blocking queries.
 //!
@@ -16,8 +16,8 @@
 //! # }
 //! ```
 //!
-//! Reads are always retried; changes only while it is certain that nothing was done, because sending an old change
-//! again could undo a newer one. A change whose response is lost ends in [`Error::OutcomeUnknown`].
+//! Reads are always retried; writes only if they were definitely not applied, because sending an old write
+//! again could undo a newer one. A write whose response is lost ends in [`Error::OutcomeUnknown`].
 //!
 //! Read the modules in this order.
 

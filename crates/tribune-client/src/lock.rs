@@ -1,9 +1,9 @@
-//! Distributed locks: mutexes and semaphores. The keys, flags and contents are those of Consul's own tools, so that
-//! both exclude each other.
+//! Distributed mutexes and semaphores. Keys, flags and values match those of Consul's tools, so the two interoperate.
 //!
-//! A lock is held by a session with a time to live, which is renewed while the lock is waited for and held.
-//! Nothing runs in the background: [`DistributedLock::acquire`] and [`DistributedLock::wait_until_lost`] renew while they are polled.
-//! So a holder polls [`DistributedLock::wait_until_lost`] beside its work, and a holder that hangs loses the lock.
+//! A lock is held by a session with a TTL, which is renewed while the lock is awaited or held. There are no background
+//! tasks: [`DistributedLock::acquire`] and [`DistributedLock::wait_until_lost`] renew the session while they are
+//! polled. A holder must therefore poll [`DistributedLock::wait_until_lost`] concurrently with its work, and a holder
+//! that hangs loses the lock.
 //!
 //! ```no_run
 //! # async fn run(client: tribune_client::Client) -> Result<(), tribune_client::lock::LockError> {
@@ -13,7 +13,7 @@
 //! lock.acquire().await?;
 //! tokio::select! {
 //!     () = do_the_work() => lock.release().await?,
-//!     why = lock.wait_until_lost() => eprintln!("stop at once: {why}"),
+//!     why = lock.wait_until_lost() => eprintln!("lost the lock: {why}"),
 //! }
 //! # Ok(())
 //! # }
@@ -47,27 +47,27 @@ pub const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 /// Name of the key below the prefix.
 const LOCK_KEY_NAME: &str = ".lock";
 
-/// Time between attempts to watch a held lock, or to acquire a free key that is still in the lock delay after its last
-/// holder failed. No read shows when that delay ends.
+/// Delay between attempts to watch a held lock, or to acquire a free key that is still in its lock delay after the last
+/// holder failed. No read reveals when the lock delay ends.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Settings of a lock.
 #[derive(Debug, Clone)]
 pub struct LockSettings {
-    /// The lock keeps its keys under this prefix.
+    /// Prefix under which the lock's keys are stored.
     pub prefix: String,
-    /// How many may hold it at once; with 1 it is a mutex, with more a semaphore.
+    /// Maximum number of concurrent holders: 1 for a mutex, more for a semaphore.
     pub holders_max: usize,
-    /// Name of the session, for people.
+    /// Human-readable session name.
     pub name: String,
-    /// Time to live of the session: for so long a holder that vanishes keeps the others waiting.
+    /// Session TTL. A holder that disappears blocks the other contenders for this long.
     pub ttl: Duration,
-    /// How often in a row, a second apart, watching a held lock may fail before it counts as lost.
+    /// Number of consecutive watch failures, one second apart, that are tolerated before a held lock counts as lost.
     pub monitor_retries: u32,
 }
 
 impl LockSettings {
-    /// A lock for one holder.
+    /// Returns the default settings for a mutex.
     pub fn new(prefix: impl Into<String>) -> Self {
         Self {
             prefix: prefix.into(),
@@ -79,33 +79,32 @@ impl LockSettings {
     }
 }
 
-/// What can go wrong with a lock.
+/// An error from a lock operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
-    /// The agent could not be asked, or refused.
+    /// The agent was unreachable or rejected the request.
     #[error(transparent)]
     Client(#[from] Error),
-    /// Somebody uses the key for something else. Choose another prefix.
+    /// The key is in use for another purpose. Choose a different prefix.
     #[error("existing key does not match lock use: {0}")]
     Conflict(String),
-    /// Others use the semaphore with another number of holders.
+    /// The semaphore already exists with a different holder limit.
     #[error("semaphore limit conflict (lock: {found}, local: {wanted})")]
     Limit {
-        /// The number that is agreed upon.
+        /// The existing limit.
         found: usize,
-        /// The number that was asked for.
+        /// The requested limit.
         wanted: usize,
     },
-    /// The session has ended while the lock was waited for, or could not be renewed. Begin again.
-    #[error("{0}; begin again")]
+    /// The session ended or could not be renewed while waiting for the lock. Retry with a new lock.
+    #[error("{0}; try again")]
     SessionEnded(String),
-    /// The lock was no longer held when it was to be released.
+    /// The lock was no longer held at release.
     #[error("lock not held")]
     NotHeld,
 }
 
-/// Watches the keys of a lock until it is not held any more, or until they cannot be watched. Returns the reason, which
-/// is `gone` in the first case.
+/// Watches a lock's keys until the lock is lost or the watch fails. Returns the reason, which is `gone` if it was lost.
 async fn watch_until_lost<T>(
     watch: impl Fn() -> Watch<T>,
     retries: u32,
@@ -120,7 +119,7 @@ where
         match change {
             Ok(answer) if holds(&answer.value) => failures = 0,
             Ok(_) => return gone.to_owned(),
-            Err(error) if failures >= retries => return format!("the lock cannot be watched: {error}"),
+            Err(error) if failures >= retries => return format!("failed to watch the lock: {error}"),
             Err(_) => {
                 failures += 1;
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -129,7 +128,7 @@ where
             }
         }
     }
-    "the lock cannot be watched".to_owned()
+    "failed to watch the lock".to_owned()
 }
 
 /// A distributed lock.
@@ -148,13 +147,13 @@ enum LockKind {
 }
 
 impl DistributedLock {
-    /// Creates the session that will hold the lock. End with [`DistributedLock::release`] or [`DistributedLock::stop_waiting`];
-    /// the session of a lock that is only dropped expires after its time to live.
+    /// Creates the session that will hold the lock. Finish with [`DistributedLock::release`] or
+    /// [`DistributedLock::stop_waiting`]. If the lock is only dropped, its session expires after the TTL.
     pub async fn prepare(client: Client, settings: LockSettings) -> Result<Self, LockError> {
         let session = NewSession {
             name: settings.name,
             ttl: Some(settings.ttl),
-            // Those who wait for a semaphore have a key each, of which nothing is to stay.
+            // Each semaphore contender has its own key, which must not outlive the session.
             deletes_keys: settings.holders_max > 1,
             ..NewSession::default()
         };
@@ -167,12 +166,12 @@ impl DistributedLock {
         Ok(Self { client, lease, kind, monitor_retries: settings.monitor_retries })
     }
 
-    /// The session that holds the lock.
+    /// Returns the ID of the lock's session.
     pub fn session_id(&self) -> &str {
         self.lease.id()
     }
 
-    /// Waits until the lock is held. Outlasts an outage of the agent or its servers for as long as the session does.
+    /// Waits until the lock is acquired. Tolerates an agent or server outage for as long as the session survives.
     pub async fn acquire(&mut self) -> Result<(), LockError> {
         let session = self.lease.id().to_owned();
         let acquired = async {
@@ -181,7 +180,7 @@ impl DistributedLock {
                     LockKind::Mutex(mutex) => mutex.acquire(&self.client, &session).await,
                     LockKind::Semaphore(semaphore) => semaphore.acquire(&self.client, &session).await,
                 };
-                // Repeating is safe after an unknown outcome too: an attempt first reads who holds the lock.
+                // Retrying is safe even after an unknown outcome, because each attempt first reads the current holder.
                 if !matches!(attempt, Err(LockError::Client(Error::Unavailable { .. } | Error::OutcomeUnknown(_)))) {
                     return attempt;
                 }
@@ -194,7 +193,7 @@ impl DistributedLock {
         }
     }
 
-    /// Keeps the lock, and returns the reason as soon as it is lost. May be dropped and called again.
+    /// Holds the lock and returns the reason as soon as it is lost. The future may be dropped and the call repeated.
     pub async fn wait_until_lost(&mut self) -> String {
         let session = self.lease.id().to_owned();
         let lost = async {
@@ -211,8 +210,7 @@ impl DistributedLock {
         }
     }
 
-    /// Releases the lock, so that others can acquire it at once, and ends the session. Keys that nobody needs any more
-    /// are removed.
+    /// Releases the lock so that others can acquire it immediately, destroys the session, and deletes unused keys.
     pub async fn release(self) -> Result<(), LockError> {
         let session = self.lease.id();
         let released = match &self.kind {
@@ -224,7 +222,7 @@ impl DistributedLock {
         Ok(ended?)
     }
 
-    /// Stops waiting for the lock and ends the session.
+    /// Stops waiting for the lock and destroys the session.
     pub async fn stop_waiting(self) -> Result<(), LockError> {
         if let LockKind::Semaphore(semaphore) = &self.kind {
             semaphore.delete_contender(&self.client, self.lease.id()).await?;

@@ -1,4 +1,4 @@
-//! What operators read and change: the Raft configuration, autopilot, the gossip keyring.
+//! Operator endpoints: the Raft configuration, autopilot and the gossip keyring.
 
 use http::Method;
 
@@ -15,41 +15,41 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// The servers in the Raft configuration of a datacenter.
+/// Lists the servers in a datacenter's Raft configuration.
 pub fn raft_configuration() -> ApiQuery<RaftConfigurationBody> {
     ApiQuery::new(ApiRequest::get(&["operator", "raft", "configuration"]))
 }
 
-/// The configuration of autopilot.
+/// Reads the autopilot configuration.
 pub fn autopilot_configuration() -> ApiQuery<AutopilotConfiguration> {
     ApiQuery::new(ApiRequest::get(&["operator", "autopilot", "configuration"]))
 }
 
-/// The health of the servers, as autopilot sees it.
+/// Reads autopilot's view of server health.
 pub fn autopilot_state() -> ApiQuery<AutopilotState> {
     ApiQuery::new(ApiRequest::get(&["operator", "autopilot", "state"]))
 }
 
-/// Since when the checks that do not pass have their status, as the server that answers remembers it.
+/// Lists the time of the last status change for each non-passing check, as recorded by the responding server.
 pub fn status_since() -> ApiQuery<Vec<StatusSinceBody>> {
     ApiQuery::new(ApiRequest::get(&["tribune", "since"]))
 }
 
-/// How a datacenter copies access control from the primary one.
+/// Reads the status of ACL replication from the primary datacenter.
 pub fn acl_replication() -> ApiQuery<AclReplicationBody> {
     ApiQuery::new(ApiRequest::get(&["acl", "replication"]))
 }
 
-/// The gossip keys of all pools, or only of that of the agent's datacenter.
+/// Lists the gossip keys of all pools, or only of the local datacenter's pool.
 pub fn keyring(relay_factor: u8, local_only: bool) -> ApiQuery<Vec<KeyringPool>> {
     let request = with_relay_factor(ApiRequest::get(&["operator", "keyring"]), relay_factor);
     ApiQuery::new(request.with_optional("local-only", local_only.then_some("true")))
 }
 
-/// Names a Raft server by its id or address.
+/// Identifies a Raft server by ID or address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerSelector<'a> {
-    /// Its stable id.
+    /// The server's stable ID.
     Id(&'a str),
     /// `ip:port`.
     Address(&'a str),
@@ -77,13 +77,13 @@ impl Client {
         self.send_change(&request.in_datacenter(datacenter)).await
     }
 
-    /// Transfers the leadership to this server, or to any.
+    /// Transfers leadership to the server `id`, or to any server if `None`.
     pub async fn transfer_leader(&self, id: Option<&str>, datacenter: Option<&str>) -> Result<(), Error> {
         let request = ApiRequest::new(Method::POST, &["operator", "raft", "transfer-leader"]);
         self.send_change(&request.with_optional("id", id).in_datacenter(datacenter)).await
     }
 
-    /// Changes the configuration of autopilot, unless it has changed since it was read: then `false`.
+    /// Updates the autopilot configuration. Returns `false` if it has changed since it was read.
     pub async fn set_autopilot(
         &self,
         config: &AutopilotConfiguration,

@@ -16,9 +16,9 @@ pub(crate) struct ApiRequest {
     segments: Vec<String>,
     parameters: Vec<(&'static str, String)>,
     pub(crate) body: Option<Bytes>,
-    /// Which answers of a cache are taken (`Cache-Control`).
+    /// The `Cache-Control` header value.
     pub(crate) cache_control: Option<String>,
-    /// How much longer than usual the response may take: the wait of a blocking query.
+    /// Time added to the request timeout to cover the wait of a blocking query.
     pub(crate) extra_timeout: Duration,
     /// Whether "not found" stands for an empty list.
     pub(crate) not_found_is_empty: bool,
@@ -27,24 +27,23 @@ pub(crate) struct ApiRequest {
 }
 
 impl ApiRequest {
-    /// A read of `/v1/` and the path `segments`.
+    /// Creates a GET request for the path `segments` under `/v1/`.
     pub(crate) fn get(segments: &[&str]) -> Self {
         Self::new(Method::GET, segments)
     }
 
-    /// A change at `/v1/` and the path `segments`.
+    /// Creates a PUT request for the path `segments` under `/v1/`.
     pub(crate) fn put(segments: &[&str]) -> Self {
         Self::new(Method::PUT, segments)
     }
 
-    /// A request about a key, or a prefix of keys. Its slashes stand for themselves, so its parts are parts of
-    /// the path.
+    /// Creates a request for a key or key prefix. Slashes in the key are not escaped and separate path segments.
     pub(crate) fn for_key(method: Method, key: &str) -> Self {
         let segments: Vec<&str> = std::iter::once("kv").chain(key.split('/')).collect();
         Self { is_key: true, ..Self::new(method, &segments) }
     }
 
-    /// Any request to `/v1/` and the path `segments`.
+    /// Creates a request for the path `segments` under `/v1/`.
     pub(crate) fn new(method: Method, segments: &[&str]) -> Self {
         Self {
             method,
@@ -74,7 +73,7 @@ impl ApiRequest {
         value.into_iter().fold(self, |request, value| request.with_parameter(name, value))
     }
 
-    /// Sends the request to a datacenter; `None` and the empty name mean that of the agent.
+    /// Targets a datacenter. `None` and the empty name mean the agent's own.
     pub(crate) fn in_datacenter(self, name: Option<&str>) -> Self {
         self.with_optional("dc", name.filter(|name| !name.is_empty()))
     }
@@ -82,7 +81,7 @@ impl ApiRequest {
     /// Sends `body` as JSON.
     pub(crate) fn with_json(mut self, body: &impl Serialize) -> Result<Self, Error> {
         let bytes = serde_json::to_vec(body)
-            .map_err(|error| Error::InvalidArgument(format!("the body cannot be written as JSON: {error}")))?;
+            .map_err(|error| Error::InvalidArgument(format!("failed to serialize request body as JSON: {error}")))?;
         self.body = Some(bytes.into());
         Ok(self)
     }
@@ -93,7 +92,7 @@ impl ApiRequest {
         self
     }
 
-    /// Waits for a change after `index`, for `wait` at most. The server may add a sixteenth.
+    /// Blocks for up to `wait` until a change after `index`. The server may add up to 1/16 as jitter.
     pub(crate) fn with_wait(mut self, index: u64, wait: Duration) -> Self {
         if index > 0 {
             self.extra_timeout = wait + wait / 16;
@@ -104,23 +103,23 @@ impl ApiRequest {
         self
     }
 
-    /// Waits until the answer has another hash than this, for `wait` at most: where answers have no index.
+    /// Blocks for up to `wait` until the response's hash differs from `hash`. For endpoints without an index.
     pub(crate) fn with_hash(mut self, hash: &str, wait: Duration) -> Self {
         self.extra_timeout = wait + wait / 16;
         self.with_parameter("hash", hash).with_parameter("wait", format!("{}ms", wait.as_millis()))
     }
 
-    /// Reads may be retried freely; a change only while it is certain that it was not made.
+    /// Reads can always be retried. A write is retried only if it was definitely not applied.
     pub(crate) fn is_read(&self) -> bool {
         self.method == Method::GET
     }
 
-    /// The full URL at the agent whose base URL is `base`. A name that a URL cannot carry is refused.
+    /// Returns the full URL relative to `base`. Rejects names that cannot be a URL path segment.
     pub(crate) fn to_url(&self, base: &Url) -> Result<Url, Error> {
         let mut url = base.clone();
         let names = &self.segments[..self.segments.len() - usize::from(self.is_key && self.ends_in_slash())];
         if let Some(bad) = names.iter().find(|name| matches!(name.as_str(), "" | "." | "..")) {
-            return Err(Error::InvalidArgument(format!("{bad:?} cannot be asked for: it is not a name")));
+            return Err(Error::InvalidArgument(format!("{bad:?} is not a valid name")));
         }
         url.path_segments_mut()
             .map_err(|()| Error::InvalidConfig("the agent address cannot have a path".into()))?
@@ -137,7 +136,7 @@ impl ApiRequest {
         self.segments.last().is_some_and(String::is_empty)
     }
 
-    /// Equal for two requests that read the same, whichever agent answers them.
+    /// Returns a key that is equal for equivalent reads, regardless of the agent that serves them.
     pub(crate) fn cache_key(&self) -> String {
         let mut text = self.segments.join("/");
         for (name, value) in &self.parameters {

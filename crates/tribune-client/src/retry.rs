@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-/// How often a request is retried, and after which delays.
+/// The number of attempts for a request and the delays between them.
 ///
-/// Before attempt *n*+1 the caller waits a random time between nothing and `delay_base` × 2ⁿ⁻¹ ("full jitter"):
-/// clients that failed together do not come back together.
+/// Before attempt *n*+1, the caller waits a random time between zero and `delay_base` × 2ⁿ⁻¹ ("full jitter"), so that
+/// clients that failed together do not retry together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// How often all agents are tried before the call fails; at least 1, and 1 means no retry.
+    /// Maximum number of rounds over all agents before the call fails. At least 1, which disables retries.
     pub attempts_max: u32,
     /// Upper bound of the first delay; it doubles with each further attempt.
     pub delay_base: Duration,
-    /// No delay is longer than this.
+    /// Maximum delay.
     pub delay_max: Duration,
 }
 
@@ -24,12 +24,12 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// One attempt, no retry: what a person at a command line wants.
+    /// Returns a policy with a single attempt, suitable for interactive commands.
     pub fn without_retries() -> Self {
         Self { attempts_max: 1, ..Self::default() }
     }
 
-    /// The delay after `attempt` failed attempts (1 and up); `chance` is a random number from 0 up to 1.
+    /// Returns the delay after `attempt` failed attempts (1 or more). `chance` is a random number between 0 and 1.
     pub fn backoff_delay(&self, attempt: u32, chance: f64) -> Duration {
         let doublings = attempt.saturating_sub(1).min(31);
         let bound = self.delay_base.saturating_mul(1 << doublings).min(self.delay_max);
@@ -37,23 +37,23 @@ impl RetryPolicy {
     }
 }
 
-/// Limits the share of retries among all requests. While agents are healthy the budget is full; when everything fails
-/// it runs dry, and retries then add no more than a tenth to the load of agents that are failing already.
+/// Limits the share of retries among all requests. The budget is full while agents are healthy. During an outage it
+/// drains, after which retries add at most 10% to the load on the failing agents.
 #[derive(Debug, Clone)]
 pub struct RetryBudget {
     tenths: u32,
 }
 
 impl RetryBudget {
-    /// Most retries that can be saved up: enough for a short outage that hits several calls at once.
+    /// Capacity of the budget: enough for a short outage that affects several calls at once.
     pub const RETRIES_MAX: u32 = 20;
 
-    /// A call succeeded: adds a tenth of a retry.
+    /// Records a successful call, which adds a tenth of a retry.
     pub fn deposit(&mut self) {
         self.tenths = (self.tenths + 1).min(Self::RETRIES_MAX * 10);
     }
 
-    /// Takes one retry; `false` when there is none left.
+    /// Withdraws one retry. Returns `false` if the budget is exhausted.
     pub fn try_withdraw(&mut self) -> bool {
         let enough = self.tenths >= 10;
         if enough {

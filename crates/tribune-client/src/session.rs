@@ -11,25 +11,25 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// Settings of a new session. The default lasts until it is ended or its node fails.
+/// Settings of a new session. By default, it lasts until it is destroyed or its node fails.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NewSession {
-    /// For people.
+    /// Human-readable name.
     pub name: String,
-    /// The node it belongs to; empty means the agent's.
+    /// The node that the session belongs to. Empty means the agent's node.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// Time within which it must be renewed; at least ten seconds unless servers allow less.
+    /// Time within which the session must be renewed. At least 10 s, unless the servers allow less.
     #[serde(rename = "TTL", skip_serializing_if = "Option::is_none", serialize_with = "write_span")]
     pub ttl: Option<Duration>,
-    /// How long its keys stay free when it ends; `None`: fifteen seconds.
+    /// How long its keys cannot be locked after it ends. `None` means 15 s.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write_span")]
     pub lock_delay: Option<Duration>,
     /// Whether its keys are removed when it ends, instead of being released.
     #[serde(rename = "Behavior", serialize_with = "write_behavior")]
     pub deletes_keys: bool,
-    /// Checks of its node that end it when they turn critical; `None`: whether the node is alive.
+    /// Node checks that invalidate the session when they become critical. `None` means the node's liveness check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_checks: Option<Vec<String>>,
 }
@@ -42,17 +42,17 @@ fn write_behavior<S: Serializer>(deletes_keys: &bool, serializer: S) -> Result<S
     serializer.serialize_str(if *deletes_keys { "delete" } else { "release" })
 }
 
-/// One session; the list is empty when it is not there.
+/// Reads a session. The list is empty if it does not exist.
 pub fn info(id: &str) -> ApiQuery<Vec<SessionEntry>> {
     ApiQuery::new(ApiRequest::get(&["session", "info", id]))
 }
 
-/// The sessions of a node.
+/// Lists the sessions of a node.
 pub fn on_node(node: &str) -> ApiQuery<Vec<SessionEntry>> {
     ApiQuery::new(ApiRequest::get(&["session", "node", node]))
 }
 
-/// All sessions.
+/// Lists all sessions.
 pub fn list() -> ApiQuery<Vec<SessionEntry>> {
     ApiQuery::new(ApiRequest::get(&["session", "list"]))
 }
@@ -65,12 +65,12 @@ impl Client {
         Ok(created.id)
     }
 
-    /// Ends a session. That it is not there is no error.
+    /// Destroys a session. Succeeds if it does not exist.
     pub async fn destroy_session(&self, id: &str) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["session", "destroy", id])).await
     }
 
-    /// Renews the time to live of a session; returns whether it still exists.
+    /// Renews a session's TTL and returns whether the session still exists.
     pub async fn renew_session(&self, id: &str) -> Result<bool, Error> {
         match self.send_change(&ApiRequest::put(&["session", "renew", id])).await {
             Ok(()) => Ok(true),

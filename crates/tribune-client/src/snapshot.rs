@@ -9,11 +9,11 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// How much longer than other changes a restore may take.
+/// Time added to the request timeout for a restore.
 const RESTORE_EXTRA_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Client {
-    /// An archive of the state, as a stream. With `stale` any server gives it, also one without a leader.
+    /// Streams a snapshot archive. With `stale`, any server may serve it, even one without a leader.
     pub async fn save_snapshot(
         &self,
         datacenter: Option<&str>,
@@ -23,7 +23,7 @@ impl Client {
         self.open_stream(&request.with_optional("stale", stale.then_some(""))).await
     }
 
-    /// Replaces the present state by that of an archive.
+    /// Replaces the current state with the contents of an archive.
     pub async fn restore_snapshot(&self, archive: Bytes, datacenter: Option<&str>) -> Result<(), Error> {
         let mut request = ApiRequest::put(&["snapshot"]).in_datacenter(datacenter).with_body(archive);
         request.extra_timeout = RESTORE_EXTRA_TIMEOUT;

@@ -3,12 +3,12 @@
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
 
-/// The address of the leader, or an empty text while there is none.
+/// Reads the leader's address, which is empty if there is no leader.
 pub fn leader() -> ApiQuery<String> {
     ApiQuery::new(ApiRequest::get(&["status", "leader"]))
 }
 
-/// The addresses of all voters.
+/// Lists the addresses of all voters.
 pub fn peers() -> ApiQuery<Vec<String>> {
     ApiQuery::new(ApiRequest::get(&["status", "peers"]))
 }

@@ -1,4 +1,4 @@
-//! How agents behind TLS are verified, and what is shown to them.
+//! The rustls configuration for verifying agents and presenting a client certificate.
 
 use std::sync::Arc;
 
@@ -11,15 +11,15 @@ use tribune_trust::{AnyServerVerifier, TrustedCertificates};
 use crate::config::ClientTls;
 use crate::error::Error;
 
-/// What every configuration begins with.
+/// Returns the builder that every configuration starts from.
 pub(crate) fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| Error::InvalidConfig(format!("TLS cannot be set up: {error}")))
+        .map_err(|error| Error::InvalidConfig(format!("failed to set up TLS: {error}")))
 }
 
-/// The configuration of connections with TLS.
+/// Builds the configuration for TLS connections.
 pub(crate) fn client_config(tls: &ClientTls) -> Result<ClientConfig, Error> {
     let verifier: Arc<dyn ServerCertVerifier> = if tls.skip_verify {
         Arc::new(AnyServerVerifier)
@@ -43,7 +43,7 @@ pub(crate) fn client_config(tls: &ClientTls) -> Result<ClientConfig, Error> {
     Ok(config)
 }
 
-/// Those in these files, or those of this machine.
+/// Returns the certificates in `files`, or the system trust store if `files` is empty.
 fn trusted_certificates(files: &[Vec<u8>]) -> Result<TrustedCertificates, Error> {
     if files.is_empty() {
         return Ok(TrustedCertificates::of_host());

@@ -1,13 +1,13 @@
 //! Blocking queries as a stream of changes.
 //!
-//! One request is in flight at a time, and it runs inside the poll of the stream: nothing is spawned, and dropping the
-//! stream cancels the request. Three rules hold:
+//! One request is in flight at a time, driven by polling the stream. No task is spawned, and dropping the stream
+//! cancels the request. Three rules hold:
 //!
-//! - The next request waits at the index of the last response, or at its hash where responses have no index. When the index goes backwards (an agent was restored
-//!   from a snapshot, or another agent answers), the next request starts from the beginning.
-//! - A response with the same contents as the one before is no change and is not reported.
-//! - Errors, and responses that come early without a change, are followed by exponential backoff. During an outage
-//!   the delay stays short, so that the watch resumes promptly.
+//! - The next request blocks on the index of the last response, or on its hash if there is no index. If the index goes
+//!   backwards (after a snapshot restore, or when another agent responds), it is reset to zero.
+//! - A response identical to the previous one is not reported.
+//! - Errors and early responses without a change are followed by exponential backoff. During an outage the delay stays
+//!   short, so that the watch resumes promptly.
 
 use std::time::Duration;
 
@@ -25,17 +25,17 @@ use crate::error::Error;
 use crate::request::ApiRequest;
 use crate::retry::RetryPolicy;
 
-/// After a change the next request is delayed by a random time up to this, so that a thousand watchers woken by one
-/// change do not all return in the same instant. What changes meanwhile is not missed.
+/// Maximum random delay before the next request after a change. It prevents a thundering herd of the watchers woken by
+/// that change. Changes during the delay are not missed.
 const JITTER_MAX: Duration = Duration::from_millis(20);
 
 /// Longest delay between two attempts while the agent or its servers are unavailable, or the token is rejected.
 const OUTAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The present value and then each change of it. Never ends by itself.
+/// A stream of the current value followed by each change. It never ends.
 ///
-/// An error is reported so that the caller knows it sees nothing new for now; the watch keeps retrying with backoff
-/// until it is dropped.
+/// Errors are yielded so that the caller knows that its value may be stale. The watch keeps retrying with backoff until
+/// it is dropped.
 ///
 /// ```no_run
 /// # async fn run(client: tribune_client::Client) {
@@ -46,7 +46,7 @@ const OUTAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// while let Some(change) = changes.next().await {
 ///     match change {
 ///         Ok(answer) => println!("{} instances", answer.value.len()),
-///         Err(error) => eprintln!("still using the last answer: {error}"),
+///         Err(error) => eprintln!("still using the last response: {error}"),
 ///     }
 /// }
 /// # }
@@ -111,7 +111,7 @@ impl WatchLoop {
         if answer.index.0 == 0 && hash.is_none() {
             return Err(Error::Malformed {
                 address: reply.address,
-                reason: "it has no index, so this question cannot be watched; ask it from time to time".into(),
+                reason: "it has no index, so this query cannot be watched; poll it instead".into(),
             });
         }
         Ok(self.cursor.advance_to(answer.index.0, reply.body).then_some(answer))
@@ -144,11 +144,12 @@ enum WatchPacing {
     First,
     /// There was a change.
     Changed,
-    /// The agent waited as it was asked to, and nothing changed.
+    /// The agent blocked for the requested time, and nothing changed.
     Waited,
-    /// This often in a row there was an error, or a response without a change that came early.
+    /// Number of consecutive errors or early responses without a change.
     BackingOff(u32),
-    /// The same, and the last error was an outage or a missing permission, either of which can end at any moment.
+    /// Like `BackingOff`, but the last error was an outage or a denied permission, either of which can end at any
+    /// moment.
     Outage(u32),
 }
 

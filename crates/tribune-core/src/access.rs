@@ -1,5 +1,5 @@
-//! How a catalog is asked and changed by those who do not know where it is: on this server, on the servers of their
-//! datacenter, or in another one. Whoever asks says on whose authority.
+//! Traits for reading and writing a catalog regardless of its location: this server, the local datacenter's servers, or
+//! a remote datacenter. Every call carries the caller's authority.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,18 +20,19 @@ use crate::time::Timestamp;
 
 /// The catalog of one datacenter.
 ///
-/// A topic says what the caller needs: the state that comes answers questions about it, and may hold nothing else. It is
-/// looked at under the same authority ([`State::view`]).
+/// A topic selects the data that the caller needs: the returned state covers that topic and may contain nothing else.
+/// Read it under the same authority ([`State::view`]).
 #[async_trait]
 pub trait Catalog: Send + Sync + 'static {
-    /// The newest state that is here already. Neither waits nor asks, and is cheap enough for each DNS question. `None`
-    /// says nothing about what there is.
+    /// Returns the cached state without blocking, or `None` if it is not cached. Cheap enough to call for every DNS
+    /// query.
     fn at_hand(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>>;
 
-    /// Whether what is at hand is kept up to date, as far as known: there is a leader, or the other side answers.
+    /// Returns whether the cached state is believed to be up to date: there is a leader, or the remote side is
+    /// responding.
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool;
 
-    /// A state as new as `consistency` asks for.
+    /// Returns a state that satisfies `consistency`.
     async fn read(
         &self,
         topic: &Topic,
@@ -39,7 +40,8 @@ pub trait Catalog: Send + Sync + 'static {
         authority: &Authority,
     ) -> Result<Arc<State>, CallError>;
 
-    /// The state once `topic` has an index above `after`, or whatever there is after `wait`. It may be stale.
+    /// Returns the state once the index of `topic` exceeds `after`, or after `wait` has elapsed. The state may be
+    /// stale.
     async fn wait_for_change(
         &self,
         topic: &Topic,
@@ -60,48 +62,48 @@ pub trait Catalog: Send + Sync + 'static {
         self.read(topic, ReadConsistency::Default, authority).await
     }
 
-    /// A state that knows which service has an instance at `address`; it may be stale. No topic covers less than the
-    /// whole catalog for this, so a remote catalog overrides it.
+    /// Returns a possibly stale state that maps `address` to its service instance. The only topic that covers this is
+    /// the whole catalog, so remote catalogs override this method.
     async fn read_address(&self, _address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
         self.read(&Topic::Catalog, ReadConsistency::Stale, authority).await
     }
 
-    /// Has a command written. An error tells whether that may still happen.
+    /// Proposes a command. The error indicates whether the command may still be applied.
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
 
-    /// Notes that a program on a host has asked so many times for a service, for people who want to know who does. Only
-    /// servers tell that, so others forget it.
+    /// Records that a client on a host made `count` requests for a service. Only servers report these statistics, so
+    /// the default implementation discards them.
     fn note_requests(&self, _service: &FoldedName, _client: (IpAddr, &str), _count: u32, _now: Timestamp) {}
 }
 
-/// Tells what the bearer of a token may do.
+/// Resolves tokens to their permissions.
 #[async_trait]
 pub trait Authorizer: Send + Sync + 'static {
-    /// What holds where no rule does; `None` where there is no access control.
+    /// Returns the policy that applies when no rule matches, or `None` if ACLs are disabled.
     fn default_policy(&self) -> Option<DefaultPolicy>;
 
-    /// The authority of a bearer, if that is known here; neither waits nor asks. `None` says nothing about the token.
-    /// Whoever shows no token has [`TokenSecret::ANONYMOUS`].
+    /// Returns the cached authority of a token without blocking, or `None` if it is not cached. Callers without a token
+    /// use [`TokenSecret::ANONYMOUS`].
     fn at_hand(&self, secret: &TokenSecret) -> Option<Authority>;
 
-    /// The same, asked of others when it is not known.
+    /// Returns the authority of a token, resolving it remotely on a cache miss.
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError>;
 
     /// Returns once the token behind `authority` has other rights, has been deleted or has expired. Never returns for a
     /// caller without a token. Waits use it through [`reauthorize_after`](crate::reauthorize_after).
     async fn wait_for_change(&self, authority: &Authority);
 
-    /// Whether there is any token, as far as known. Whoever shows one before the first was made is told so.
+    /// Returns whether any token is known to exist. A token presented before bootstrap gets a distinct error.
     fn has_tokens(&self) -> bool {
         true
     }
 
-    /// What the bearers of tokens lacked lately, as far as it was decided here.
+    /// Returns the recent permission denials decided on this node.
     fn refusals(&self) -> Vec<RefusalCount> {
         Vec::new()
     }
 
-    /// What somebody may do now who was given an authority earlier. Their token may have been changed or removed since.
+    /// Re-resolves an earlier authority, because its token may have been changed or deleted since.
     async fn renew(&self, authority: &Authority) -> Result<Authority, AuthorizeError> {
         match authority {
             Authority::Token(token) => match self.at_hand(&token.secret) {
@@ -113,18 +115,18 @@ pub trait Authorizer: Send + Sync + 'static {
     }
 }
 
-/// Why nobody is authorized.
+/// An error from resolving a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorizeError {
-    /// There is no such token, or not any more.
+    /// The token does not exist or no longer exists.
     #[error("ACL not found")]
     UnknownToken,
-    /// Nobody who would know the token can be asked.
+    /// No server that can resolve the token is reachable.
     #[error(transparent)]
     Call(#[from] CallError),
 }
 
-/// A call that cannot be made, for nobody is authorized.
+/// Converts an authorization failure into a failed call.
 impl From<AuthorizeError> for CallError {
     fn from(error: AuthorizeError) -> Self {
         match error {
@@ -134,7 +136,7 @@ impl From<AuthorizeError> for CallError {
     }
 }
 
-/// For a datacenter without access control: everybody may do everything.
+/// An authorizer that allows everything, used when ACLs are disabled.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoAccessControl;
 
@@ -157,23 +159,23 @@ impl Authorizer for NoAccessControl {
     }
 }
 
-/// How new the state given to a reader must be.
+/// The consistency mode of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ReadConsistency {
-    /// As new as the leader's, trusting its lease: linearizable as long as clocks differ in speed only a little.
+    /// Relies on the leader's lease: linearizable as long as clock drift is bounded.
     #[default]
     Default,
-    /// As new as the leader's, which asks a majority whether it still leads: always linearizable.
+    /// The leader confirms its leadership with a quorum: always linearizable.
     Consistent,
-    /// Whatever the one who is asked has, as soon as it has anything; until then as `Default`.
+    /// Served from the queried node's state. Behaves like `Default` until that node has any state.
     Stale,
 }
 
-/// What DNS asks beyond the catalog at hand: other datacenters, and what prepared queries find, which may be in yet
-/// another one.
+/// DNS lookups that the local catalog cannot serve: remote datacenters and prepared queries, which may fail over to yet
+/// another datacenter.
 #[async_trait]
 pub trait RemoteLookup: Send + Sync + 'static {
-    /// The result of [`RemoteLookup::fetch`], if it is here already; neither waits nor asks.
+    /// Returns the cached result of [`RemoteLookup::fetch`] without blocking.
     fn at_hand(
         &self,
         datacenter: &DatacenterName,
@@ -182,8 +184,8 @@ pub trait RemoteLookup: Send + Sync + 'static {
         authority: &Authority,
     ) -> Option<FoundRecords>;
 
-    /// What `datacenter` knows of `subject`. `origin` matters for prepared queries only. [`CallError::Refused`] when
-    /// there is no such datacenter.
+    /// Fetches the records for `subject` from `datacenter`. `origin` applies only to prepared queries. Returns
+    /// [`CallError::Refused`] if the datacenter is unknown.
     async fn fetch(
         &self,
         datacenter: &DatacenterName,
@@ -196,13 +198,14 @@ pub trait RemoteLookup: Send + Sync + 'static {
 /// Records of one datacenter.
 #[derive(Debug, Clone)]
 pub struct FoundRecords {
-    /// The datacenter that they are of.
+    /// The datacenter that the records came from.
     pub datacenter: DatacenterName,
     /// The records.
     pub state: Arc<State>,
-    /// On whose authority they are to be looked at: a prepared query may have a token of its own, and what comes from
-    /// elsewhere was judged there.
+    /// The authority to read the records with. A prepared query may have its own token, and remote records were already
+    /// filtered at their source.
     pub authority: Authority,
-    /// The prepared query that found them, filled in; none when there is no such query, or another question was asked.
+    /// The rendered prepared query that produced the records. `None` if the query does not exist or the lookup was of
+    /// another kind.
     pub query: Option<Arc<PreparedQueryDefinition>>,
 }

@@ -1,11 +1,11 @@
-//! Access control as plain data: tokens, what they are linked to, and what that lets their bearers do.
+//! The ACL data model: tokens, the objects they link to, and the resulting permissions.
 //!
 //! ```text
 //!   AclToken ─▶ AclRole ─▶ AclPolicy ─▶ Rule ─╮
 //!       ╰──────────╰─────▶ identities ─▶ Rule ─┴─▶ Rights ─▶ may this name be read, listed, written?
 //! ```
 //!
-//! The text of a policy is read before it is stored, so every server that applies the same log knows the same rules.
+//! Policy text is parsed before it is stored, so all servers that apply the same log have the same rules.
 
 mod auth_method;
 mod bind_name;

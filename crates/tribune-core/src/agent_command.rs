@@ -1,9 +1,9 @@
-//! The commands that an agent may propose about its own node. Servers accept nothing else from client agents, so an
-//! agent cannot propose what only a leader or the API may decide.
+//! The commands that an agent may propose for its own node. Servers accept no others from client agents, so an agent
+//! cannot propose commands reserved for the leader or the API.
 //!
-//! A certificate names no node, so a server cannot verify which node an agent writes about; but it can do no more to
-//! another node than anybody can by `/v1/catalog/register`. On the wire each variant looks like the [`Command`] it
-//! becomes.
+//! Certificates carry no node name, so a server cannot verify which node an agent writes to. However, the agent can do
+//! no more to another node than any caller of `/v1/catalog/register`. Each variant has the same wire format as the
+//! corresponding [`Command`].
 
 use serde::{Deserialize, Serialize};
 
@@ -11,23 +11,23 @@ use crate::command::{Command, Deregistration, DeregistrationTarget, Registration
 use crate::coordinate::NodeCoordinate;
 use crate::ids::{CheckId, InstanceId, NodeName};
 
-/// A change of one node in the catalog, proposed by its agent.
+/// A catalog change for one node, proposed by its agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentCommand {
     /// Registers the node, at most one of its instances and any number of its checks.
     Register(Box<Registration>),
-    /// Removes what no longer runs on the node.
+    /// Deregisters an instance or check from the node.
     Deregister {
         /// The node.
         node: NodeName,
-        /// What is gone.
+        /// The instance or check to remove.
         target: AgentDeregistrationTarget,
     },
     /// Writes the node's network coordinate.
     PutCoordinates([NodeCoordinate; 1]),
 }
 
-/// What an agent may remove: anything on its node, but not the node.
+/// The part of its node that an agent may deregister. It cannot remove the node itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentDeregistrationTarget {
     /// One instance with its checks.

@@ -1,4 +1,4 @@
-//! On whose behalf something is read or written. Every query and every proposal is made under an authority.
+//! The identity and permissions under which every query and proposal runs.
 
 use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
@@ -10,41 +10,41 @@ use crate::kv::KvKey;
 use crate::state::{AccessScope, State, Topic};
 use crate::time::Timestamp;
 
-/// Who asks, and what they may do.
+/// A caller and its permissions.
 ///
-/// Answers that several callers share are kept by authority: two are equal when they may do the same. So it is cheap to
-/// clone, to compare and to hash.
+/// Shared responses are cached by authority, and two authorities are equal if they have the same permissions. Cloning,
+/// comparing and hashing are therefore cheap.
 #[derive(Debug, Clone)]
 pub enum Authority {
-    /// A node on its own behalf: the duties of a leader, the sync of a server's own services.
+    /// A node acting on its own behalf, such as for leader duties or syncing a server's own services.
     Unrestricted,
-    /// Whoever asks in a datacenter without access control. That is everything, whoever it is.
+    /// Any caller when ACLs are disabled. Allows everything.
     Anonymous,
-    /// The bearer of a token that this node knows.
+    /// A token that this node has resolved.
     Token(Arc<TokenAuthority>),
-    /// The bearer of a token on a node that does not have the catalog. Whoever has it decides what the bearer gets, so
-    /// that all that is here may be shown to them.
+    /// An unresolved token on a node without the catalog. The node that has the catalog filters the data, so the caller
+    /// may see all of the local result.
     Bearer(TokenSecret),
 }
 
-/// What the bearer of a token may do.
+/// A resolved token and its permissions.
 #[derive(Debug)]
 pub struct TokenAuthority {
-    /// The token's public name; `None` when the request had none.
+    /// The token's accessor ID, or `None` if the request had no token.
     pub accessor: Option<AclId>,
-    /// The token itself, to ask other nodes with.
+    /// The secret, for forwarding requests to other nodes.
     pub secret: TokenSecret,
-    /// What it allows.
+    /// The token's permissions.
     pub rights: Arc<Rights>,
-    /// From when on nobody knows it any more.
+    /// The expiration time, from which the token is treated as unknown.
     pub expires: Option<Timestamp>,
-    /// Who counts what it lacks, if anybody does.
+    /// An optional observer that counts denials.
     pub observer: Option<Arc<dyn AccessObserver>>,
-    /// Where the rights come from.
+    /// The source of the rights.
     pub source: TokenSource,
 }
 
-/// Where the rights of a token come from.
+/// The source of a token's rights.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// The replicated state of this server.
@@ -62,27 +62,27 @@ pub enum TokenSource {
     Configuration,
 }
 
-/// Is told of decisions about the bearers of one token. It is asked on the way of every request, and so must be quick.
+/// Observes the access decisions for one token. Called on every request path, so it must be fast.
 pub trait AccessObserver: Debug + Send + Sync {
-    /// They were allowed something where the default policy allows what no rule is about.
+    /// Records access that was allowed under a default-allow policy.
     fn note_allowed(&self, resource: Resource, name: &str, access: Access);
 
-    /// They were refused something.
+    /// Records a denial.
     fn note_refused(&self, permission: &Permission);
 }
 
 impl Authority {
-    /// The authority of a node that does its own duties; never that of somebody for whom it asks.
+    /// Returns the authority for a node's own operations. Never use it on behalf of a client.
     pub fn unrestricted() -> Self {
         Self::Unrestricted
     }
 
-    /// The authority of a client in a datacenter without access control.
+    /// Returns the authority of a client when ACLs are disabled.
     pub fn anonymous() -> Self {
         Self::Anonymous
     }
 
-    /// The same caller for a node that has another catalog, or none.
+    /// Returns the same caller as an unresolved token, for use on a node with a different catalog or none.
     #[must_use]
     pub fn to_bearer(&self) -> Self {
         match self {
@@ -91,7 +91,7 @@ impl Authority {
         }
     }
 
-    /// The token to send along when another node is asked.
+    /// Returns the token to forward to other nodes.
     pub fn secret(&self) -> Option<&TokenSecret> {
         let secret = match self {
             Self::Token(token) => &token.secret,
@@ -125,7 +125,7 @@ impl Authority {
         }
     }
 
-    /// Whether the caller may do this.
+    /// Returns whether the caller has `access` to the named resource.
     pub fn allows(&self, resource: Resource, name: &str, access: Access) -> bool {
         match self {
             Self::Unrestricted | Self::Anonymous | Self::Bearer(_) => true,
@@ -133,12 +133,12 @@ impl Authority {
         }
     }
 
-    /// Refuses a caller who may not do this, with the words that clients look for.
+    /// Checks a permission, returning the error that clients match on if it is missing.
     pub fn require(&self, resource: Resource, name: &str, access: Access) -> Result<(), PermissionDenied> {
         if self.allows(resource, name, access) { Ok(()) } else { Err(self.denial(resource, name, access)) }
     }
 
-    /// The refusal of something that the caller may not do.
+    /// Builds the error for a missing permission and reports it to the observer.
     pub fn denial(&self, resource: Resource, name: &str, access: Access) -> PermissionDenied {
         let permission = Permission::new(resource, name, access);
         let accessor = match self {
@@ -190,7 +190,7 @@ impl TokenAuthority {
         Self { accessor: None, secret, rights, expires: None, observer: None, source: TokenSource::Configuration }
     }
 
-    /// Tells the observer what was allowed, if the default policy may have done so.
+    /// Reports allowed access to the observer if the default policy may have granted it.
     fn note(&self, resource: Resource, name: &str, access: Access, is_allowed: bool) -> bool {
         if is_allowed
             && self.rights.default_policy() == DefaultPolicy::Allow

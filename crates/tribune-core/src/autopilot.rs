@@ -1,5 +1,5 @@
-//! Which servers belong to the Raft cluster, which of them vote, and how healthy they are: decided from the gossip
-//! members and from what the leader knows of its peers.
+//! Autopilot: derives Raft membership, voter status and server health from the gossip members and the leader's view of
+//! its peers.
 //!
 //! ```text
 //!   members (gossip) ─┐
@@ -7,9 +7,10 @@
 //!   Config (the log) ─┘                         └▶ at most one AutopilotStep: add, promote, demote, remove
 //! ```
 //!
-//! Only a leader runs rounds, and takes one step at a time: the next round sees what the last one did. A new leader
-//! starts without any history and therefore waits the full time before it promotes or removes. Redundancy zones and
-//! upgrade migration are not implemented; their settings are kept for those who read them back.
+//! Only the leader runs rounds, and it takes one step per round so that the next round sees the result. A new leader
+//! starts without history and therefore waits the full stabilization time before it promotes or removes a server.
+//! Redundancy zones and upgrade migration are not implemented; their settings are stored so that clients can read them
+//! back.
 
 mod health;
 mod planner;
@@ -27,26 +28,26 @@ use crate::time::Timestamp;
 
 pub use health::{AutopilotReport, ServerHealth};
 
-/// The autopilot configuration, set by operators. It is part of the log, so all servers of a datacenter have the same.
+/// The autopilot configuration, set by operators and replicated to all servers through the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// Whether failed servers are removed from the Raft cluster when enough others are there.
+    /// Whether failed servers are removed from the Raft cluster when enough others remain.
     pub cleanup_dead_servers: bool,
-    /// A server is unhealthy when its last contact with the leader is longer ago than this, and longer than a few
-    /// heartbeats are apart.
+    /// A server is unhealthy if the time since its last contact with the leader exceeds both this and a few heartbeat
+    /// intervals.
     pub last_contact_threshold: Duration,
-    /// A server that is further behind the leader's log, in entries, is unhealthy.
+    /// Maximum number of log entries that a healthy server may trail the leader by.
     pub max_trailing_logs: u64,
-    /// Removing failed servers never leaves fewer voters.
+    /// Minimum number of voters to keep when removing failed servers.
     pub min_quorum: u64,
-    /// A new server votes after it was healthy for this long.
+    /// How long a new server must be healthy before it becomes a voter.
     pub server_stabilization_time: Duration,
-    /// Kept, not acted on.
+    /// Stored but unused.
     pub redundancy_zone_tag: SmolStr,
-    /// Kept, not acted on.
+    /// Stored but unused.
     pub disable_upgrade_migration: bool,
-    /// Kept, not acted on.
+    /// Stored but unused.
     pub upgrade_version_tag: SmolStr,
 }
 
@@ -65,22 +66,22 @@ impl Default for Config {
     }
 }
 
-/// A server as gossip knows it.
+/// A server as seen by gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotMember {
     /// Its stable id, the same as in Raft.
     pub id: SmolStr,
     /// Its node name.
     pub name: SmolStr,
-    /// Where other servers reach it, `ip:port`.
+    /// The server's `ip:port`.
     pub address: SmolStr,
-    /// The Consul whose interface it says it has.
+    /// The Consul version that it advertises.
     pub version: SmolStr,
-    /// Its own version.
+    /// Its Tribune version.
     pub release: SmolStr,
-    /// Which commands it understands.
+    /// The feature level that it supports.
     pub feature_level: FeatureLevel,
-    /// Its state by gossip.
+    /// Its gossip status.
     pub liveness: Liveness,
     /// Whether it only replicates and never votes.
     pub read_replica: bool,
@@ -93,11 +94,11 @@ pub struct AutopilotPeer {
     pub id: SmolStr,
     /// Its address in the Raft membership.
     pub address: SmolStr,
-    /// Whether its vote counts.
+    /// Whether it is a voter.
     pub voter: bool,
     /// The last log entry it is known to have (Raft's match index).
     pub matched: Index,
-    /// How long ago it last answered the leader; zero for the leader itself, `None` when it never did.
+    /// Time since its last response to the leader: zero for the leader itself, `None` if it has never responded.
     pub last_contact: Option<Duration>,
     /// Whether it has lost log entries that it had acknowledged.
     pub lost_log: bool,
@@ -112,23 +113,23 @@ pub struct AutopilotCluster {
     pub leader: SmolStr,
     /// The last entry of the leader's log.
     pub last_index: Index,
-    /// Time between two heartbeats, which the others answer.
+    /// The interval between heartbeats.
     pub heartbeat_interval: Duration,
     /// All voters and learners, the leader included.
     pub peers: Vec<AutopilotPeer>,
 }
 
-/// What a round decides from.
+/// The input of one round.
 #[derive(Debug, Clone, Copy)]
 pub struct AutopilotInput<'a> {
     /// The servers among the gossip members, this one included.
     pub members: &'a [AutopilotMember],
     /// The Raft cluster.
     pub cluster: &'a AutopilotCluster,
-    /// The configuration in force.
+    /// The current configuration.
     pub config: &'a Config,
-    /// How many servers the datacenter is meant to start with: until it has as many voters, new servers are promoted
-    /// without the stabilization time.
+    /// The expected initial number of servers. Until there are this many voters, new servers are promoted without the
+    /// stabilization time.
     pub bootstrap_expect: usize,
 }
 
@@ -145,31 +146,31 @@ pub enum AutopilotStep {
     Remove(SmolStr, RemovalReason),
 }
 
-/// Why a server is removed.
+/// The reason for removing a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RemovalReason {
     /// It left gracefully.
     Left,
-    /// It stopped answering.
+    /// It stopped responding.
     Failed,
-    /// No member has its id any more.
+    /// No gossip member has its ID.
     NotAMember,
-    /// It restarted without its log, and is to be added again.
+    /// It restarted without its log and must be added again.
     LostLog,
 }
 
 /// The result of one round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotRound {
-    /// How healthy the servers are.
+    /// The health of the servers.
     pub report: AutopilotReport,
-    /// What to do next, if anything.
+    /// The next membership change, if any.
     pub step: Option<AutopilotStep>,
-    /// Which commands all servers understand.
+    /// The feature level that all servers support.
     pub features: CommonFeatureLevel,
 }
 
-/// What is remembered between rounds: since when each server has been healthy, unhealthy or dead.
+/// State carried between rounds: how long each server has been healthy, unhealthy or dead.
 #[derive(Debug, Clone, Default)]
 pub struct Autopilot {
     histories: BTreeMap<SmolStr, ServerHistory>,
@@ -179,14 +180,14 @@ pub struct Autopilot {
 #[derive(Debug, Clone, Copy)]
 struct ServerHistory {
     healthy: bool,
-    /// Since when it has been healthy, or not.
+    /// When `healthy` last changed.
     since: Timestamp,
-    /// Since when it has been failed or unknown.
+    /// When it became failed or unknown.
     dead_since: Option<Timestamp>,
 }
 
 impl Autopilot {
-    /// Updates the histories, and decides how healthy the servers are and what to do next.
+    /// Updates the histories and returns the health report and the next step.
     pub fn run_round(&mut self, now: Timestamp, input: AutopilotInput<'_>) -> AutopilotRound {
         self.update_histories(now, input);
         let report = health::health_report(&self.histories, input);
@@ -208,16 +209,15 @@ impl Autopilot {
 }
 
 impl<'a> AutopilotInput<'a> {
-    /// The member with this id. A server that came back under its old name with a new id has two; the one that
-    /// lives counts.
+    /// Returns the member with this ID, preferring a live one if there are several.
     fn find_member(&self, id: &str) -> Option<&'a AutopilotMember> {
         let mut with_id = self.members.iter().filter(|member| member.id == id);
         let first = with_id.next()?;
         Some(with_id.find(|member| member.liveness == Liveness::Alive).unwrap_or(first))
     }
 
-    /// What every server of the agreement understands, whether it votes or lives or not: one that comes back must be able
-    /// to go on. A server that no member stands behind counts as one of the oldest.
+    /// Returns the feature level that all Raft peers support, including non-voters and failed servers, which must be
+    /// able to catch up when they return. A peer without a gossip member counts as the oldest level.
     fn common_features(&self) -> CommonFeatureLevel {
         CommonFeatureLevel::of(self.cluster.peers.iter().map(|peer| match self.find_member(&peer.id) {
             Some(member) => (member.name.clone(), member.feature_level),
@@ -225,7 +225,7 @@ impl<'a> AutopilotInput<'a> {
         }))
     }
 
-    /// Why a server should be removed, if it should.
+    /// Returns the reason to remove a server, if any.
     fn removal_reason(&self, id: &str) -> Option<RemovalReason> {
         match self.find_member(id).map(|member| member.liveness) {
             Some(Liveness::Alive | Liveness::Unconfirmed) => None,

@@ -1,52 +1,51 @@
-//! What is known of a call to another node that brought no answer. Everything that calls one, or has it called, uses
-//! these three words, because what may be done next depends on nothing else.
+//! The error type for failed calls to other nodes. All callers use the same three cases, because they alone determine
+//! whether a retry is safe and useful.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a call has no answer, sorted by what it may have done.
+/// A failed call, classified by whether it may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CallError {
-    /// It was certainly not processed: nobody was reached, or nobody who could. Another node, or the same one later, may
-    /// answer.
+    /// Definitely not processed: no node that could handle it was reached. A retry, later or on another node, may
+    /// succeed.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It may have been processed: the answer was lost, or did not come in time. A write must not be repeated blindly.
+    /// Possibly processed: the response was lost or timed out. A write must not be retried blindly.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// It was certainly not processed: the other side does not want it, and asking again is of no use until somebody
-    /// changes something.
+    /// Definitely not processed: the peer rejected it. Retrying is pointless until something changes.
     #[error("refused: {0}")]
     Refused(String),
 }
 
 impl CallError {
-    /// Whether the call has certainly done nothing.
+    /// Returns whether the call definitely had no effect.
     pub fn is_unprocessed(&self) -> bool {
         !matches!(self, Self::Unknown(_))
     }
 
-    /// Whether it was refused because of the token it was made with. The words are the same on every server, of whatever
-    /// version; clients look for them too.
+    /// Returns whether the call was rejected because of its token. The matched strings are the same in all server
+    /// versions, and clients match on them too.
     pub fn is_denied(&self) -> bool {
         let Self::Refused(reason) = self else { return false };
         ["Permission denied", "ACL not found"].iter().any(|words| reason.contains(words))
     }
 
-    /// What happened, without what it means for the call.
+    /// Returns the reason without the classification prefix.
     pub fn reason(&self) -> &str {
         let (Self::NotSent(reason) | Self::Unknown(reason) | Self::Refused(reason)) = self;
         reason
     }
 
-    /// The same error with the other side named in front of its reason.
+    /// Prefixes the reason with the peer's name.
     #[must_use]
     pub fn with_peer(self, peer: impl fmt::Display) -> Self {
         self.map_reason(|reason| format!("{peer}: {reason}"))
     }
 
-    /// The same error without the other side in front of its reason, for those who name it themselves.
+    /// Strips the peer's name from the reason, for callers that report it themselves.
     #[must_use]
     pub fn without_peer(self, peer: impl fmt::Display) -> Self {
         let name = format!("{peer}: ");

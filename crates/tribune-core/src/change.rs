@@ -1,7 +1,7 @@
-//! What became of what while a command was applied: for people who ask what happened, and for programs that follow it.
+//! Change events produced by applying a command, for the history and for clients that follow it.
 //!
-//! A change tells more than that an answer is another one: how the record was before. Whoever applies commands gets the
-//! changes along with the outcome; nothing here keeps them.
+//! Unlike an index bump, a change also describes the record's previous state. Changes are returned with the command's
+//! outcome and are not stored here.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,25 +15,26 @@ use crate::kv::{KvKey, KvValue};
 use crate::model::HealthStatus;
 use crate::session::SessionId;
 
-/// Longest value that a change carries. Configurations are shorter, and longer values would push all else out of a
-/// history of limited size.
+/// Maximum length of a value included in a change. Typical configuration values are shorter, and longer ones would
+/// evict everything else from a bounded history.
 pub const CHANGE_VALUE_BYTES_MAX: usize = 16 << 10;
 
-/// One change of the state that people can name.
+/// A user-visible change to the state.
 ///
-/// What goes along is not mentioned: a node takes its instances with it, an instance its checks.
+/// Cascading removals are not listed: removing a node implies its instances, and removing an instance implies its
+/// checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A node came, went, or has another record.
+    /// A node was added, changed or removed.
     Node {
         /// The node.
         node: NodeName,
-        /// What became of it.
+        /// The kind of change.
         what: RecordChange,
-        /// Its address, after the change if it is still there.
+        /// The node's address, after the change if the node still exists.
         address: SmolStr,
     },
-    /// The same of an instance of a service.
+    /// A service instance was added, changed or removed.
     Instance {
         /// The node it runs on.
         node: NodeName,
@@ -41,85 +42,85 @@ pub enum Change {
         instance: InstanceId,
         /// Its service. An instance that moves to another service is removed from the old one and added to the new one.
         service: ServiceName,
-        /// What became of it.
+        /// The kind of change.
         what: RecordChange,
         /// Its own address, or empty.
         address: SmolStr,
         /// Its port, or 0.
         port: u16,
     },
-    /// A check came, went, or has another status. New output alone is no change.
+    /// A check was added or removed, or its status changed. Output-only updates are not recorded.
     Check {
         /// The node it is on.
         node: NodeName,
         /// The check.
         check: CheckId,
-        /// Its name for people.
+        /// The human-readable name.
         name: SmolStr,
         /// The instance it belongs to, with its service.
         owner: Option<(InstanceId, ServiceName)>,
-        /// Its status before; `None` when it is new.
+        /// The previous status, or `None` if the check is new.
         from: Option<HealthStatus>,
-        /// Its status now; `None` when it is gone.
+        /// The new status, or `None` if the check was removed.
         to: Option<HealthStatus>,
         /// Its output after the change, or the last one.
         output: Arc<str>,
     },
-    /// A key was written, removed, locked or freed.
+    /// A key was written, removed, locked or unlocked.
     Key {
         /// The key.
         key: KvKey,
-        /// What became of it.
+        /// The kind of change.
         what: KeyChange,
-        /// The session that holds it now, or held it until now.
+        /// The session that holds or just released the lock.
         session: Option<SessionId>,
         /// Its flags.
         flags: u64,
-        /// Its value now; `None` when it was removed.
+        /// The new value, or `None` if the key was removed.
         value: Option<ChangedValue>,
-        /// Its value before; `None` when it did not exist.
+        /// The previous value, or `None` if the key did not exist.
         previous: Option<ChangedValue>,
     },
-    /// A session began or ended.
+    /// A session was created or ended.
     Session {
         /// The session.
         session: SessionId,
-        /// Its name for people.
+        /// The human-readable name.
         name: SmolStr,
         /// The node it belongs to.
         node: NodeName,
-        /// Why it ended; `None` when it has begun.
+        /// The reason it ended, or `None` if it was just created.
         ended: Option<SessionEnd>,
     },
     /// A server was elected.
     Leader {
-        /// The server, if its name was known to whoever noted it: the log has only the term.
+        /// The server, if the recording node knew its name. The log contains only the term.
         node: Option<NodeName>,
         /// The term in which it leads.
         term: u64,
     },
-    /// Another datacenter was cut off, or is reached again.
+    /// A remote datacenter became unreachable or reachable again.
     DatacenterLink {
         /// The datacenter.
         datacenter: DatacenterName,
-        /// Whether it was cut off.
+        /// Whether it became unreachable.
         is_cut: bool,
     },
 }
 
-/// What became of a record of the catalog.
+/// The kind of change to a catalog record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordChange {
-    /// It is new.
+    /// The record was added.
     Added,
-    /// It is another one.
+    /// The record was modified.
     Changed,
-    /// It is gone.
+    /// The record was removed.
     Removed,
 }
 
 impl RecordChange {
-    /// The word for it.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Added => "added",
@@ -129,21 +130,21 @@ impl RecordChange {
     }
 }
 
-/// What became of a key.
+/// The kind of change to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyChange {
-    /// It has another value or other flags.
+    /// The value or flags changed.
     Written,
-    /// It is gone.
+    /// The key was deleted.
     Removed,
-    /// A session holds it now.
+    /// A session acquired the lock.
     Locked,
-    /// No session holds it any more.
+    /// The lock was released.
     Freed,
 }
 
 impl KeyChange {
-    /// The word for it.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Written => "written",
@@ -154,7 +155,7 @@ impl KeyChange {
     }
 }
 
-/// The value of a key at one time.
+/// The value of a key before or after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedValue {
     /// Its length in bytes.
@@ -170,10 +171,10 @@ impl From<&KvValue> for ChangedValue {
     }
 }
 
-/// Why a session ended.
+/// The reason a session ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionEnd {
-    /// Somebody ended it.
+    /// It was destroyed explicitly.
     Destroyed,
     /// It was not renewed in time.
     Expired,
@@ -181,7 +182,7 @@ pub enum SessionEnd {
     NodeRemoved,
     /// This check of its node was removed or turned critical.
     CheckFailed(SmolStr),
-    /// The whole state was replaced by one without it.
+    /// The state was replaced by a snapshot that does not contain it.
     Restored,
 }
 
@@ -192,12 +193,12 @@ impl fmt::Display for SessionEnd {
             Self::Expired => f.write_str("expired"),
             Self::NodeRemoved => f.write_str("node removed"),
             Self::CheckFailed(check) => write!(f, "check {check} failed"),
-            Self::Restored => f.write_str("another state was restored"),
+            Self::Restored => f.write_str("state restored from a snapshot"),
         }
     }
 }
 
-/// What a change is about, without its content.
+/// The variant of a change, without its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChangeKind {
     /// [`Change::Node`].
@@ -221,7 +222,7 @@ impl ChangeKind {
     pub const ALL: [Self; 7] =
         [Self::Node, Self::Instance, Self::Check, Self::Key, Self::Session, Self::Leader, Self::DatacenterLink];
 
-    /// The word for it.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -236,7 +237,7 @@ impl ChangeKind {
 }
 
 impl Change {
-    /// What it is about.
+    /// Returns the kind of change.
     pub fn kind(&self) -> ChangeKind {
         match self {
             Self::Node { .. } => ChangeKind::Node,
@@ -249,7 +250,7 @@ impl Change {
         }
     }
 
-    /// The node on which it happened.
+    /// Returns the affected node, if any.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
             Self::Node { node, .. }
@@ -261,7 +262,7 @@ impl Change {
         }
     }
 
-    /// The service to which it happened.
+    /// Returns the affected service, if any.
     pub fn service(&self) -> Option<&ServiceName> {
         match self {
             Self::Instance { service, .. } => Some(service),
@@ -274,7 +275,7 @@ impl Change {
         }
     }
 
-    /// The key to which it happened.
+    /// Returns the affected key, if any.
     pub fn key(&self) -> Option<&KvKey> {
         match self {
             Self::Key { key, .. } => Some(key),
@@ -287,13 +288,13 @@ impl Change {
         }
     }
 
-    /// Whether the caller may know of it: whoever may see the record may see what became of it.
+    /// Returns whether the caller may see the change, which requires read access to the record.
     pub fn is_visible_to(&self, authority: &Authority) -> bool {
         match self {
             Self::Key { key, .. } => authority.may_read_key(key),
             Self::Session { node, .. } => authority.may_read_sessions_of(node),
             Self::Leader { node, .. } => node.as_ref().is_none_or(|node| authority.may_read_node(node)),
-            // Everybody is told which there are by /v1/catalog/datacenters.
+            // `/v1/catalog/datacenters` lists the datacenters to every caller.
             Self::DatacenterLink { .. } => true,
             Self::Node { node, .. } | Self::Instance { node, .. } | Self::Check { node, .. } => {
                 authority.may_read_node(node)

@@ -1,4 +1,4 @@
-//! Health checks: what one is, and how results and the passing of time turn into its status.
+//! Health check definitions and the state machine that derives a status from results and time.
 //!
 //! ```text
 //!              result / renewal                       N in a row
@@ -7,15 +7,15 @@
 //!              tick at deadline()
 //! ```
 //!
-//! Nothing here probes anything and nothing knows what time it is: both come in as arguments.
+//! This module runs no probes and reads no clock: results and the time are passed in.
 
 mod machine;
 mod output;
 mod reserved;
 mod spec;
 
-/// Marks requests that health checks make. Whoever may register a check chooses where it goes and what it says, so no
-/// port between nodes answers one, whatever certificate the agent shows for it.
+/// Header that marks health check requests. Anyone who can register a check controls its target and content, so the
+/// inter-node ports reject such requests regardless of the agent's certificate.
 pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
 pub use machine::{CheckChange, CheckEvent, CheckMachine, ProbeObservation};

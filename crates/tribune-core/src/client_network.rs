@@ -1,12 +1,12 @@
-//! What counts as one client when limits apply per client.
+//! Client identity for per-client limits.
 
 use std::net::IpAddr;
 
 /// Bits of an IPv6 address that a client can choose freely.
 const IPV6_HOST_BITS: u32 = 64;
 
-/// The address by which a client is counted: for IPv6 its /64 network, since a client can use all of it, else the
-/// address itself.
+/// Returns the key for per-client limits: the /64 network for IPv6, because a client can use all of it, and the address
+/// itself otherwise.
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) if !address.is_loopback() => {

@@ -1,7 +1,6 @@
-//! Every command that can enter the log, and the outcome of applying one.
+//! The commands of the replicated log and their outcomes.
 //!
-//! A command carries everything it needs: applying it reads no clock and draws no random number, so all servers
-//! come to the same state.
+//! Commands are self-contained: applying one uses no clock and no randomness, so all servers reach the same state.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -22,20 +21,20 @@ use crate::txn::{Transaction, TxnError, TxnResult};
 pub enum Command {
     /// Registers a node, and on it at most one instance and any number of checks.
     Register(Box<Registration>),
-    /// Removes a node, an instance or a check, with all that depends on it.
+    /// Removes a node, an instance or a check, along with its dependents.
     Deregister(Deregistration),
     /// Writes the autopilot configuration.
     SetAutopilot {
         /// The settings.
         config: autopilot::Config,
-        /// Write only when they last changed at this index (compare-and-set); `None`: always.
+        /// The expected modify index for compare-and-set, or `None` to write unconditionally.
         expected: Option<Index>,
     },
     /// Changes keys.
     Kv(Box<KvChange>),
     /// Changes sessions.
     Session(Box<SessionChange>),
-    /// Does all operations or none of them.
+    /// Applies several operations atomically.
     Transaction(Box<Transaction>),
     /// Writes the network coordinates of nodes.
     PutCoordinates(Vec<NodeCoordinate>),
@@ -43,29 +42,29 @@ pub enum Command {
     PutQuery {
         /// The query.
         query: Box<PreparedQueryDefinition>,
-        /// Whether it is new; else it must be there already.
+        /// True to create the query; otherwise it must already exist.
         is_new: bool,
     },
     /// Removes the prepared query with this id.
     DeleteQuery(SmolStr),
-    /// Changes access control.
+    /// Changes ACL objects.
     Acl(Box<AclChange>),
-    /// Notes that commands of this level follow. Servers that know less go no further than this.
+    /// Announces that commands of this level follow. Servers with a lower level stop applying here.
     RaiseFeatureLevel(FeatureLevel),
-    /// Notes that another datacenter is cut off, or is reached again.
+    /// Records that a remote datacenter became unreachable or reachable again.
     SetDatacenterLink {
         /// The datacenter.
         datacenter: DatacenterName,
         /// Whether none of its servers can be reached.
         is_cut: bool,
     },
-    /// Writes those of the checks that make the health of an existing node's services worse, and nothing else.
+    /// Writes only those checks that worsen the health of an existing node's services.
     Degrade(Box<Registration>),
 }
 
 impl Command {
-    /// The only term in which this command may enter the log, when only the leader of that term may give it; `None`
-    /// for what anybody may propose. A leader of another term refuses it.
+    /// Returns the only term in which this leader-only command may enter the log, or `None` if any node may propose it.
+    /// The leader of another term rejects it.
     pub fn leader_term(&self) -> Option<u64> {
         let Self::Session(change) = self else { return None };
         match **change {
@@ -75,12 +74,12 @@ impl Command {
     }
 }
 
-/// What to register in the catalog; all of it or nothing is applied. Logs hold its fields by their order.
+/// A catalog registration, applied atomically. The log encodes its fields by position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// The node. An empty id keeps the one that is known.
+    /// The node. An empty ID keeps the existing one.
     pub node: Node,
-    /// Leaves a node that exists as it is.
+    /// Leaves an existing node record unchanged.
     pub skip_node_update: bool,
     /// The instance, if any.
     pub service: Option<ServiceInstance>,
@@ -89,7 +88,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Registers a node with nothing on it, or updates its record.
+    /// Creates a registration for the node alone, without an instance or checks.
     pub fn new(node: Node) -> Self {
         Self { node, skip_node_update: false, service: None, checks: Vec::new() }
     }
@@ -101,12 +100,12 @@ impl From<Registration> for Command {
     }
 }
 
-/// What to remove from the catalog.
+/// A catalog deregistration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deregistration {
-    /// The node it is on.
+    /// The node.
     pub node: NodeName,
-    /// Which part of it.
+    /// The part to remove.
     pub target: DeregistrationTarget,
 }
 
@@ -124,13 +123,13 @@ pub enum DeregistrationTarget {
 /// The outcome of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandOutcome {
-    /// Something changed.
+    /// The state changed.
     Applied,
-    /// Everything was as asked for already; no index changed.
+    /// The state already matched the command; no index changed.
     Unchanged,
-    /// Nothing was changed, for this reason.
+    /// The command was rejected and changed nothing.
     Refused(CommandRefusal),
-    /// A transaction was done.
+    /// A transaction committed.
     Transacted {
         /// Whether something changed.
         changed: bool,
@@ -140,48 +139,48 @@ pub enum CommandOutcome {
 }
 
 impl CommandOutcome {
-    /// Whether something changed: a command that changes nothing need not enter the log.
+    /// Returns whether the state changed. A no-op command need not enter the log.
     pub fn is_change(&self) -> bool {
         matches!(self, Self::Applied | Self::Transacted { changed: true, .. })
     }
 }
 
-/// Why a command was refused. The same on every server, whatever the time.
+/// The reason a command was rejected. Deterministic across servers and independent of time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandRefusal {
     /// A live node with another id holds the name.
     NodeNameTaken {
-        /// The name that was asked for.
+        /// The requested name.
         name: NodeName,
-        /// The id of the node that has it.
+        /// The ID of the node that holds the name.
         holder: SmolStr,
         /// Its address.
         holder_address: SmolStr,
-        /// The id that asked for it.
+        /// The ID of the requesting node.
         id: SmolStr,
     },
     /// A check names an instance that its node does not have.
     MissingInstance {
         /// The node.
         node: NodeName,
-        /// The instance that is not there.
+        /// The missing instance.
         instance: InstanceId,
     },
-    /// The settings of the autopilot have changed since they were read.
+    /// The autopilot configuration has changed since it was read.
     AutopilotMoved,
-    /// A change of a key was not made.
+    /// A KV change was rejected.
     Kv {
         /// The key.
         key: KvKey,
-        /// Why.
+        /// The reason.
         why: KvRefusal,
     },
-    /// A change of the sessions was not made.
+    /// A session change was rejected.
     Session(SessionRefusal),
-    /// A transaction was not done, for each of these reasons.
+    /// A transaction was rolled back because of these errors.
     Transaction(Vec<TxnError>),
-    /// A prepared query was not stored.
+    /// A prepared query was rejected.
     Query(QueryRefusal),
-    /// A change of access control was not made.
+    /// An ACL change was rejected.
     Acl(AclRefusal),
 }

@@ -16,28 +16,28 @@ use crate::split_mix::SplitMix64;
 /// Dimensions of the space.
 pub const DIMENSIONS: usize = 8;
 
-/// The error estimate of a node without measurements, and the largest there is.
+/// The initial and maximum error estimate.
 const ERROR_MAX: f64 = 1.5;
 /// How much one measurement may change the error estimate.
 const ERROR_SHARE: f64 = 0.25;
 /// How much one measurement may change the position.
 const POSITION_SHARE: f64 = 0.25;
-/// Least height.
+/// Minimum height.
 const HEIGHT_MIN: f64 = 10.0e-6;
 /// Lengths up to this count as zero.
 const ZERO_THRESHOLD: f64 = 1.0e-6;
-/// How many measurements the adjustment is an average of.
+/// Number of measurements averaged for the adjustment.
 const ADJUSTMENT_SAMPLES: usize = 20;
-/// The median of so many measurements of one peer counts.
+/// Window size of the per-peer median latency filter.
 const LATENCY_SAMPLES: usize = 3;
 /// How strongly all coordinates are drawn to the origin, so that they do not drift away together.
 const GRAVITY: f64 = 150.0;
 /// Longer round trips are ignored.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
-/// How many peers a node remembers measurements of.
+/// Maximum number of peers whose measurements are retained.
 const PEERS_MAX: usize = 1024;
 
-/// The network coordinate of a node. Two of them are equal when they are bit for bit.
+/// The network coordinate of a node. Equality is bitwise.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Coordinate {
     /// The point.
@@ -65,8 +65,8 @@ impl Coordinate {
         Self { vec: [0.0; DIMENSIONS], error: ERROR_MAX, adjustment: 0.0, height: HEIGHT_MIN }
     }
 
-    /// A coordinate at this distance from every other one at the origin: all that a single observer can say about a
-    /// node.
+    /// Returns a coordinate at the given distance from the origin, which is the best estimate available to a single
+    /// observer.
     pub fn at_distance(round_trip: Duration) -> Self {
         let height = (round_trip.as_secs_f64() - HEIGHT_MIN).max(HEIGHT_MIN);
         Self { height, ..Self::unknown() }
@@ -122,7 +122,7 @@ impl PartialEq for Coordinate {
 
 impl Eq for Coordinate {}
 
-/// Sorts by distance, the nearest first; what has no coordinate comes last. Each distance is computed once.
+/// Sorts by distance, nearest first and items without a coordinate last. Computes each distance once.
 pub fn sort_by_distance<'a, T>(from: &Coordinate, things: &mut Vec<T>, place: impl Fn(&T) -> Option<&'a Coordinate>) {
     let seconds = |thing: &T| place(thing).map_or(f64::INFINITY, |place| from.seconds_to(place));
     let mut placed: Vec<(f64, T)> = things.drain(..).map(|thing| (seconds(&thing), thing)).collect();
@@ -161,8 +161,8 @@ impl CoordinateEstimator {
         self.coordinate
     }
 
-    /// Takes a measurement into account: the round trip to a peer, and the peer's own coordinate. `chance` is a random
-    /// number; it chooses the direction for two nodes with the same coordinate. Returns the new coordinate.
+    /// Updates the coordinate from a round trip to a peer and returns the result. `chance` is a random seed that picks
+    /// the direction when both nodes have the same coordinate.
     pub fn record_round_trip(
         &mut self,
         peer: &str,

@@ -1,8 +1,8 @@
-//! DNS without sockets and without a DNS library: from a question to the bytes of its answer.
+//! Sans-IO DNS resolution, from a question to the encoded answer, without a DNS library.
 //!
-//! [`resolve_question`] turns a question into an [`AnswerDraft`]: everything an answer could hold, the same for all clients and therefore
-//! cacheable. [`EncodedDraft`] is a draft in wire form. [`EncodedDraft::render`] chooses from it for one client: in random
-//! order, as much as the client accepts.
+//! [`resolve_question`] turns a question into an [`AnswerDraft`]: all candidate records, identical for all clients and
+//! therefore cacheable. [`EncodedDraft`] is a draft in wire format. [`EncodedDraft::render`] shuffles it and selects as
+//! many records as one client accepts.
 //!
 //! ```text
 //!  DnsQuestion ── resolve_question ──► AnswerDraft ── encode ──► EncodedDraft ── render ──► DnsAnswer ──► bytes
@@ -40,55 +40,55 @@ use crate::state::{State, Topic, View};
 pub struct DnsQuestion {
     /// The name as it was sent.
     pub name: DomainName,
-    /// The type asked for.
+    /// The requested record type.
     pub record_type: RecordType,
 }
 
-/// How a question is to be answered.
+/// The result of resolving a question locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsResolution {
-    /// From the state at hand.
+    /// Answered from the local state.
     Answer(AnswerDraft),
-    /// From what another datacenter has: the caller fetches a slice of its state, from which [`draft_from_slice`] makes the
-    /// answer.
+    /// Requires another datacenter's data. The caller fetches a slice of its state and builds the answer with
+    /// [`draft_from_slice`].
     AskDatacenter {
-        /// Which datacenter to ask. The zone's own one stands for a prepared query that finds nothing here and may fail
-        /// over to others.
+        /// The datacenter to query. The local datacenter denotes a prepared query that has no local results and may
+        /// fail over.
         datacenter: DatacenterName,
-        /// What to fetch.
+        /// The subject to fetch.
         subject: DnsSubject,
-        /// The answer when there is no such datacenter.
+        /// The answer to use if the datacenter is unknown.
         unknown: AnswerDraft,
     },
-    /// A reverse question for an address that nothing here has. Recursors may know it; the draft is for when there are
-    /// none.
+    /// A reverse lookup for an address that is not in the catalog. The draft is the fallback if no recursors are
+    /// configured.
     UnknownAddress(AnswerDraft),
-    /// The name is outside our zone: forwarded to a recursor, or refused.
+    /// The name is outside the zone: forward it to a recursor or answer REFUSED.
     OutsideZone,
-    /// A zone transfer was asked for.
+    /// A zone transfer, which is not supported.
     NotImplemented,
 }
 
-/// Decides how to answer `question` from what `view` shows of the zone's datacenter.
+/// Resolves `question` against `view`, the state of the zone's datacenter.
 pub fn resolve_question(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
     resolve_at_depth(question, view, zone, (0, Some(&AliasBudget::default())))
 }
 
-/// The same from the slice of [`needed_topic`]. The targets of aliases are left to the caller, as
+/// Resolves `question` against the slice for [`needed_topic`]. The caller must resolve the alias targets in
 /// [`AnswerDraft::external_names`].
 pub fn resolve_from_slice(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
     resolve_at_depth(question, view, zone, (0, None))
 }
 
-/// Returns the address whose name a reverse question asks for.
+/// Returns the address of a reverse lookup.
 pub fn reverse_address(question: &DnsQuestion) -> Option<IpAddr> {
     let arpa = DomainName::from_labels([&b"arpa"[..]])?;
     let asks_for_name = matches!(question.record_type, RecordType::PTR | RecordType::ANY);
     subject::parse_reverse_labels(&question.name.labels_within(&arpa)?).filter(|_| asks_for_name)
 }
 
-/// The topic whose slice is needed to answer `question` about the zone's own datacenter; none when the answer needs no
-/// records, or is not ours to give. For client agents, which hold no catalog.
+/// Returns the topic that a client agent, which has no catalog, needs to answer `question` for the local datacenter.
+/// `None` if the answer needs no records or cannot be produced locally.
 pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
     let servers = || Some(Topic::Service(FoldedName::new(lookup::SERVER_SERVICE)));
     let Some((_, labels)) = zone.split_name(&question.name) else {
@@ -105,8 +105,8 @@ pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
     }
 }
 
-/// How client agents, which hold no catalog, answer a question about a prepared query: by asking a server, in their own
-/// datacenter as well. No topic covers all that such an answer depends on. `None` when the question is another one.
+/// Resolves a prepared query question on a client agent, which has no catalog. The query always goes to a server, even
+/// for the local datacenter, because no topic covers all of its inputs. Returns `None` for other questions.
 pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<DnsResolution> {
     let (domain, labels) = zone.split_name(&question.name)?;
     if matches!(question.record_type, RecordType::AXFR | RecordType::IXFR | RecordType::SOA | RecordType::NS) {
@@ -125,9 +125,9 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     Some(DnsResolution::AskDatacenter { datacenter, subject: target.subject, unknown })
 }
 
-/// Answers a question from the slice that was fetched for it ([`DnsResolution::AskDatacenter`]), in the zone of the datacenter that sent
-/// it, whichever one the name mentions. For a prepared query, `query` is its definition, and `client` is the address
-/// to sort by for `_ip`. `None` when no slice is ever fetched for such a question.
+/// Builds a draft from the slice fetched for [`DnsResolution::AskDatacenter`], using the zone of the responding
+/// datacenter regardless of the one in the name. For a prepared query, `query` is its definition and `client` is the
+/// address to sort by for `_ip`. Returns `None` if such a question never needs a slice.
 pub fn draft_from_slice(
     question: &DnsQuestion,
     query: Option<&PreparedQueryDefinition>,
@@ -144,7 +144,7 @@ pub fn draft_from_slice(
     })
 }
 
-/// The same after following `depth` aliases, which share one budget.
+/// Resolves a question after following `depth` aliases, which share one budget.
 fn resolve_at_depth(
     question: &DnsQuestion,
     view: View<'_>,
@@ -181,7 +181,7 @@ fn resolve_at_depth(
     DnsResolution::Answer(draft)
 }
 
-/// Answers questions for the name of an address; always in the primary domain.
+/// Answers reverse lookups, always in the primary domain.
 fn resolve_reverse(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
     let arpa = DomainName::from_labels([&b"arpa"[..]]);
     if arpa.is_none_or(|arpa| question.name.labels_within(&arpa).is_none()) {

@@ -1,4 +1,4 @@
-//! Durations as Go reads and writes them: `1h30m`, `100ms`, `-1.5s`.
+//! Parsing and formatting of Go durations: `1h30m`, `100ms`, `-1.5s`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use smol_str::{SmolStr, format_smolstr};
 
-/// A span of time in nanoseconds, possibly negative, as Go's `time.Duration`: at most about 292 years.
+/// A signed duration in nanoseconds, like Go's `time.Duration`. At most about 292 years.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GoDuration(pub i64);
 
-/// Why a text is no duration. The words are Go's, which end up in answers.
+/// A duration parse error. The messages match Go's because they appear in API responses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
     /// It is not a sequence of numbers with units, or too large.
@@ -19,10 +19,10 @@ pub enum InvalidDuration {
     /// A number has no unit after it.
     #[error("time: missing unit in duration {0:?}")]
     MissingUnit(String),
-    /// There is no such unit.
+    /// The unit is unknown.
     #[error("time: unknown unit {unit:?} in duration {text:?}")]
     UnknownUnit {
-        /// What stands where a unit should be.
+        /// The unknown unit.
         unit: String,
         /// The whole text.
         text: String,
@@ -36,19 +36,19 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 
 impl GoDuration {
-    /// The span if it is longer than zero.
+    /// Returns the duration if it is positive.
     pub fn to_positive_duration(self) -> Option<Duration> {
         u64::try_from(self.0).ok().filter(|&nanos| nanos > 0).map(Duration::from_nanos)
     }
 
-    /// A span as it is shown to people (`1m30s`); empty when there is none.
+    /// Formats a duration (`1m30s`), or returns an empty string for `None`.
     pub fn text_of(span: Option<Duration>) -> SmolStr {
         span.map(|span| format_smolstr!("{}", Self::from(span))).unwrap_or_default()
     }
 }
 
 impl From<Duration> for GoDuration {
-    /// The longest span there is stands for all longer ones.
+    /// Saturates at the maximum duration.
     fn from(span: Duration) -> Self {
         Self(i64::try_from(span.as_nanos()).unwrap_or(i64::MAX))
     }
@@ -85,7 +85,7 @@ impl FromStr for GoDuration {
     }
 }
 
-/// One number with its unit, in nanoseconds, and what follows it.
+/// Parses one number with its unit and returns the nanoseconds and the remaining input.
 fn parse_term<'a>(rest: &'a str, text: &str) -> Result<(u64, &'a str), InvalidDuration> {
     let malformed = || InvalidDuration::Malformed(text.to_owned());
     let digits_end = |s: &str| s.bytes().position(|byte| !byte.is_ascii_digit()).unwrap_or(s.len());

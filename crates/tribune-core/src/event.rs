@@ -1,5 +1,5 @@
-//! User events: small messages that people send to all agents of a datacenter. What an event is, which nodes it is for,
-//! and which events are kept. They are spread by gossip and are no part of the state.
+//! User events: small messages broadcast to all agents of a datacenter, with their filters and the buffer of recent
+//! events. They spread by gossip and are not part of the replicated state.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use smol_str::SmolStr;
 
 use crate::name_pattern::NamePattern;
 
-/// How many events an agent keeps; older ones are dropped.
+/// Maximum number of events that an agent retains. Older ones are dropped.
 pub const EVENTS_MAX: usize = 256;
 
-/// Longest pattern of an event, in bytes.
+/// Maximum length of a filter pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 512;
 
 /// One event.
@@ -21,7 +21,7 @@ const PATTERN_BYTES_MAX: usize = 512;
 pub struct Event {
     /// A UUID in lower case.
     pub id: SmolStr,
-    /// What it is about.
+    /// The event name.
     pub name: SmolStr,
     /// The payload; may be empty.
     pub payload: Vec<u8>,
@@ -29,13 +29,13 @@ pub struct Event {
     pub node_filter: String,
     /// Only nodes that run a service whose name matches; empty means all.
     pub service_filter: String,
-    /// Of those only where a tag of the service matches; empty means all.
+    /// Only nodes where that service has a matching tag; empty means all.
     pub tag_filter: String,
-    /// When it was sent, by the Lamport clock of the members.
+    /// The gossip Lamport time at which it was sent.
     pub ltime: u64,
 }
 
-/// Why an event is invalid.
+/// An event validation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEvent {
     /// It has no name.
@@ -44,13 +44,13 @@ pub enum InvalidEvent {
     /// It has a tag filter, but no service filter.
     #[error("Cannot provide tag filter without service filter")]
     TagWithoutService,
-    /// One of its patterns is no regular expression. The first field says which.
+    /// A filter is not a valid regular expression. The first field names the filter.
     #[error("Invalid {0} filter: error parsing regexp: {1}")]
     Pattern(&'static str, String),
 }
 
 impl Event {
-    /// Whether the event is valid.
+    /// Checks the name and the filters.
     pub fn validate(&self) -> Result<(), InvalidEvent> {
         if self.name.is_empty() {
             return Err(InvalidEvent::Nameless);
@@ -70,7 +70,7 @@ impl Event {
         ])
     }
 
-    /// Whether it is for a node of this name that runs these services, each with its tags.
+    /// Returns whether the event targets a node with this name and these services, each given with its tags.
     pub fn is_for_node<'a, S, T>(&self, node: &str, services: S) -> bool
     where
         S: IntoIterator<Item = (&'a str, T)>,
@@ -88,7 +88,7 @@ impl Event {
             })
     }
 
-    /// The index for blocking queries: both halves of the id folded into one number. It says nothing about order.
+    /// Returns the index for blocking queries: the XOR of both halves of the ID. It is not monotonic.
     pub fn index(&self) -> u64 {
         let digits: String = self.id.chars().filter(|c| *c != '-').collect();
         let half = |range| digits.get(range).and_then(|half| u64::from_str_radix(half, 16).ok()).unwrap_or(0);
@@ -96,15 +96,15 @@ impl Event {
     }
 }
 
-/// Reads a pattern for nodes, services or tags, whichever `which` names. `None` for the empty one, which everything
-/// matches.
+/// Parses the node, service or tag pattern that `which` names. Returns `None` for the empty pattern, which matches
+/// everything.
 pub fn parse_filter(which: &'static str, text: &str) -> Result<Option<NamePattern>, InvalidEvent> {
     if text.is_empty() {
         return Ok(None);
     }
     let refused = |why| InvalidEvent::Pattern(which, why);
     if text.len() > PATTERN_BYTES_MAX {
-        return Err(refused(format!("it is longer than {PATTERN_BYTES_MAX} bytes")));
+        return Err(refused(format!("pattern is longer than {PATTERN_BYTES_MAX} bytes")));
     }
     NamePattern::new(text).map(Some).map_err(|error| refused(error.to_string()))
 }
@@ -126,7 +126,7 @@ impl EventLog {
         true
     }
 
-    /// All of them, the oldest first.
+    /// Iterates over the events, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Event>> {
         self.0.iter()
     }

@@ -1,12 +1,11 @@
-//! Which kinds of commands a server understands, told as one number.
+//! Feature levels: a single number that identifies the commands a server supports.
 //!
-//! A server refuses a log entry of a kind that it does not know, and stops there: skipping it would let it come to
-//! another state than the rest. So while old and new servers work together, a leader gives no command that one of
-//! them could not read. What a datacenter has made use of is part of its state, and a server that knows less does not
-//! start on it.
+//! A server stops at a log entry that it cannot decode, because skipping it would make its state diverge. In a
+//! mixed-version cluster, the leader therefore proposes only commands that every server supports. The level in use is
+//! part of the state, and a server with a lower level does not start on that state.
 //!
-//! Whoever adds a kind of command, or a field that changes what one does, adds a level: raises
-//! [`FeatureLevel::CURRENT`] and names the level in [`Command::feature_level`].
+//! When adding a command, or a field that changes a command's behavior, raise [`FeatureLevel::CURRENT`] and return the
+//! new level from [`Command::feature_level`].
 
 use std::fmt;
 
@@ -16,23 +15,23 @@ use smol_str::SmolStr;
 use crate::command::Command;
 use crate::model::ServiceInstance;
 
-/// How much a server understands; a higher level includes all lower ones.
+/// The set of features that a server supports. Each level includes all lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u32")]
 pub struct FeatureLevel(u32);
 
 impl FeatureLevel {
-    /// What every server understands: the commands there were before levels were told.
+    /// The commands that predate feature levels, which every server supports.
     pub const FIRST: Self = Self(1);
 
-    /// Adds services of a mesh and services with several ports. Besides, a node without a liveness check can be
-    /// registered with another id.
+    /// Adds mesh services and multi-port services, and allows re-registering a node without a liveness check under a
+    /// new ID.
     pub const MESH_ROLES: Self = Self(3);
 
     /// Restores that leave a [`RestoreMark`](crate::state::RestoreMark).
     pub const RESTORE_MARK: Self = Self(3);
 
-    /// Adds access control.
+    /// Adds ACLs.
     pub const ACCESS_CONTROL: Self = Self(4);
 
     /// Adds the links to other datacenters.
@@ -47,11 +46,11 @@ impl FeatureLevel {
     /// Adds [`Command::Degrade`].
     pub const DEGRADATIONS: Self = Self(6);
 
-    /// What this build understands. Level 2 adds [`Command::RaiseFeatureLevel`], the others what is named above.
+    /// The level of this build. Level 2 adds [`Command::RaiseFeatureLevel`]; the constants above describe the others.
     pub const CURRENT: Self = Self(6);
 
-    /// The level that a server says it has. One that says nothing is older than levels; what is beyond
-    /// [`FeatureLevel::CURRENT`] makes no difference here.
+    /// Parses the level that a server advertises, capped at [`FeatureLevel::CURRENT`]. A server that advertises none
+    /// predates feature levels.
     pub fn announced(text: Option<&str>) -> Self {
         let level = text.and_then(|text| text.parse().ok()).unwrap_or(Self::FIRST.0);
         Self(level).clamp(Self::FIRST, Self::CURRENT)
@@ -70,9 +69,12 @@ impl fmt::Display for FeatureLevel {
     }
 }
 
-/// A log or a snapshot holds what this build does not understand.
+/// A log or snapshot requires a feature level that this build does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("feature level {0} is in use, and this version knows level {current} only", current = FeatureLevel::CURRENT)]
+#[error(
+    "feature level {0} is in use, but this version supports only up to level {current}",
+    current = FeatureLevel::CURRENT
+)]
 pub struct NewerFeatureLevel(u32);
 
 impl TryFrom<u32> for FeatureLevel {
@@ -83,17 +85,17 @@ impl TryFrom<u32> for FeatureLevel {
     }
 }
 
-/// What all servers of a datacenter understand.
+/// The feature level that all servers of a datacenter support.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CommonFeatureLevel {
     /// The lowest of their levels.
     pub level: FeatureLevel,
-    /// The names of those that have no more than this, while others have.
+    /// The names of the servers at this level, if it is below the level of this build.
     pub held_back_by: Vec<SmolStr>,
 }
 
 impl CommonFeatureLevel {
-    /// Of these servers, each with its name.
+    /// Computes the common level from server names and levels.
     pub fn of(servers: impl IntoIterator<Item = (SmolStr, FeatureLevel)>) -> Self {
         let servers: Vec<_> = servers.into_iter().collect();
         let level = servers.iter().map(|(_, level)| *level).min().unwrap_or_default();
@@ -103,7 +105,7 @@ impl CommonFeatureLevel {
 }
 
 impl Command {
-    /// The level that a server needs to read this command and to do the same by it as all others.
+    /// Returns the level that a server needs to decode this command and apply it consistently.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::Register(registration) => level_of_services(registration.service.as_ref()),
@@ -123,7 +125,7 @@ impl Command {
     }
 }
 
-/// The level that a server needs to know everything about these services.
+/// Returns the level that a server needs to represent these services fully.
 fn level_of_services<'a>(services: impl IntoIterator<Item = &'a ServiceInstance>) -> FeatureLevel {
     let is_new = |service: &ServiceInstance| service.mesh.is_some() || !service.named_ports.is_empty();
     if services.into_iter().any(is_new) { FeatureLevel::MESH_ROLES } else { FeatureLevel::FIRST }
@@ -212,6 +214,6 @@ mod tests {
     #[test]
     fn a_newer_level_is_refused_with_a_reason() {
         let error = FeatureLevel::try_from(9).unwrap_err().to_string();
-        assert_eq!(error, "feature level 9 is in use, and this version knows level 6 only");
+        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 6");
     }
 }

@@ -1,9 +1,8 @@
 //! The filter language: boolean expressions over the fields of listed records.
 //!
-//! A [`FilterExpression`] is the syntax tree; a [`Filter`] is an expression that was compiled for the fields of one type
-//! ([`Filterable`]) and can be evaluated for any number of its values. A selector that leads through a list of objects
-//! holds if it holds for any of them. A key that a map does not have equals nothing, is contained in nothing and
-//! matches nothing.
+//! A [`FilterExpression`] is the syntax tree. A [`Filter`] is an expression compiled for one [`Filterable`] type and
+//! can be evaluated repeatedly. A selector that traverses a list of objects matches if any element does. A missing map
+//! key fails every equality, containment and regex test.
 
 mod parse;
 mod pattern;
@@ -21,8 +20,7 @@ use pattern::{COMPLEXITY_MAX, regex_complexity};
 
 pub use parse::{DEPTH_MAX, FilterSyntaxError, TEXT_BYTES_MAX};
 
-/// Most memory that one compiled regular expression may take, in bytes. Enough for long alternatives of words, too
-/// little for repetitions that multiply.
+/// Maximum size of one compiled regular expression, in bytes. Allows long alternations but not nested repetitions.
 pub const REGEX_BYTES_MAX: usize = 1 << 20;
 
 /// The syntax tree of an expression.
@@ -45,83 +43,83 @@ pub struct FieldMatch {
     pub selector: FieldSelector,
     /// The test.
     pub operator: MatchOperator,
-    /// Whether it holds when the test fails.
+    /// Whether the result is inverted.
     pub negated: bool,
 }
 
-/// The path to a field: names and keys, from the outermost on; never empty.
+/// The non-empty path to a field: names and keys, outermost first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldSelector(Box<[SmolStr]>);
 
-/// How a field is tested.
+/// The operator that tests a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MatchOperator {
-    /// It is this value.
+    /// The field equals this value.
     Equals(String),
-    /// It is a list with this element, a map with this key or a text with this part.
+    /// The list has this element, the map has this key, or the string has this substring.
     Contains(String),
-    /// It is a text that this regular expression finds something in.
+    /// The string matches this unanchored regular expression.
     Matches(String),
-    /// It has no elements.
+    /// The field is empty.
     Empty,
 }
 
 /// A field with its name and type.
 #[derive(Debug, Clone, Copy)]
 pub struct FilterField {
-    /// Its name, exactly.
+    /// The case-sensitive name.
     pub name: &'static str,
-    /// What it holds.
+    /// The type.
     pub field_type: FilterFieldType,
 }
 
-/// What a field holds.
+/// The type of a field.
 #[derive(Debug, Clone, Copy)]
 pub enum FilterFieldType {
-    /// A text.
+    /// A string.
     Text,
-    /// A whole number.
+    /// An integer.
     Number,
-    /// A truth value.
+    /// A boolean.
     Bool,
-    /// A list of texts.
+    /// A list of strings.
     List,
-    /// A map from texts to texts.
+    /// A map from strings to strings.
     Map,
-    /// A map from texts to lists of texts.
+    /// A map from strings to lists of strings.
     ListMap,
     /// An object with these fields.
     Object(&'static [FilterField]),
     /// A list of objects with these fields.
     ObjectList(&'static [FilterField]),
-    /// A map from texts to objects with these fields.
+    /// A map from strings to objects with these fields.
     ObjectMap(&'static [FilterField]),
 }
 
-/// The value that a selector leads to.
+/// The value that a selector resolves to.
 #[derive(Clone, Copy)]
 pub enum FilterValue<'a> {
-    /// A text.
+    /// A string.
     Text(&'a str),
-    /// A whole number.
+    /// An integer.
     Number(i64),
-    /// A truth value.
+    /// A boolean.
     Bool(bool),
-    /// A list of texts.
+    /// A list of strings.
     List(&'a [SmolStr]),
     /// A map, of which only the keys can be tested.
     Keys(&'a dyn MapKeys),
     /// A list of objects, of which only the length can be tested.
     ObjectCount(usize),
-    /// A map does not have the key.
+    /// The map key is missing.
     Missing,
 }
 
 /// The keys of a map.
 pub trait MapKeys {
-    /// Whether there are none.
+    /// Returns whether the map is empty.
     fn is_empty(&self) -> bool;
-    /// Whether this is one of them.
+    /// Returns whether the map contains `key`.
     fn contains_key(&self, key: &str) -> bool;
 }
 
@@ -155,19 +153,19 @@ pub trait Filterable {
     fn any_value(&self, path: &[SmolStr], probe: &mut dyn FnMut(FilterValue<'_>) -> bool) -> bool;
 }
 
-/// Why a text is no filter for a type.
+/// An error from compiling a filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// It is no expression.
+    /// The expression has a syntax error.
     #[error(transparent)]
     Syntax(#[from] FilterSyntaxError),
     /// There is no such field.
     #[error("Selector \"{0}\" is not valid")]
     UnknownSelector(String),
-    /// The field cannot be tested in this way.
+    /// The operator is invalid for the field's type.
     #[error("Invalid match operator \"{operator}\" for selector \"{selector}\"")]
     WrongOperator {
-        /// The test.
+        /// The operator.
         operator: &'static str,
         /// The field.
         selector: String,
@@ -179,18 +177,18 @@ pub enum FilterError {
         value: String,
         /// The field.
         selector: String,
-        /// What it should be.
+        /// The expected type.
         wanted: &'static str,
     },
-    /// There are more regular expressions, or classes of characters in them, than a filter may have.
-    #[error("the filter has more than {COMPLEXITY_MAX} regular expressions and classes of characters in them")]
+    /// The filter has too many regular expressions or character classes.
+    #[error("the filter has more than {COMPLEXITY_MAX} regular expressions and character classes combined")]
     TooComplex,
     /// The regular expression is malformed or too large.
     #[error("Failed to compile regular expression \"{pattern}\": {reason}")]
     Regex {
         /// The expression.
         pattern: String,
-        /// What is wrong with it.
+        /// The compilation error.
         reason: String,
     },
 }
@@ -218,12 +216,12 @@ enum CompiledOperator {
 }
 
 impl FilterExpression {
-    /// Reads an expression.
+    /// Parses an expression.
     pub fn parse(text: &str) -> Result<Self, FilterSyntaxError> {
         parse::parse(text)
     }
 
-    /// How complex its regular expressions are together.
+    /// Returns the total complexity of the expression's regular expressions.
     fn complexity(&self) -> usize {
         match self {
             Self::Any(terms) | Self::All(terms) => terms.iter().map(Self::complexity).sum(),
@@ -235,7 +233,7 @@ impl FilterExpression {
 }
 
 impl FieldSelector {
-    /// The type of the field, if there is one. A key of a map is a text.
+    /// Returns the type of the selected field, if it exists. Any string is a valid map key.
     fn resolve_type(&self, fields: &'static [FilterField]) -> Option<FilterFieldType> {
         let mut kind = FilterFieldType::Object(fields);
         for name in &self.0 {
@@ -271,7 +269,7 @@ impl MatchOperator {
 }
 
 impl Filter {
-    /// Reads an expression and checks it against the fields of `T`.
+    /// Parses an expression and type-checks it against the fields of `T`.
     pub fn compile<T: Filterable>(text: &str) -> Result<Self, FilterError> {
         let expression = FilterExpression::parse(text)?;
         if expression.complexity() > COMPLEXITY_MAX {
@@ -311,7 +309,7 @@ fn compile_operator(found: &FieldMatch, fields: &'static [FilterField]) -> Resul
     match (&found.operator, kind) {
         (MatchOperator::Equals(value), FilterFieldType::Text) => Ok(CompiledOperator::Text(value.clone())),
         (MatchOperator::Equals(value), FilterFieldType::Number) => {
-            value.parse().map(CompiledOperator::Number).map_err(|_| wrong_value(value, "a whole number"))
+            value.parse().map(CompiledOperator::Number).map_err(|_| wrong_value(value, "an integer"))
         }
         (MatchOperator::Equals(value), FilterFieldType::Bool) => {
             parse_bool(value).map(CompiledOperator::Bool).ok_or_else(|| wrong_value(value, "true or false"))
@@ -342,7 +340,7 @@ fn compile_operator(found: &FieldMatch, fields: &'static [FilterField]) -> Resul
     }
 }
 
-/// The spellings of a truth value that Go accepts.
+/// Parses a boolean, accepting the same spellings as Go.
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -355,7 +353,7 @@ fn compile_regex(pattern: &str) -> Result<Regex, FilterError> {
     let built = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
     built.map_err(|error| {
         let reason = match error {
-            regex::Error::CompiledTooBig(_) => format!("it needs more than {REGEX_BYTES_MAX} bytes"),
+            regex::Error::CompiledTooBig(_) => format!("compiled size exceeds {REGEX_BYTES_MAX} bytes"),
             other => other.to_string().lines().last().unwrap_or_default().trim().to_owned(),
         };
         FilterError::Regex { pattern: pattern.to_owned(), reason }

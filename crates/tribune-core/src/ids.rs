@@ -1,8 +1,8 @@
-//! Names and identifiers as validated newtypes: checked once where they come in, trusted from then on.
+//! Validated newtypes for names and identifiers, checked once on construction.
 //!
-//! Consul's users name things freely (dots, underscores, any letter case), so the rules here refuse only what
-//! could not be sent back to them: empty names, names beyond [`NAME_BYTES_MAX`] and control characters.
-//! Names keep the case they were written in and are looked up without it: maps are keyed by [`FoldedName`].
+//! Consul allows nearly any name (dots, underscores, any case), so only empty names, names longer than
+//! [`NAME_BYTES_MAX`] and control characters are rejected. Names are case-preserving and case-insensitive: maps are
+//! keyed by [`FoldedName`].
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,35 +10,35 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// Longest name of a node, service, instance or check, in bytes. A DNS name holds 255; twice that leaves room
-/// for generated check ids (`service:<id>:<n>`) and still bounds what one entry can cost.
+/// Maximum length of a node, service, instance or check name, in bytes. Twice the DNS limit of 255, which leaves room
+/// for generated check IDs (`service:<id>:<n>`) and still bounds the size of an entry.
 pub const NAME_BYTES_MAX: usize = 512;
 
-/// Why a name was not accepted.
+/// A name validation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
     /// The name is the empty string.
     #[error("a name must not be empty")]
     Empty,
     /// The name is longer than [`NAME_BYTES_MAX`] bytes.
-    #[error("a name of {0} bytes is longer than {NAME_BYTES_MAX} bytes")]
+    #[error("name is {0} bytes long, but the limit is {NAME_BYTES_MAX} bytes")]
     TooLong(usize),
-    /// The name holds an ASCII control character.
-    #[error("a name must not hold control characters")]
+    /// The name contains an ASCII control character.
+    #[error("a name must not contain control characters")]
     ControlCharacter,
 }
 
-/// A name with its letter case folded: the form in which names are map keys.
+/// A case-folded name, used as a map key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FoldedName(SmolStr);
 
 impl FoldedName {
-    /// Folds any text. Cheap for text that is lower case already and at most 23 bytes long.
+    /// Folds a string. Cheap if it is already lowercase and at most 23 bytes long.
     pub fn new(text: &str) -> Self {
         if Self::is_plain(text) { Self(SmolStr::new(text)) } else { Self(SmolStr::from(text.to_lowercase())) }
     }
 
-    /// Whether a text is ASCII without upper-case letters, which folding leaves as it is.
+    /// Returns whether `text` is ASCII without uppercase letters, which folding leaves unchanged.
     pub(crate) fn is_plain(text: &str) -> bool {
         text.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase())
     }
@@ -49,8 +49,8 @@ impl FoldedName {
     }
 }
 
-/// The order of `str`, eight bytes at a time. A look-up compares a dozen short names, and `str` would call `memcmp` for
-/// each, which musl does byte by byte.
+/// Compares in `str` order, eight bytes at a time. A lookup compares a dozen short names, and `str` would call `memcmp`
+/// for each, which musl implements byte by byte.
 #[inline]
 pub(crate) fn compare_names(name: &str, other: &str) -> Ordering {
     let (mut own, mut others) = (name.as_bytes(), other.as_bytes());
@@ -111,7 +111,7 @@ macro_rules! name_types {
                 &self.0
             }
 
-            /// The name without letter case; shares memory with the name when it is lower case already.
+            /// Returns the case-folded name, sharing memory if it is already lowercase.
             pub fn folded(&self) -> FoldedName {
                 let lower = |byte: u8| byte.is_ascii() && !byte.is_ascii_uppercase();
                 if self.0.bytes().all(lower) { FoldedName(self.0.clone()) } else { FoldedName::new(&self.0) }

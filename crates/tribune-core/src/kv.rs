@@ -10,22 +10,21 @@ use smol_str::SmolStr;
 use crate::ids::{Index, compare_names};
 use crate::session::SessionId;
 
-/// Longest key in bytes. Keys are paths that people read, far below this; the limit bounds what one key costs in the
-/// index of prefixes.
+/// Maximum key length in bytes. Real keys are far shorter; the limit bounds the cost of one key in the prefix index.
 pub const KV_KEY_BYTES_MAX: usize = 4096;
 
-/// Why a text is no valid key.
+/// A key validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidKvKey {
     /// It is the empty string, which stands for the whole store.
     #[error("a key must not be empty")]
     Empty,
     /// It is longer than [`KV_KEY_BYTES_MAX`].
-    #[error("a key of {0} bytes is longer than {KV_KEY_BYTES_MAX} bytes")]
+    #[error("key is {0} bytes long, but the limit is {KV_KEY_BYTES_MAX} bytes")]
     TooLong(usize),
 }
 
-/// A key, exactly as it was written: never folded, cut or cleaned. Keys are ordered byte by byte.
+/// A key, stored verbatim without folding, trimming or normalization. Keys are ordered bytewise.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr")]
 pub struct KvKey(SmolStr);
@@ -97,7 +96,7 @@ impl KvValue {
         &self.0
     }
 
-    /// Whether there are none.
+    /// Returns whether the value is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -131,7 +130,7 @@ pub struct KvEntry {
     pub value: KvValue,
     /// An opaque number for the clients that use the key.
     pub flags: u64,
-    /// How often the key was locked. A plain write resets it.
+    /// The number of lock acquisitions. A plain write resets it.
     pub lock_index: u64,
     /// The session that holds the key, if one does.
     pub session: Option<SessionId>,
@@ -142,14 +141,14 @@ pub struct KvEntry {
 pub enum KvChange {
     /// Writes a value.
     Put(KvPut),
-    /// Removes a key, held or not.
+    /// Deletes a key, even if it is locked.
     Delete {
         /// The key.
         key: KvKey,
-        /// Only when it last changed at this index, or is not there.
+        /// If set, deletes only if the key has this modify index or does not exist.
         only_at: Option<Index>,
     },
-    /// Removes every key that starts with this text; the empty one starts all keys.
+    /// Deletes all keys with this prefix. An empty prefix matches every key.
     DeleteTree(SmolStr),
 }
 
@@ -169,9 +168,9 @@ pub struct KvPut {
 /// The condition for a write, and its effect on the lock of the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvPutMode {
-    /// Always; the lock stays with its holder.
+    /// Writes unconditionally and leaves the lock unchanged.
     Always,
-    /// Only when the key last changed at this index; 0: only when it is not there.
+    /// Writes only if the key has this modify index. 0 means that the key must not exist.
     OnlyAt(Index),
     /// Only when this session holds the lock already, or can acquire it now.
     Acquire(SessionId),
@@ -179,10 +178,10 @@ pub enum KvPutMode {
     Release(SessionId),
 }
 
-/// Why a change of a key was not made.
+/// The reason a KV change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvRefusal {
-    /// The key has changed since the index that was named.
+    /// The key has changed since the given index.
     StaleIndex,
     /// Another session holds the key.
     Held,
@@ -190,7 +189,7 @@ pub enum KvRefusal {
     Delayed,
     /// The session that wants to release the key does not hold it.
     NotHeld,
-    /// There is no such session.
+    /// The session does not exist.
     NoSession(SessionId),
 }
 

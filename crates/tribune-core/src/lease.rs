@@ -1,10 +1,10 @@
-//! Leases: when sessions with a TTL and lock delays expire. Time is an argument: the time since some fixed moment, by a
-//! monotonic clock.
+//! Lease timers for session TTLs and lock delays. The caller passes in the time as a monotonic offset from a fixed
+//! point.
 //!
-//! Only the leader measures. It follows the state, so that it misses nothing, and starts every lease that it sees for
-//! the first time at its full length: a new leader does not know when it was last renewed. It restarts all leases after
-//! a time in which it had no quorum, because nobody could renew then. So a lease may last longer than its length and
-//! never shorter, whatever happens to leaders and clocks.
+//! Only the leader runs timers. It derives them from the state, so that it misses none, and starts each newly seen
+//! lease at its full length, because a new leader does not know the last renewal time. It restarts all leases after a
+//! loss of quorum, during which no client could renew. A lease may therefore outlast its length but never expires
+//! early, regardless of leader changes and clocks.
 //!
 //! ```text
 //!   in the state ──follow_state──▶ running ──take_expired──▶ ending ──follow_state, no longer in the state──▶ gone
@@ -22,28 +22,28 @@ use crate::kv::KvKey;
 use crate::session::{LOCK_DELAY_MAX, SessionId};
 use crate::state::State;
 
-/// Something whose time is limited.
+/// A time-limited lease.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lease {
     /// A session with a time to live.
     Session(SessionId),
-    /// A key that nobody may lock for a while, because the session that held it ended (lock delay).
+    /// The lock delay of a key, during which it cannot be locked because its holder's session ended.
     LockDelay(KvKey),
 }
 
-/// Since when a lease is in the state, and how long it lasts.
+/// The start index and length of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseSpan {
-    /// The log position at which it began; tells it from an earlier lease of the same name.
+    /// The index at which it began. Distinguishes it from an earlier lease with the same name.
     pub since: Index,
-    /// How long it lasts at least.
+    /// The minimum duration.
     pub length: Duration,
 }
 
 /// The timers of all leases.
 #[derive(Debug, Clone, Default)]
 pub struct LeaseTimers {
-    /// The leases in the last state that was followed; a clone of a table costs nothing.
+    /// The leases in the last observed state. Cloning the table is O(1).
     known: imbl::OrdMap<Lease, LeaseSpan>,
     /// The log position of that state.
     known_at: Index,
@@ -72,17 +72,17 @@ impl ExpiredLeases {
 /// The outcome of renewing a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionRenewal {
-    /// It lasts for its full length from now.
+    /// The TTL was restarted.
     Renewed,
-    /// Too late: the session is being ended.
+    /// The session has already expired and is being ended.
     TooLate,
     /// There is no such session with a TTL.
     Unknown,
 }
 
 impl LeaseTimers {
-    /// Starts timers for the leases that are new in the state and drops those of leases that are gone. The cost depends
-    /// only on the difference to the state before. A state older than the last one is ignored.
+    /// Starts timers for new leases and drops those of removed ones. The cost is proportional to the difference from
+    /// the previous state. Older states are ignored.
     pub fn follow_state(&mut self, state: &State, now: Duration) {
         if state.index() < self.known_at {
             return;
@@ -114,7 +114,7 @@ impl LeaseTimers {
         SessionRenewal::Renewed
     }
 
-    /// The leases that have expired by now, at most `count`, the longest overdue first.
+    /// Takes up to `count` expired leases, most overdue first.
     pub fn take_expired(&mut self, now: Duration, count: usize) -> ExpiredLeases {
         let mut expired = ExpiredLeases::default();
         for _ in 0..count {
@@ -134,8 +134,8 @@ impl LeaseTimers {
         expired
     }
 
-    /// Has every lease that has expired and is still in the state expire again at `at`. An expired lease is never
-    /// renewed: its holder may have been told that it is lost.
+    /// Reschedules all expired leases that are still in the state to expire again at `at`. An expired lease is never
+    /// renewed, because its holder may have been notified of the loss.
     pub fn retry_expired(&mut self, at: Duration) {
         for lease in &self.ending {
             if !self.running.contains_key(lease) {
@@ -145,8 +145,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Restarts every lease that has not expired: for a while nobody could renew any. Those that have expired stay so:
-    /// their end may be in the log already.
+    /// Restarts all unexpired leases after a period in which renewal was impossible. Expired leases stay expired,
+    /// because their expiry may already be in the log.
     pub fn restart_all(&mut self, now: Duration) {
         let running: Vec<Lease> = self.running.keys().filter(|lease| !self.ending.contains(*lease)).cloned().collect();
         for lease in running {
@@ -180,8 +180,8 @@ impl LeaseTimers {
     }
 }
 
-/// A session lives for twice its TTL, as in Consul, and clients count on that: Patroni sets the TTL to half the time
-/// after which it gives up being the primary.
+/// Returns the effective lease length. A session lives for twice its TTL, as in Consul, and clients rely on that:
+/// Patroni sets the TTL to half the time after which it steps down as primary.
 fn full_length(lease: &Lease, span: LeaseSpan) -> Duration {
     match lease {
         Lease::Session(_) => span.length.saturating_mul(2),
@@ -190,7 +190,7 @@ fn full_length(lease: &Lease, span: LeaseSpan) -> Duration {
     }
 }
 
-/// How a renewal is requested from the leader, and how it answers: in short texts.
+/// The text encoding of renewal requests to the leader and their responses.
 impl SessionRenewal {
     /// The request to renew this session.
     pub fn encode_request(id: &SessionId) -> Vec<u8> {
@@ -202,7 +202,7 @@ impl SessionRenewal {
         SessionId::new(std::str::from_utf8(question).ok()?.strip_prefix(RENEW)?).ok()
     }
 
-    /// The answer in wire form.
+    /// Returns the response in wire format.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Renewed => "renewed",
@@ -211,7 +211,7 @@ impl SessionRenewal {
         }
     }
 
-    /// Parses an answer.
+    /// Parses a response.
     pub fn from_bytes(word: &[u8]) -> Option<Self> {
         [Self::Renewed, Self::TooLate, Self::Unknown].into_iter().find(|one| one.as_str().as_bytes() == word)
     }

@@ -1,8 +1,8 @@
-//! What the registry *means*: names, the model, commands, the state they lead to, and every decision that can be
-//! made without side effects. No IO, no clock, no randomness, no runtime, no lock: all of it is data in, data out, so each
-//! server that applies the same log holds the same state. Only [`Catalog`] and the [`Watch`] over it are asynchronous.
+//! The registry's domain logic: names, the data model, commands, the replicated state machine, and all side-effect-free
+//! decisions. It uses no I/O, clock, randomness, runtime or locks, so all servers that apply the same log have the same
+//! state. Only [`Catalog`] and the [`Watch`] over it are asynchronous.
 //!
-//! Read the modules in this order.
+//! The modules are listed in reading order.
 
 mod ids;
 mod time;

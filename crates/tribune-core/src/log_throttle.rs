@@ -1,11 +1,11 @@
-//! A throttle for log lines, so that what strangers do, or do again and again, cannot fill a disk.
+//! A rate limiter for log lines, so that untrusted peers or repeated events cannot fill the disk.
 
 use std::collections::BTreeMap;
 use std::ops::Sub;
 use std::time::Duration;
 
-/// Limits the log lines of one kind: in each interval so many about one subject, and about so many subjects. `T` is a
-/// point in time of any clock.
+/// Limits one kind of log line per interval, both per subject and in the number of subjects. `T` is the instant type of
+/// any clock.
 #[derive(Debug)]
 pub struct LogThrottle<T, K = ()> {
     interval: Duration,
@@ -17,21 +17,21 @@ pub struct LogThrottle<T, K = ()> {
 }
 
 impl<T, K: Ord> LogThrottle<T, K> {
-    /// In each interval at most `lines_max` lines about each of at most `subjects_max` subjects.
+    /// Allows `lines_max` lines for each of up to `subjects_max` subjects per interval.
     pub const fn new(interval: Duration, lines_max: u32, subjects_max: usize) -> Self {
         Self { interval, lines_max, subjects_max, begun: None, lines: BTreeMap::new(), left_out: 0 }
     }
 }
 
 impl<T> LogThrottle<T> {
-    /// For what has no subject: so many lines in a minute.
+    /// Allows `lines_max` lines per minute, without distinguishing subjects.
     pub const fn per_minute(lines_max: u32) -> Self {
         Self::new(Duration::from_secs(60), lines_max, 1)
     }
 }
 
 impl<T: Copy + Sub<Output = Duration>, K: Ord> LogThrottle<T, K> {
-    /// Whether a line about this subject is written now; if so, how many were left out since the last one.
+    /// Returns the number of lines suppressed since the last admitted one, or `None` if this line must be suppressed.
     pub fn admit(&mut self, subject: K, now: T) -> Option<u64> {
         if self.begun.is_none_or(|begun| now - begun >= self.interval) {
             self.begun = Some(now);

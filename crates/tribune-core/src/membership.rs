@@ -1,8 +1,7 @@
-//! Reconciles the catalog with the members of the datacenter: the commands by which a leader keeps the catalog up to
-//! date.
+//! Computes the commands that a leader proposes to reconcile the catalog with gossip membership.
 //!
-//! Gossip knows which nodes exist and are alive. A node with a [`LIVENESS_CHECK`] was registered by a leader and is
-//! removed with its member; nodes without that check were registered by somebody else and are left alone (see
+//! Gossip determines which nodes exist and are alive. A node with a [`LIVENESS_CHECK`] was registered by a leader and
+//! is removed with its member; nodes without that check were registered externally and are left alone (see
 //! `membership/ownership.rs`). Once the commands of [`reconcile_members`] are applied, it returns none.
 
 mod mass_failure;
@@ -24,14 +23,14 @@ pub use ownership::AGENT_META_KEY;
 pub(crate) use ownership::is_agent_record;
 use ownership::{has_liveness_check, is_node_of_agent};
 
-/// The name of the liveness check, for people.
+/// The human-readable name of the liveness check.
 pub const LIVENESS_NAME: &str = "Serf Health Status";
-/// Its output for a node that is alive.
+/// The liveness check's output for a live node.
 pub const ALIVE_OUTPUT: &str = "Agent alive and reachable";
-/// Its output for a node that is not.
+/// The liveness check's output for a failed node.
 pub const NOT_ALIVE_OUTPUT: &str = "Agent not live or unreachable";
 
-/// A member of the datacenter as gossip knows it.
+/// A gossip member of the datacenter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The record that is registered when the catalog does not have the node yet, or has it with another address or id.
@@ -45,9 +44,9 @@ pub struct Member {
 /// Whether a member is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// It answers.
+    /// It responds to probes.
     Alive,
-    /// It stopped answering without leaving.
+    /// It stopped responding without leaving.
     Failed,
     /// It left gracefully.
     Left,
@@ -76,7 +75,7 @@ pub enum UnknownNodes {
     Keep,
 }
 
-/// The commands to propose so that the catalog agrees with the members.
+/// Returns the commands that reconcile the catalog with the members.
 pub fn reconcile_members(
     members: &[Member],
     strangers: UnknownNodes,
@@ -93,8 +92,8 @@ pub fn reconcile_members(
             continue;
         }
         match member.liveness {
-            // Registering an id under another name removes the node that has it, with its services: not while it lives,
-            // and never an external one.
+            // Registering an ID under another name removes the node that has it, with its services. Never do that to a
+            // live or external node.
             Liveness::Alive
                 if other_holder(member, view).is_some_and(|holder| {
                     let lives = living.get(&holder.name().folded()).is_some_and(|it| it.node.id == member.node.id);
@@ -139,9 +138,9 @@ fn other_holder<'a>(member: &Member, view: View<'a>) -> Option<NodeView<'a>> {
     view.node_by_id(&member.node.id).filter(|holder| holder.name().folded() != member.node.name.folded())
 }
 
-/// A node that lost its data comes back with another id, often before its failure was detected, and the catalog
-/// reserves a name for a holder that seems to be alive. When no member has the old id any more, it is marked as failed,
-/// which frees the name. That also applies if its replacement has failed or left in the meantime.
+/// Frees a node name by marking its old holder as failed once no member has the old ID. A node that lost its data
+/// returns with a new ID, often before its failure is detected, and the catalog reserves the name while the holder
+/// appears alive. This also applies if the replacement has since failed or left.
 fn release_name(
     member: &Member,
     known: Option<NodeView<'_>>,
@@ -170,7 +169,7 @@ fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Optio
     let same_service = service.as_ref().is_none_or(|service| {
         known.and_then(|known| known.instance(SERVER_INSTANCE)).is_some_and(|it| it.service.value == *service)
     });
-    // The check of another node with the same name says nothing about this one.
+    // The check of another node with the same name does not apply to this one.
     let same_check = known.is_some_and(|known| known.node().value.id == member.node.id && is_marked_alive(&known));
     if same_node && same_service && same_check {
         return Ok(None);
@@ -190,8 +189,8 @@ fn is_marked_alive(node: &NodeView<'_>) -> bool {
     check.is_some_and(|check| check.status == HealthStatus::Passing && *check.output != *KEPT_OUTPUT)
 }
 
-/// A failed node keeps its services; the critical check removes them from the answers. A node that is not in the
-/// catalog is not registered for that.
+/// Marks a node as failed. It keeps its services, which the critical check excludes from results. Nodes that are not in
+/// the catalog are skipped.
 fn mark_failed(member: &Member, known: Option<NodeView<'_>>) -> Result<Option<Command>, InvalidName> {
     let Some(known) = known else { return Ok(None) };
     let is_marked = known.check(LIVENESS_CHECK).is_some_and(|it| it.check.value.status == HealthStatus::Critical);

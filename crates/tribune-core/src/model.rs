@@ -1,10 +1,10 @@
-//! What the registry holds, as plain data: nodes, service instances, checks.
+//! The catalog data model: nodes, service instances and checks.
 //!
-//! Values that hardly ever have entries (tags, metadata, tagged addresses) are boxed slices: a datacenter holds
-//! a hundred thousand of them, and an empty map costs more than a full slice.
+//! Collections that are usually empty (tags, metadata, tagged addresses) are boxed slices: a datacenter has 100,000 of
+//! them, and an empty map costs more than a populated slice.
 //!
-//! Logs and snapshots hold [`Versioned`] records of nodes, instances (with their weights) and checks without the names of
-//! their fields, so the order of these stays.
+//! Logs and snapshots encode [`Versioned`] records of nodes, instances (with their weights) and checks by field
+//! position, so their field order must not change.
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl<V> SmallMap<V> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    /// Whether there are none.
+    /// Returns whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -47,7 +47,7 @@ impl<V> Default for SmallMap<V> {
 }
 
 impl<V> From<Vec<(SmolStr, V)>> for SmallMap<V> {
-    /// Of several pairs with one key the last is kept, as in a JSON object.
+    /// Keeps the last value for a duplicate key, as in a JSON object.
     fn from(mut pairs: Vec<(SmolStr, V)>) -> Self {
         pairs.reverse();
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
@@ -73,7 +73,7 @@ pub struct Versioned<T> {
     pub modified: Index,
 }
 
-/// A host that carries services.
+/// A host that runs services.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// Its name; the identity of a node in the catalog.
@@ -84,12 +84,12 @@ pub struct Node {
     pub address: SmolStr,
     /// Further addresses by purpose (`lan`, `wan`, `lan_ipv4`, …).
     pub tagged_addresses: SmallMap,
-    /// Free metadata.
+    /// Arbitrary metadata.
     pub meta: SmallMap,
 }
 
 impl Node {
-    /// A node of which no more is known than where it is.
+    /// Creates a node with only a name and an address.
     pub fn new(name: NodeName, address: impl Into<SmolStr>) -> Self {
         let (tagged_addresses, meta) = (SmallMap::default(), SmallMap::default());
         Self { name, id: SmolStr::default(), address: address.into(), tagged_addresses, meta }
@@ -127,24 +127,24 @@ pub struct NamedPort {
     pub name: SmolStr,
     /// Port, never 0.
     pub port: u16,
-    /// Whether it is the one that is meant where none is named; one port of each service is.
+    /// Whether this port is used when none is named. Exactly one port of a service is the default.
     pub is_default: bool,
 }
 
-/// The kind of a proxy that stands in front of one service.
+/// The service kind of a proxy for one service.
 pub const CONNECT_PROXY: &str = "connect-proxy";
 
-/// What an instance is in a service mesh. Tribune runs none: it keeps what proxies and gateways say of themselves, for
-/// whoever looks them up.
+/// An instance's role in a service mesh. Tribune runs no mesh; it only stores proxy and gateway registrations for
+/// lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshRole {
     /// `connect-proxy`, `mesh-gateway`, … as it was given; empty for an ordinary service.
     pub kind: SmolStr,
-    /// The service that a proxy stands in front of, or empty.
+    /// The proxy's destination service, or empty.
     pub destination: SmolStr,
-    /// How the proxy was described: the `Proxy` object of the API as JSON.
+    /// The API's `Proxy` object as JSON.
     pub proxy: SmolStr,
-    /// Whether its agent registered it together with the service it stands in front of, and removes it with that.
+    /// Whether the agent registered it together with its destination service and removes both together.
     pub is_sidecar: bool,
 }
 
@@ -161,7 +161,7 @@ pub struct ServiceInstance {
     pub address: SmolStr,
     /// Further addresses by purpose.
     pub tagged_addresses: SmallMap<ServiceAddress>,
-    /// Free metadata.
+    /// Arbitrary metadata.
     pub meta: SmallMap,
     /// Port, 0 when it has none.
     pub port: u16,
@@ -170,7 +170,7 @@ pub struct ServiceInstance {
     pub socket_path: SmolStr,
     /// SRV weights.
     pub weights: ServiceWeights,
-    /// Whether others may change its tags in the catalog without its agent setting them back.
+    /// Whether its tags may be changed in the catalog without the agent reverting them.
     pub enable_tag_override: bool,
     /// Whether it supports the service mesh's protocol natively.
     #[serde(default)]
@@ -178,7 +178,7 @@ pub struct ServiceInstance {
     /// All its ports, when it has several; [`ServiceInstance::port`] is the default one.
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
     pub named_ports: Box<[NamedPort]>,
-    /// Its part in a service mesh; `None` for nearly all.
+    /// Its service mesh role, which is usually `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<Arc<MeshRole>>,
 }
@@ -203,8 +203,8 @@ impl ServiceInstance {
         }
     }
 
-    /// Whether clients of a service mesh reach `service` through it: it is a proxy in front of that service, or one of
-    /// its instances that speaks the mesh's protocol itself.
+    /// Returns whether mesh clients reach `service` through this instance, as either its proxy or a Connect-native
+    /// instance.
     pub fn serves_in_mesh(&self, service: &FoldedName) -> bool {
         match &self.mesh {
             Some(role) if role.kind == CONNECT_PROXY => FoldedName::new(&role.destination) == *service,
@@ -225,7 +225,7 @@ pub enum HealthStatus {
 }
 
 impl HealthStatus {
-    /// The word for it.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
@@ -241,7 +241,7 @@ impl fmt::Display for HealthStatus {
     }
 }
 
-/// A text as a check holds it. An empty one, as most notes are, takes no memory of its own.
+/// Converts `text` to a shared string. Empty strings, such as most notes, do not allocate.
 pub fn shared_text(text: &str) -> Arc<str> {
     if text.is_empty() { Arc::default() } else { text.into() }
 }
@@ -256,11 +256,11 @@ fn deserialize_shared_text<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<st
 pub struct Check {
     /// Unique on its node.
     pub id: CheckId,
-    /// For people.
+    /// The human-readable name.
     pub name: SmolStr,
     /// Its current status.
     pub status: HealthStatus,
-    /// For people, written by whoever defined the check.
+    /// Free-form notes from the check's definition.
     #[serde(deserialize_with = "deserialize_shared_text")]
     pub notes: Arc<str>,
     /// The output of the last probe.
@@ -272,16 +272,16 @@ pub struct Check {
     pub kind: SmolStr,
     /// How it is probed, for external monitors; `None` for an agent's own checks.
     pub definition: Option<Arc<CheckDefinition>>,
-    /// Time between probes as shown to people (`10s`), or empty.
+    /// The formatted probe interval (`10s`), or empty.
     #[serde(default)]
     pub interval: SmolStr,
-    /// Time limit of a probe as shown to people, or empty.
+    /// The formatted probe timeout, or empty.
     #[serde(default)]
     pub timeout: SmolStr,
 }
 
 impl Check {
-    /// A check of a node, without output or anything else to show.
+    /// Creates a node check with empty output and no other details.
     pub fn new(id: CheckId, name: impl Into<SmolStr>, status: HealthStatus) -> Self {
         Self {
             id,
@@ -310,7 +310,7 @@ pub struct CheckDefinition {
     pub method: SmolStr,
     /// Request body of an HTTP probe.
     pub body: SmolStr,
-    /// Whether redirects count as the answer instead of being followed.
+    /// Whether a redirect is treated as the final response instead of being followed.
     pub disable_redirects: bool,
     /// Name expected in the server's certificate.
     pub tls_server_name: SmolStr,
@@ -350,6 +350,6 @@ pub struct CheckDefinition {
     pub timeout: Option<Duration>,
     /// How long the check may be critical before its service is removed.
     pub deregister_critical_service_after: Option<Duration>,
-    /// How many bytes of output are kept.
+    /// Maximum output size in bytes.
     pub output_max_size: Option<u32>,
 }

@@ -1,13 +1,13 @@
-//! Regular expressions for names, in events and in templates of prepared queries. Anybody may send one, and it is
-//! compiled again whenever it is needed: by every agent for each event, by a DNS server for each question. So compiling
-//! one takes microseconds and matching one a few milliseconds at worst. As in Go, `\w` and its like stand for ASCII.
+//! Bounded regular expressions for names in events and prepared query templates. Patterns are untrusted and are
+//! recompiled on every use (by each agent per event, by a DNS server per query), so compiling must take microseconds
+//! and matching a few milliseconds at most. As in Go, classes such as `\w` are ASCII-only.
 
 use regex_lite::{Captures, Error, Regex, RegexBuilder};
 
-/// Memory of one expression in bytes: room for several labels of a domain name, each of up to 63 characters.
+/// Maximum compiled size in bytes: enough for several DNS labels of up to 63 characters.
 const MEMORY_MAX: usize = 32 << 10;
 
-/// Longest name that is matched, in bytes: four times as long as one in DNS.
+/// Maximum length of a matched name in bytes: four times the DNS limit.
 pub(crate) const MATCHED_NAME_BYTES_MAX: usize = 1024;
 
 /// A compiled expression.
@@ -19,12 +19,12 @@ impl NamePattern {
         RegexBuilder::new(text).size_limit(MEMORY_MAX).build().map(Self)
     }
 
-    /// Whether a name matches. One of more than 1,024 bytes never does.
+    /// Returns whether `name` matches. Names longer than 1,024 bytes never match.
     pub fn is_match(&self, name: &str) -> bool {
         name.len() <= MATCHED_NAME_BYTES_MAX && self.0.is_match(name)
     }
 
-    /// What the groups of the expression capture in a name.
+    /// Returns the capture groups for `name`.
     pub(crate) fn captures<'n>(&self, name: &'n str) -> Option<Captures<'n>> {
         if name.len() <= MATCHED_NAME_BYTES_MAX { self.0.captures(name) } else { None }
     }

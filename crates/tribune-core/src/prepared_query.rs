@@ -1,9 +1,8 @@
-//! Prepared queries: queries for the instances of a service that are stored under a name, with failover to other
-//! datacenters.
+//! Prepared queries: stored, named service queries with failover to other datacenters.
 //!
-//! A query is stored as it was written. A template applies to all names that start with its own; its texts are rendered
-//! from the name that was used ([`QueryTemplate`]). [`select_instances`] returns the matching instances, and [`failover_datacenters`] the
-//! datacenters to ask, in this order, when there are none.
+//! A query is stored verbatim. A template matches all names that start with its own, and its strings are rendered from
+//! the requested name ([`QueryTemplate`]). [`select_instances`] returns the matching instances, and
+//! [`failover_datacenters`] the datacenters to try in order if there are none.
 
 mod select;
 mod template;
@@ -19,18 +18,18 @@ pub(crate) use select::matching_instances;
 pub use select::{NearNode, QueryOrigin, failover_datacenters, has_match, select_instances};
 pub use template::QueryTemplate;
 
-/// As `near`: the agent at which the request entered.
+/// The `near` value for the agent that received the request.
 pub const NEAR_AGENT: &str = "_agent";
 
-/// As `near`: the node that has the client's address.
+/// The `near` value for the node that has the client's address.
 pub const NEAR_CLIENT: &str = "_ip";
 
-/// Most text that a query may hold, before and after its template is rendered, in bytes. Services, tags and nodes have
-/// short names; a template that repeats a long one would make hundreds of megabytes of a small request.
+/// Maximum total size of a query's strings in bytes, before and after rendering. Without it, a template that repeats a
+/// long name could expand a small request to hundreds of megabytes.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest name that a template is rendered from, in bytes: four times as long as one in DNS. Its regular expression is
-/// matched against all of it.
+/// Maximum length in bytes of the name that a template is rendered from: four times the DNS limit. The regular
+/// expression is matched against the whole name.
 pub const TEMPLATE_NAME_BYTES_MAX: usize = crate::name_pattern::MATCHED_NAME_BYTES_MAX;
 
 /// Memory limit of the previous version for the regular expression of a template.
@@ -44,91 +43,91 @@ pub struct PreparedQueryDefinition {
     pub id: SmolStr,
     /// A name to use instead of the id; for templates a prefix of names. May be empty.
     pub name: SmolStr,
-    /// The session it ends with, or empty.
+    /// The session that bounds its lifetime, or empty.
     pub session: SmolStr,
     /// The token it is executed with, or empty.
     pub token: SmolStr,
-    /// Makes it a template.
+    /// The template settings, if this is a template.
     pub template: Option<QueryTemplateSpec>,
-    /// Which instances it returns.
+    /// The instance selection criteria.
     pub service: ServiceQuery,
     /// TTL of DNS answers, as it was written; empty when there is none.
     pub dns_ttl: SmolStr,
-    /// The same as a duration.
+    /// The parsed DNS TTL.
     pub dns_ttl_span: Duration,
 }
 
-/// What makes a query a template.
+/// The settings of a query template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueryTemplateSpec {
-    /// Captures parts of the name that was used; may be empty.
+    /// A regular expression that captures parts of the requested name. May be empty.
     pub regexp: String,
-    /// Whether tags that turn out empty are left out.
+    /// Whether tags that render as empty are dropped.
     pub remove_empty_tags: bool,
 }
 
-/// Which instances a prepared query returns. In a template texts may hold `${name.full}`, `${name.prefix}`,
-/// `${name.suffix}` and `${match(1)}`.
+/// The instance selection criteria of a prepared query. In a template, strings may contain `${name.full}`,
+/// `${name.prefix}`, `${name.suffix}` and `${match(1)}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceQuery {
     /// The service.
     pub service: String,
-    /// How many of the nearest datacenters are asked when no instance is here.
+    /// Number of nearest datacenters to try if there is no local instance.
     pub nearest_n: u64,
-    /// Then these, in this order.
+    /// Datacenters to try next, in order.
     pub datacenters: Vec<String>,
-    /// Leaves out instances with warnings, too.
+    /// Whether instances with warnings are also excluded.
     pub only_passing: bool,
     /// Checks that are ignored.
     pub ignore_check_ids: Vec<String>,
-    /// Sort by distance to this node; `_agent` is the agent that is asked, `_ip` the client's node.
+    /// The node to sort by distance to. `_agent` is the queried agent and `_ip` the client's node.
     pub near: String,
-    /// Tags that an instance must have, or with `!` before them must not have.
+    /// Required tags, or forbidden tags if prefixed with `!`.
     pub tags: Vec<String>,
-    /// What the metadata of the node must hold.
+    /// Required node metadata.
     pub node_meta: SmallMap,
-    /// What the metadata of the instance must hold.
+    /// Required instance metadata.
     pub service_meta: SmallMap,
     /// Only instances that support the service mesh's protocol natively.
     pub connect: bool,
 }
 
-/// Why a query is not stored.
+/// The reason a prepared query was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum QueryRefusal {
-    /// Another one has the name.
+    /// Another query has the name.
     #[error("name '{0}' aliases an existing query name")]
     NameTaken(SmolStr),
-    /// Another one has it as its id.
+    /// The name is another query's ID.
     #[error("name '{0}' aliases an existing query ID")]
     NameIsId(SmolStr),
-    /// There is a template for all names already.
+    /// A catch-all template already exists.
     #[error("a query template with an empty name already exists")]
     CatchAllTaken,
-    /// There is no such session.
+    /// The session does not exist.
     #[error("invalid session {0:?}")]
     NoSession(SmolStr),
-    /// There is no such query to be changed.
+    /// The query to update does not exist.
     #[error("Cannot modify non-existent prepared query: '{0}'")]
     Unknown(SmolStr),
     /// The template is invalid.
     #[error("failed compiling template: {0}")]
     Template(String),
-    /// It holds more than [`TEXT_BYTES_MAX`].
-    #[error("prepared query is too long: its texts may hold {TEXT_BYTES_MAX} bytes")]
+    /// The query's strings exceed [`TEXT_BYTES_MAX`].
+    #[error("prepared query is too long: its strings must not exceed {TEXT_BYTES_MAX} bytes in total")]
     TooLong,
-    /// The rendered texts hold more than [`TEXT_BYTES_MAX`], or the name more than [`TEMPLATE_NAME_BYTES_MAX`].
+    /// The rendered strings exceed [`TEXT_BYTES_MAX`], or the name exceeds [`TEMPLATE_NAME_BYTES_MAX`].
     #[error(
-        "failed rendering template: the name may hold {TEMPLATE_NAME_BYTES_MAX} bytes, and what it is filled into \
-         {TEXT_BYTES_MAX}"
+        "failed rendering template: the name must not exceed {TEMPLATE_NAME_BYTES_MAX} bytes and the result must \
+         not exceed {TEXT_BYTES_MAX} bytes"
     )]
     FilledTooLong,
 }
 
 impl ServiceQuery {
-    /// Whether other datacenters are asked when no instance is here.
+    /// Returns whether the query fails over to other datacenters.
     pub fn fails_over(&self) -> bool {
         self.nearest_n > 0 || !self.datacenters.is_empty()
     }
@@ -150,7 +149,7 @@ impl PreparedQueryDefinition {
         self.name.is_empty() && self.template.is_none()
     }
 
-    /// How much text it holds, in bytes.
+    /// Returns the total size of the query's strings, in bytes.
     pub fn text_bytes(&self) -> usize {
         let service = &self.service;
         let lists = [&service.datacenters, &service.ignore_check_ids, &service.tags].into_iter().flatten();
@@ -161,8 +160,8 @@ impl PreparedQueryDefinition {
         single + listed.sum::<usize>()
     }
 
-    /// Whether it may be proposed: it holds no more text than allowed, and its template is valid, also for servers of
-    /// the previous version, which validate it again when they apply it.
+    /// Checks the size limit and the template before the query is proposed. The template must also be valid for servers
+    /// of the previous version, which validate it again on apply.
     pub fn validate(&self) -> Result<(), QueryRefusal> {
         self.compile_template()?;
         let regexp = self.template.as_ref().map_or("", |template| template.regexp.as_str());
@@ -170,7 +169,7 @@ impl PreparedQueryDefinition {
         built.map(|_| ()).map_err(|error| QueryRefusal::Template(format!("Bad Regexp: {error}")))
     }
 
-    /// The compiled template, if it has one. Refuses a query that holds too much text, and an invalid template.
+    /// Compiles the template, if any. Rejects an oversized query or an invalid template.
     pub fn compile_template(&self) -> Result<Option<QueryTemplate>, QueryRefusal> {
         if self.text_bytes() > TEXT_BYTES_MAX {
             return Err(QueryRefusal::TooLong);

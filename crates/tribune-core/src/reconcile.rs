@@ -35,17 +35,18 @@ pub struct DesiredNode<'a> {
 pub struct DesiredCheck {
     /// The check.
     pub check: Check,
-    /// Whether a new output alone is written. Outputs that differ at every probe are held back for a while, because
-    /// each write wakes those who watch the service.
+    /// Whether an output-only change is written. Output that differs on every probe is deferred, because each write
+    /// wakes the service's watchers.
     pub send_output: bool,
 }
 
-/// What to do so that the catalog and the agent agree.
+/// The actions that reconcile the catalog with the agent.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ReconcilePlan {
-    /// What to propose, in this order.
+    /// The commands to propose, in order.
     pub commands: Vec<AgentCommand>,
-    /// Instances whose tags were changed by others (`enable_tag_override`), with those tags: the agent takes them over.
+    /// Instances whose tags were changed in the catalog (`enable_tag_override`), with the new tags for the agent to
+    /// adopt.
     pub retagged: Vec<ServiceInstance>,
 }
 
@@ -115,7 +116,7 @@ fn is_same_check(mine: &Check, remote: &Check, send_output: bool) -> bool {
     *mine == Check { output: mine.output.clone(), ..remote.clone() }
 }
 
-/// The instance as the agent wants it: with the catalog's tags when others may change them.
+/// Returns the desired instance, with the catalog's tags if tag override is enabled.
 fn with_catalog_tags(mine: &ServiceInstance, known: Option<&ServiceInstance>) -> ServiceInstance {
     match known {
         Some(known) if mine.enable_tag_override => ServiceInstance { tags: known.tags.clone(), ..mine.clone() },
@@ -123,7 +124,7 @@ fn with_catalog_tags(mine: &ServiceInstance, known: Option<&ServiceInstance>) ->
     }
 }
 
-/// Removes what the agent does not have. The checks of an instance are removed with it.
+/// Deregisters instances and checks that the agent does not have. Removing an instance also removes its checks.
 fn removal_commands<'a>(
     mine: &'a DesiredNode<'_>,
     remote: NodeView<'a>,

@@ -1,5 +1,5 @@
-//! Texts that may hold secrets. `Display` and `Debug` mask them; whoever needs the real text calls `exposed`. On disk
-//! and between nodes they are complete.
+//! Strings that may contain secrets. `Display` and `Debug` mask them, and `expose_secret` returns the real value. They
+//! are serialized unmasked, on disk and between nodes.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use smol_str::SmolStr;
 
 use crate::model::SmallMap;
 
-/// Replaces a secret in texts for people.
+/// The placeholder for a secret in human-readable output.
 pub const MASK: &str = "***";
 
-/// Headers and parameters whose names end like this hold secrets.
+/// Suffixes of the header and parameter names that hold secrets.
 const SECRET_NAMES: [&str; 12] = [
     "authorization",
     "auth",
@@ -43,7 +43,7 @@ impl SecretUrl {
         &self.0
     }
 
-    /// Whether there is none.
+    /// Returns whether the URL is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -101,7 +101,7 @@ impl SecretHeaders {
         &self.0
     }
 
-    /// The headers as they may be shown.
+    /// Returns the headers with secret values masked.
     pub fn masked_headers(&self) -> impl Iterator<Item = (&str, Vec<&str>)> {
         self.0.iter().map(|(name, values)| {
             let shown = |value| if is_secret(name) { MASK } else { value };

@@ -1,11 +1,11 @@
-//! A random number generator for pure code: the caller brings the seed.
+//! A pseudorandom number generator for pure code, seeded by the caller.
 
-/// The SplitMix64 generator with its state, which may begin anywhere.
+/// The SplitMix64 generator. Any value is a valid seed.
 #[derive(Debug, Clone)]
 pub struct SplitMix64(pub u64);
 
 impl SplitMix64 {
-    /// What each number adds to the state, for generators whose state is an atomic number.
+    /// The state increment per output, for generators that keep their state in an atomic.
     pub const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
     /// The next random number.

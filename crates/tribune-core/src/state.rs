@@ -1,8 +1,8 @@
-//! The state of one datacenter: the result of applying all commands of its log (a replicated state machine).
+//! The replicated state machine of one datacenter: the result of applying all commands in its log.
 //!
-//! [`State`] is made of persistent maps, so a clone costs nothing and a reader keeps its snapshot while the next one is
-//! built. [`State::apply`] is the only way to change it; it is total (every command is applied or refused) and
-//! deterministic.
+//! [`State`] consists of persistent maps, so cloning is O(1) and a reader keeps its snapshot while the next one is
+//! built. [`State::apply`] is the only way to change it. It is deterministic and total: every command is either applied
+//! or rejected.
 
 mod acl;
 mod address_index;
@@ -73,18 +73,18 @@ pub struct State {
     queries: prepared_query::PreparedQueryTable,
     coordinates: PersistentMap<FoldedName, crate::coordinate::Coordinate>,
     acl: AclTable,
-    /// The other datacenters that are cut off.
+    /// The remote datacenters that are unreachable.
     cut_links: imbl::OrdSet<DatacenterName>,
 }
 
-/// The effect of one command: its outcome, the topics whose answers changed, and what became of what.
+/// The effect of one command: its outcome, the affected topics and the change events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandEffect {
     /// The outcome for the proposer.
     pub outcome: CommandOutcome,
     /// The topics whose blocking queries must be woken, each once.
     pub touched: Vec<Topic>,
-    /// What happened, in its order.
+    /// The change events, in order.
     pub changes: Vec<Change>,
 }
 
@@ -137,14 +137,14 @@ impl State {
         CommandEffect { outcome, touched, changes }
     }
 
-    /// No answer depends on the level, so nobody is woken.
+    /// Raises the level. No response depends on it, so no topic is touched.
     fn raise_feature_level(&mut self, level: FeatureLevel) -> CommandEffect {
         let outcome = if level > self.feature_level { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
         self.feature_level = self.feature_level.max(level);
         CommandEffect { outcome, touched: Vec::new(), changes: Vec::new() }
     }
 
-    /// Nobody waits for a link: the history tells of it.
+    /// Records a link change. It appears only in the history, so no topic is touched.
     fn set_datacenter_link(&mut self, datacenter: &DatacenterName, is_cut: bool) -> CommandEffect {
         let (touched, datacenter) = (Vec::new(), datacenter.clone());
         if self.is_cut_off(&datacenter) == is_cut {
@@ -159,7 +159,7 @@ impl State {
         CommandEffect { outcome: CommandOutcome::Applied, touched, changes }
     }
 
-    /// Whether another datacenter was cut off when its leader here last looked.
+    /// Returns whether the local leader last recorded `datacenter` as unreachable.
     pub fn is_cut_off(&self, datacenter: &DatacenterName) -> bool {
         self.cut_links.contains(datacenter)
     }
@@ -169,7 +169,7 @@ impl State {
         self.index = self.index.max(index);
     }
 
-    /// What a server must understand to apply the commands that led here.
+    /// Returns the feature level required by the commands applied so far.
     pub fn feature_level(&self) -> FeatureLevel {
         self.feature_level
     }
@@ -185,7 +185,7 @@ impl State {
         Index(position.saturating_add(self.restored.index_shift))
     }
 
-    /// What the last restore left behind.
+    /// Returns the mark left by the last restore.
     pub fn restored(&self) -> RestoreMark {
         self.restored
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(pub u64);
 
-/// A time of day. What was before 1970 counts as that.
+/// Converts a wall-clock time. Times before 1970 saturate to zero.
 impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Self {
         Self::default().saturating_add(time.duration_since(UNIX_EPOCH).unwrap_or_default())
@@ -16,7 +16,7 @@ impl From<SystemTime> for Timestamp {
 }
 
 impl Timestamp {
-    /// This time plus `span`, or the largest time there is.
+    /// Adds `span`, saturating at the maximum timestamp.
     pub fn saturating_add(self, span: Duration) -> Self {
         let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(millis))

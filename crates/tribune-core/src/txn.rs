@@ -1,4 +1,4 @@
-//! Transactions as plain data: several operations of which all are applied or none.
+//! Transactions as plain data: sequences of operations that are applied atomically.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -9,11 +9,11 @@ use crate::kv::{KvChange, KvEntry, KvKey};
 use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::session::SessionId;
 
-/// Most bytes that the results of a transaction may take: a few kilobytes of reads could ask for the whole store a
-/// hundred times over.
+/// Maximum total size of a transaction's results. Otherwise a few kilobytes of reads could request the whole store a
+/// hundred times.
 pub const TXN_RESULTS_BYTES_MAX: usize = 32 << 20;
 
-/// What a result takes besides its value.
+/// The size of a result excluding its value.
 pub(crate) const TXN_RESULT_OVERHEAD_BYTES: usize = 1024;
 
 /// Operations in the order in which they are applied.
@@ -21,7 +21,7 @@ pub(crate) const TXN_RESULT_OVERHEAD_BYTES: usize = 1024;
 pub struct Transaction(pub Vec<TxnOp>);
 
 impl Transaction {
-    /// Whether it reads whole trees of keys, which may be a lot.
+    /// Returns whether it reads key trees, whose results may be large.
     pub fn reads_trees(&self) -> bool {
         self.0.iter().any(|op| matches!(op, TxnOp::KvRead(KvRead::GetTree(_))))
     }
@@ -46,7 +46,7 @@ impl Transaction {
         })
     }
 
-    /// Whether it changes nothing whatever it finds.
+    /// Returns whether it contains only reads.
     pub fn is_read_only(&self) -> bool {
         self.0.iter().all(|op| match op {
             TxnOp::KvRead(_) => true,
@@ -85,32 +85,32 @@ pub struct NodeReference {
 /// A read of keys, or a condition on one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvRead {
-    /// The entry, which must be there.
+    /// Reads an entry, which must exist.
     Get(KvKey),
-    /// The entry, or an empty one.
+    /// Reads an entry, or returns an empty one.
     GetOrEmpty(KvKey),
-    /// All entries under a prefix.
+    /// Reads all entries under a prefix.
     GetTree(SmolStr),
-    /// The key must be there and have last changed at this index.
+    /// The key must exist and have this modify index.
     CheckIndex(KvKey, Index),
-    /// The key must be there and be held by this session; `None`: by nobody.
+    /// The key must exist and be held by this session, or be unlocked for `None`.
     CheckSession(KvKey, Option<SessionId>),
-    /// The key must not be there.
+    /// The key must not exist.
     CheckNotExists(KvKey),
 }
 
 /// An operation on a record of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogOp<K, T> {
-    /// Reads it; it must be there.
+    /// Reads the record, which must exist.
     Get(K),
     /// Writes it.
     Set(Box<T>),
-    /// Writes it when it last changed at this index; 0: when it is not there.
+    /// Writes the record if it has this modify index. 0 means that it must not exist.
     SetAt(Box<T>, Index),
     /// Removes it.
     Delete(K),
-    /// Removes it when it last changed at this index.
+    /// Removes the record if it has this modify index.
     DeleteAt(K, Index),
 }
 
@@ -132,65 +132,65 @@ pub enum TxnResult {
         /// The instance it belongs to.
         service: Option<Box<ServiceInstance>>,
     },
-    /// The results from here on exceed [`TXN_RESULTS_BYTES_MAX`]. Such a transaction is refused when it is proposed; one
-    /// whose keys have grown since then is applied all the same.
+    /// The remaining results exceed [`TXN_RESULTS_BYTES_MAX`]. Such a transaction is rejected when proposed, but is
+    /// still applied if its keys have grown since.
     LeftOut,
 }
 
-/// Why one operation was refused, and with it the whole transaction.
+/// A failed operation, which aborts the whole transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnError {
-    /// Which operation, counted from zero.
+    /// The zero-based position of the operation.
     pub op: usize,
     /// The reason.
     pub why: TxnRefusal,
 }
 
-/// Why an operation of a transaction is refused.
+/// The reason a transaction operation was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnRefusal {
-    /// A key that must be there is not.
+    /// A required key does not exist.
     NoKey(KvKey),
-    /// A key that must not be there is.
+    /// A key exists but must not.
     KeyExists(KvKey),
-    /// A key whose index is to be checked is not there.
+    /// The key of an index check does not exist.
     NoKeyToCheckIndex(KvKey),
-    /// A key whose session is to be checked is not there.
+    /// The key of a session check does not exist.
     NoKeyToCheckSession(KvKey),
     /// A key last changed at another index.
     OtherIndex {
         /// The key.
         key: KvKey,
-        /// When it last changed.
+        /// The actual modify index.
         current: Index,
-        /// When it should have.
+        /// The expected modify index.
         wanted: Index,
     },
     /// A key is held by another session, or by none.
     OtherSession {
         /// The key.
         key: KvKey,
-        /// Who holds it.
+        /// The actual lock holder.
         current: Option<SessionId>,
-        /// Who should.
+        /// The expected lock holder.
         wanted: Option<SessionId>,
     },
-    /// A key cannot be removed because it changed since the index that was named.
+    /// A key cannot be deleted because it changed since the given index.
     StaleDelete(KvKey),
-    /// Something in the catalog that must be there is not.
+    /// A required catalog record does not exist.
     Missing(CatalogItem),
-    /// Something in the catalog changed since the index that was named.
+    /// A catalog record changed since the given index.
     Stale {
-        /// What it is.
+        /// The record.
         item: CatalogItem,
-        /// Whether it was to be removed.
+        /// Whether the operation was a delete.
         deletes: bool,
     },
-    /// The node of an instance or check is not there.
+    /// The node of an instance or check does not exist.
     NoNode(NodeName),
     /// The results would be more than [`TXN_RESULTS_BYTES_MAX`].
     TooMuch,
-    /// Such a change is refused outside of transactions too.
+    /// A rejection that also applies outside of transactions.
     Refused(Box<CommandRefusal>),
 }
 

@@ -1,10 +1,10 @@
-//! The wait behind every blocking read, whatever its protocol.
+//! The protocol-independent wait behind every blocking read.
 //!
 //! A wait ends when a watched topic changes, when the caller's rights change, or at its timeout. The caller is then
-//! authorized again. The index that a caller is given covers the data and the rights, so a change of either between two
-//! requests is not missed. It does not reveal when a name changed that the caller may not read.
+//! authorized again. The returned index covers both the data and the rights, so a change to either between two requests
+//! is not missed. It does not reveal changes to names that the caller may not read.
 //!
-//! [`Watch`] waits for topics of a catalog; [`reauthorize_after`] waits for anything else.
+//! [`Watch`] waits for catalog topics; [`reauthorize_after`] waits for anything else.
 
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
@@ -26,7 +26,7 @@ static ALL_KEYS: LazyLock<Topic> = LazyLock::new(|| Topic::Prefix("".into()));
 /// The topics that a response depends on.
 #[derive(Debug, Clone)]
 pub struct WatchedTopics {
-    /// What is read. Nearly always there is no other topic.
+    /// The topic being read. Usually the only one.
     subject: Topic,
     /// Topics that only filter or sort it.
     others: Vec<Topic>,
@@ -39,7 +39,7 @@ pub struct Watch<'a> {
     pub catalog: &'a dyn Catalog,
     /// Resolves the caller's token.
     pub authorizer: &'a dyn Authorizer,
-    /// What to wait for.
+    /// The topics to wait for.
     pub topics: &'a WatchedTopics,
     /// How current the resulting state must be.
     pub consistency: ReadConsistency,

@@ -1,5 +1,5 @@
-//! Runs the transcripts in `testdata`: each holds steps (`> words`) and, under each, what came of it. They are the
-//! readable specification of the core. `UPDATE=1 cargo test -p tribune-core` writes the results anew.
+//! Runs the transcripts in `testdata`, each a list of steps (`> step`) with their expected output. They are the
+//! readable specification of the core. `UPDATE=1 cargo test -p tribune-core` regenerates the output.
 
 mod catalog_script;
 mod check_script;

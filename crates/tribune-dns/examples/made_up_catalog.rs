@@ -1,4 +1,4 @@
-//! Serves a made-up catalog, to try the DNS server alone and to measure it:
+//! Serves a synthetic catalog for testing and benchmarking the DNS server in isolation:
 //!
 //! ```text
 //! cargo run --release -p tribune-dns --example made_up_catalog -- 127.0.0.1:8600 1000 10 2
@@ -49,7 +49,7 @@ impl Catalog for FixedCatalog {
     }
 
     async fn propose(&self, _: AgentCommand, _: &Authority) -> Result<CommandOutcome, CallError> {
-        Err(CallError::Refused("this catalog never changes".to_owned()))
+        Err(CallError::Refused("this catalog is read-only".to_owned()))
     }
 }
 
@@ -60,7 +60,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut number = |default: &str| arguments.next().as_deref().unwrap_or(default).parse::<u32>();
     let (services, instances, sockets) = (number("10")?, number("10")?, number("2")?);
     let catalog = Arc::new(FixedCatalog(Arc::new(made_up(services, instances)?)));
-    let domain = DomainName::parse("consul").ok_or("the domain is not a domain name")?;
+    let domain = DomainName::parse("consul").ok_or("invalid domain name")?;
     let zone = Zone::new(domain, DatacenterName::new("dc1")?);
     let config = LiveDnsConfig::new(Config::new(zone, Authority::anonymous()));
     let sources = DnsSources { catalog, has_whole_catalog: true, remote: Arc::new(NoOtherDatacenters) };
@@ -68,7 +68,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let sockets = vec![DnsSockets::bind(address, sockets as usize)?];
     let server = DnsServer::new(&sockets, sources, config)?;
     let server = tokio::spawn(server.serve(sockets, shutdown.clone()));
-    println!("{services} services with {instances} instances each on {address}; ctrl-c ends it");
+    println!("serving {services} services with {instances} instances each on {address}; press Ctrl-C to stop");
     tokio::signal::ctrl_c().await?;
     shutdown.cancel();
     Ok(server.await??)

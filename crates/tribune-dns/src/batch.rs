@@ -1,4 +1,4 @@
-//! Receives and sends many datagrams with one system call each: the call is most of the cost of a question.
+//! Batched datagram I/O with `recvmmsg` and `sendmmsg`, because system calls dominate the cost of a query.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessage, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg};
 
-/// Most datagrams per call. More would not be faster, and the last one waits for the first.
+/// Maximum number of datagrams per call. Larger batches are no faster and add latency.
 pub(crate) const BATCH: usize = 32;
 /// Largest datagram.
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -35,7 +35,7 @@ impl DatagramInbox {
         }
     }
 
-    /// Waits for at least one datagram, at most for the socket's read timeout, and takes all that are there.
+    /// Blocks until a datagram arrives or the socket's read timeout elapses, then receives all available datagrams.
     pub(crate) fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
         self.received.clear();
         let mut slices: Vec<[IoSliceMut<'_>; 1]> =
@@ -73,12 +73,12 @@ impl DatagramOutbox {
         buffer
     }
 
-    /// Addresses the datagram that was written last.
+    /// Sets the destination of the last written datagram.
     pub(crate) fn commit(&mut self, address: SockaddrStorage) {
         self.addresses.push(Some(address));
     }
 
-    /// Sends everything. What cannot be sent is dropped: the client asks again.
+    /// Sends all datagrams. Those that fail are dropped; the client will retry.
     pub(crate) fn send(&mut self, socket: &UdpSocket) {
         let slices: Vec<[IoSlice<'_>; 1]> =
             self.buffers[..self.addresses.len()].iter().map(|buffer| [IoSlice::new(buffer)]).collect();

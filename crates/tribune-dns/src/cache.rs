@@ -1,10 +1,9 @@
-//! The cache of prepared answers by question. Every worker and every TCP connection has one of its own, so no question
-//! waits for another.
+//! A cache of encoded drafts, keyed by question. Each worker and each TCP connection has its own, so queries never
+//! contend.
 //!
-//! An entry is valid while the state has not changed, and beyond that while none of the topics it was made from has.
-//! Two generations bound the memory: when the young one is full it becomes the old one, and what is asked for again
-//! moves back. The former old one is freed gradually: freeing thousands of entries at once would delay the next
-//! question by milliseconds.
+//! An entry stays valid until one of the topics that it depends on changes. Two generations bound the memory: a full
+//! young generation becomes the old one, and entries are promoted back on a hit. The evicted generation is freed
+//! incrementally, because freeing thousands of entries at once would delay the next query by milliseconds.
 
 use std::collections::{HashMap, hash_map};
 use std::sync::Arc;
@@ -15,18 +14,19 @@ use tribune_core::{FoldedName, Index, State};
 
 use crate::config::Config;
 
-/// Most bytes, roughly, in the caches of all workers together: the answers of a large datacenter for each of two.
+/// Approximate total size limit of all workers' caches, in bytes. Enough for two workers to each cache a large
+/// datacenter.
 const WORKERS_BYTES_MAX: usize = 64 << 20;
-/// Each worker has at least this much: a machine with many processors has more memory, too.
+/// Minimum size per worker. A machine with many CPUs also has more memory.
 const WORKER_BYTES_MIN: usize = 4 << 20;
-/// Most bytes in one generation of the cache of a TCP connection. There may be some hundred, each asking for ever new
-/// names: two generations of all of them are 32 MiB.
+/// Maximum size of one generation of a TCP connection's cache. With a few hundred connections that all query unique
+/// names, both generations total 32 MiB.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 64 << 10;
-/// Most entries in one generation, however small.
+/// Maximum number of entries per generation, regardless of their size.
 const GENERATION_ENTRIES_MAX: usize = 16_384;
 /// Entries that are freed for each new one.
 const FREED_AT_ONCE: usize = 4;
-/// What an entry costs beside its key and records.
+/// The overhead of an entry, excluding its key and records.
 const ENTRY_BYTES: usize = 512;
 
 type Generation = HashMap<Box<[u8]>, DnsCacheEntry, RandomState>;
@@ -40,7 +40,7 @@ pub(crate) struct DnsAnswerCache {
     /// The rest of the former old generation, which is being freed.
     freeing: hash_map::IntoIter<Box<[u8]>, DnsCacheEntry>,
     young_bytes: usize,
-    /// The settings that the entries were made with.
+    /// The configuration that the entries were built with.
     config: Option<Arc<Config>>,
 }
 
@@ -50,13 +50,14 @@ pub(crate) struct DnsCacheEntry {
     depends: DraftDependencies,
     /// The newest state in which the entry is known to be valid.
     valid_at: Index,
-    /// How often it was asked for since that was last told, and the second when that was.
+    /// The number of hits since the last report, and the time of that report in seconds.
     uncounted: u32,
     counted_at: u32,
 }
 
 impl DnsCacheEntry {
-    /// Counts a question. Once a second it gives the service that is asked for, with the number of questions since.
+    /// Counts a query. At most once per second, returns the queried service and the number of queries since the last
+    /// report.
     pub(crate) fn count_question(&mut self, now: u32) -> Option<(&FoldedName, u32)> {
         self.uncounted += 1;
         if self.counted_at == now {
@@ -75,7 +76,7 @@ pub(crate) struct DnsCacheKey {
 }
 
 impl DnsCacheKey {
-    /// Names that are too long are truncated; they are refused before they could be stored.
+    /// Builds a key. Overlong names are truncated, but they are rejected before they could be stored.
     pub(crate) fn new(name: &[u8], kind: RecordType) -> Self {
         let mut bytes = [0; NAME_WIRE_BYTES_MAX + 3];
         let length = name.len().min(NAME_WIRE_BYTES_MAX);
@@ -97,7 +98,7 @@ impl DnsCacheKey {
     }
 }
 
-/// Most bytes in one generation of a worker's cache, for this number of workers.
+/// Returns the size limit of one generation of a worker's cache, given the number of workers.
 pub(crate) fn worker_bytes_max(workers: usize) -> usize {
     (WORKERS_BYTES_MAX / (2 * workers.max(1))).max(WORKER_BYTES_MIN)
 }
@@ -115,7 +116,7 @@ impl DnsAnswerCache {
         }
     }
 
-    /// Clears the cache when the settings have changed, the authority of clients among them.
+    /// Clears the cache if the configuration, which includes the clients' authority, has changed.
     pub(crate) fn use_config(&mut self, config: &Arc<Config>) {
         if self.config.as_ref().is_none_or(|held| !Arc::ptr_eq(held, config)) {
             *self = Self { config: Some(config.clone()), ..Self::new(self.bytes_max) };

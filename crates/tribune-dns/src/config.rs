@@ -1,4 +1,4 @@
-//! The settings of the DNS server, and the handle that replaces them while it runs.
+//! The DNS server's configuration and a handle for replacing it at runtime.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,34 +12,34 @@ use tribune_core::dns::Zone;
 /// Settings of the DNS server.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The zone and how it is answered for.
+    /// The zone and its answer settings.
     pub zone: Zone,
-    /// What DNS clients may see. Nothing that was prepared under another one is given to them.
+    /// The authority of DNS clients. Answers cached under another authority are never served.
     pub authority: Authority,
-    /// Whether that authority is known. As long as it is not, whatever depends on the catalog fails.
+    /// Whether the authority has been resolved. Until then, queries that depend on the catalog fail.
     pub is_authorized: bool,
-    /// The servers that are asked about names outside our zone, in this order (`recursors`; default none: such
-    /// questions are refused). Our own addresses are left out.
+    /// The upstream servers for names outside the zone, in order (`recursors`; default none, which answers such queries
+    /// with REFUSED). The server's own addresses are ignored.
     pub recursors: Vec<SocketAddr>,
-    /// Which recursor is asked first (`recursor_strategy`).
+    /// The strategy for choosing the first recursor (`recursor_strategy`).
     pub recursor_strategy: RecursorStrategy,
-    /// How long one recursor may take (`recursor_timeout`; default 2 s).
+    /// The timeout per recursor (`recursor_timeout`; default 2 s).
     pub recursor_timeout: Duration,
-    /// The clients that may use recursion; all others are refused, so that nobody can use us in an attack on others.
-    /// Default: loopback, private and link-local networks.
+    /// The networks allowed to use recursion. Other clients get REFUSED, so that the server cannot be abused as an open
+    /// resolver. Default: loopback, private and link-local networks.
     pub recursion_allowed: Vec<IpNet>,
-    /// How many answers a network gets over UDP, where addresses may be forged.
+    /// The per-network response limit for UDP, where source addresses can be spoofed.
     pub rate_limit: DnsRateLimit,
     /// Whether answers about other datacenters give addresses tagged `wan` (`translate_wan_addrs`; default no).
     pub translate_wan_addrs: bool,
-    /// Most TCP connections at a time (default 256, a quarter of the files a process may usually have open). Beyond it
-    /// the client that has most of them loses the one that is idle for longest.
+    /// Maximum number of concurrent TCP connections (default 256, a quarter of the usual file descriptor limit). At the
+    /// limit, the client with the most connections loses its longest-idle one.
     pub tcp_connections_max: usize,
     /// How long a TCP connection may be idle (default 10 s).
     pub tcp_idle: Duration,
 }
 
-/// Which recursor is asked first.
+/// The strategy for choosing the first recursor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RecursorStrategy {
     /// The first of the list.
@@ -49,21 +49,21 @@ pub enum RecursorStrategy {
     Random,
 }
 
-/// Response rate limiting: bounds the answers that forged questions can direct at a victim.
+/// Response rate limiting, which bounds the traffic that spoofed queries can direct at a victim.
 #[derive(Debug, Clone)]
 pub struct DnsRateLimit {
-    /// Answers per second to one network (default 200; 0 turns the limit off). TCP is not limited: its addresses
-    /// cannot be forged.
+    /// Answers per second to one network (default 200; 0 disables the limit). TCP is not limited, because its source
+    /// addresses cannot be spoofed.
     pub answers_per_second: u32,
-    /// Every how many answers beyond the limit one is sent that only says "ask over TCP", so that a real client
-    /// behind a forged address still gets through (default 2; 0 for never).
+    /// Every Nth response over the limit is sent truncated instead of dropped, so that a real client at a spoofed
+    /// address can retry over TCP (default 2; 0 disables this).
     pub slip: u32,
-    /// Length of an IPv4 network that is counted as one (default 24).
+    /// Prefix length for grouping IPv4 clients (default 24).
     pub ipv4_prefix: u8,
-    /// Length of an IPv6 network that is counted as one (default 56).
+    /// Prefix length for grouping IPv6 clients (default 56).
     pub ipv6_prefix: u8,
-    /// Networks without limit. Default: loopback, private and link-local networks, where forged addresses are
-    /// the operator's own to stop and a single resolver may ask for thousands of clients.
+    /// Networks exempt from the limit. Default: loopback, private and link-local networks, where the operator can
+    /// prevent spoofing and a single resolver may serve thousands of clients.
     pub exempt: Vec<IpNet>,
 }
 
@@ -74,7 +74,7 @@ impl Default for DnsRateLimit {
 }
 
 impl Config {
-    /// Every setting that has a default at that.
+    /// Creates a configuration with default settings.
     pub fn new(zone: Zone, authority: Authority) -> Self {
         Self {
             zone,
@@ -91,13 +91,13 @@ impl Config {
         }
     }
 
-    /// Whether recursors are asked on behalf of `client`.
+    /// Returns whether recursion is available to `client`.
     pub(crate) fn allows_recursion_for(&self, client: IpAddr) -> bool {
         !self.recursors.is_empty() && any_contains(&self.recursion_allowed, client)
     }
 }
 
-/// Whether one of `networks` holds `address`; IPv4 written as IPv6 counts as IPv4.
+/// Returns whether any of `networks` contains `address`. IPv4-mapped IPv6 addresses count as IPv4.
 pub(crate) fn any_contains(networks: &[IpNet], address: IpAddr) -> bool {
     let address = address.to_canonical();
     networks.iter().any(|network| network.contains(&address))
@@ -129,8 +129,8 @@ impl LiveDnsConfig {
         Self(Arc::new(ArcSwap::from_pointee(config)))
     }
 
-    /// Replaces the settings; questions that arrive from now on are answered with `config`. Connection limits keep
-    /// the values they had at the start, and the authority is the one that [`LiveDnsConfig::authorize`] has set.
+    /// Replaces the configuration for subsequent queries. Connection limits keep their startup values, and the
+    /// authority remains the one set by [`LiveDnsConfig::authorize`].
     pub fn replace(&self, config: Config) {
         self.0.rcu(|old| Config {
             authority: old.authority.clone(),
@@ -139,14 +139,14 @@ impl LiveDnsConfig {
         });
     }
 
-    /// Answers on this authority from now on; without one everything fails that depends on the catalog.
+    /// Sets the authority for subsequent queries. With `None`, queries that depend on the catalog fail.
     pub fn authorize(&self, authority: Option<&Authority>) {
         let current = self.0.load();
         // Tokens with the same rights are equal, but other datacenters are sent the secret.
         let is_same = |authority: &Authority| {
             current.is_authorized && current.authority == *authority && current.authority.secret() == authority.secret()
         };
-        // What was prepared for clients is dropped with the settings.
+        // Replacing the configuration invalidates the cached answers.
         if authority.map_or(!current.is_authorized, is_same) {
             return;
         }
@@ -157,7 +157,7 @@ impl LiveDnsConfig {
         });
     }
 
-    /// Has every question judged anew from now on: what was prepared for clients is dropped.
+    /// Invalidates all cached answers, so that subsequent queries are authorized again.
     pub fn renew(&self) {
         self.0.rcu(|old| Config::clone(old));
     }

@@ -1,7 +1,7 @@
-//! From packets to questions, and from other servers' answers to our records.
+//! Parsing of query packets and of upstream answers.
 //!
-//! Ordinary questions are read in place, without copying. All others go to hickory, which parses the whole format; what
-//! it cannot read either is answered with FORMERR.
+//! Ordinary queries are parsed in place, without copying. All others go to hickory, which supports the full format;
+//! packets that it cannot parse get FORMERR.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -23,17 +23,17 @@ pub(crate) const HEADER_BYTES: usize = 12;
 const OPT: u16 = 41;
 /// Option code of the client subnet (RFC 7871).
 const CLIENT_SUBNET: u16 = 8;
-/// Most records beside the question that a query carries: an EDNS record, a signature.
+/// Maximum number of additional records in a query: an EDNS record and a signature.
 const ADDITIONAL_RECORDS_MAX: u16 = 2;
 
-/// A DNS query as it came in a packet.
+/// A parsed DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DnsQuery<'p> {
     pub(crate) id: u16,
     pub(crate) recursion_desired: bool,
     pub(crate) checking_disabled: bool,
     pub(crate) kind: RecordType,
-    /// Name, type and class, as they came.
+    /// The raw name, type and class.
     pub(crate) question: Cow<'p, [u8]>,
     pub(crate) edns: Option<ClientEdns<'p>>,
 }
@@ -46,10 +46,10 @@ pub(crate) struct ClientEdns<'p> {
     pub(crate) subnet: Option<Cow<'p, [u8]>>,
 }
 
-/// Why a packet is not a query that can be answered.
+/// The handling of a packet that is not a valid query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnreadableQuery {
-    /// Too short to answer, or itself a response: answering it could start an endless loop.
+    /// Drop it: it is too short, or is itself a response, and answering could start an endless loop.
     Ignore,
     /// The client gets this response code.
     Error(ResponseCode),
@@ -72,7 +72,7 @@ impl<'p> DnsQuery<'p> {
         }
     }
 
-    /// Reads a packet that is one uncompressed question and at most an EDNS record, to the last byte.
+    /// Fast path: parses a packet that consists of exactly one uncompressed question and an optional EDNS record.
     pub(crate) fn read_ordinary(packet: &'p [u8], header: &[u8; HEADER_BYTES]) -> Option<Self> {
         let with_edns = match header[4..] {
             [0, 1, 0, 0, 0, 0, 0, 0] => false,
@@ -92,7 +92,7 @@ impl<'p> DnsQuery<'p> {
         Some(Self::new(header, kind, Cow::Borrowed(question), edns))
     }
 
-    /// Reads whatever hickory can read. The counts are checked first: they decide how much memory it allocates.
+    /// Parses a packet with hickory. The section counts are checked first because they determine how much it allocates.
     pub(crate) fn read_any(
         packet: &[u8],
         header: &[u8; HEADER_BYTES],
@@ -143,7 +143,7 @@ impl<'p> DnsQuery<'p> {
         &self.question[..self.question.len() - 4]
     }
 
-    /// The question for core; `None` when the name is not well-formed after all.
+    /// Converts the query to a core question, or returns `None` if the name is malformed.
     pub(crate) fn to_question(&self) -> Option<DnsQuestion> {
         Some(DnsQuestion { name: DomainName::from_wire(self.wire_name())?, record_type: self.kind })
     }
@@ -159,7 +159,7 @@ impl<'p> DnsQuery<'p> {
         }
     }
 
-    /// The request for core.
+    /// Converts the query to a core request.
     pub(crate) fn to_request(&self, transport: DnsTransport, recursion_available: bool) -> DnsRequest<'_> {
         let edns =
             self.edns.as_ref().map(|edns| Edns { payload_bytes: edns.payload_bytes, subnet: edns.subnet.as_deref() });
@@ -176,7 +176,7 @@ impl<'p> DnsQuery<'p> {
     }
 }
 
-/// The request behind a packet that could not be read: only its header is answered.
+/// Builds a header-only request for answering a packet that could not be parsed.
 pub(crate) fn unreadable_request(packet: &[u8], transport: DnsTransport) -> DnsRequest<'static> {
     let byte = |at: usize| packet.get(at).copied().unwrap_or(0);
     DnsRequest {
@@ -232,7 +232,7 @@ fn find_option(mut options: &[u8], code: u16) -> Option<Option<&[u8]>> {
     Some(found)
 }
 
-/// Whether a client subnet option is valid and can be repeated to the client: otherwise forged questions could have us
+/// Returns whether a client subnet option is valid and safe to echo. Otherwise spoofed queries could make the server
 /// send arbitrary bytes.
 fn is_subnet(data: &[u8]) -> bool {
     let Some(([0, family, source, _], address)) = data.split_first_chunk::<4>() else { return false };

@@ -1,5 +1,5 @@
-//! From a packet to an answer. What this node knows is answered at once; a question for others is deferred: the caller
-//! runs it beside its loop as a [`DeferredQuery`].
+//! Turns a packet into an answer. Queries that local data can serve are answered immediately; the rest are returned as
+//! a [`DeferredQuery`] for the caller to run outside its read loop.
 
 mod aliases;
 
@@ -26,22 +26,22 @@ use crate::rate_limit::{RateVerdict, ResponseRateLimiter};
 use crate::recursors::RecursorClient;
 use crate::source::DnsSources;
 
-/// Most questions that wait for servers of ours or of other datacenters at a time.
+/// Maximum number of concurrent lookups on local or remote servers.
 const LOOKUPS_MAX: usize = 1024;
-/// Most questions that wait for recursors at a time. Each has a socket of its own: a quarter of the files that a
-/// process may usually have open.
+/// Maximum number of concurrent recursor lookups. Each uses a socket, so this is a quarter of the usual file descriptor
+/// limit.
 const RECURSIONS_MAX: usize = 256;
-/// How long a client waits for an answer before it asks again; a later answer is useless.
+/// The time after which a client retries, making a later answer useless.
 const DEFERRED_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most host names that are resolved for one answer: about as many as a datagram has room for.
+/// Maximum number of host names resolved for one answer: about as many as fit in a datagram.
 const RESOLVED_NAMES_MAX: usize = 16;
-/// What an answer from a slice depends on. A slice is also replaced when the token's rights change, which the index of
-/// its topic does not show.
+/// The dependencies of an answer built from a slice. A slice is also replaced when the token's rights change, which its
+/// topic's index does not reflect.
 const SLICE_DEPENDENCIES: DraftDependencies = DraftDependencies::Everything;
-/// How long a client agent waits for a server to say which service has an address, so that recursors still have time.
+/// Timeout for a client agent's reverse lookup on a server. Leaves time for the recursors.
 const ADDRESS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers questions; shared by all workers.
+/// The query handler, shared by all workers.
 pub(crate) struct DnsHandler {
     sources: DnsSources,
     /// An empty state, for questions that need no records.
@@ -52,14 +52,14 @@ pub(crate) struct DnsHandler {
     lookups: Arc<DnsPermits>,
     recursions: Arc<DnsPermits>,
     recursors: RecursorClient,
-    /// The time that questions for the name of an address take.
+    /// The latency of reverse lookups.
     reverse_time: Histogram,
 }
 
 /// The context in which a batch of questions is answered.
 pub(crate) struct DnsContext {
     pub(crate) config: Arc<Config>,
-    /// The state of our own datacenter, on a server.
+    /// The local datacenter's state, on a server.
     state: Option<Arc<State>>,
     /// Seconds since 1970.
     now: u32,
@@ -69,20 +69,20 @@ pub(crate) struct DnsContext {
 pub(crate) enum DnsPacketOutcome {
     /// The answer has been written.
     Reply,
-    /// It gets no answer.
+    /// No answer is sent.
     Ignored,
-    /// Others have to be asked first.
+    /// The answer requires a network lookup.
     Deferred(Box<DeferredQuery>),
 }
 
-/// A deferred query: a question for which recursors, servers or other datacenters have to be asked. It holds a permit,
-/// so a flood is bounded here and not in a queue of tasks; when the permit is revoked, it is answered without them.
+/// A query that requires a lookup on recursors, servers or another datacenter. It holds a permit, so a flood is bounded
+/// here instead of in a task queue. If the permit is revoked, it gets the fallback answer.
 pub(crate) struct DeferredQuery {
     packet: Vec<u8>,
     peer: SocketAddr,
     transport: DnsTransport,
     config: Arc<Config>,
-    /// Whether recursors may be asked.
+    /// Whether recursion is allowed.
     recurses: bool,
     /// The address that prepared queries sort by.
     source: IpAddr,
@@ -93,11 +93,11 @@ pub(crate) struct DeferredQuery {
 enum DeferredLookup {
     /// Forward the packet as it is to a recursor.
     Forward,
-    /// Ask the servers of our own datacenter.
+    /// Query the local datacenter's servers.
     AskServers { question: DnsQuestion, topic: Topic },
-    /// Ask another datacenter, or have a prepared query executed.
+    /// Query another datacenter, or execute a prepared query.
     AskDatacenter { question: DnsQuestion, datacenter: DatacenterName, subject: DnsSubject, unknown: AnswerDraft },
-    /// Resolve host names that an answer of ours contains: by recursors, or in other slices if they are in our zone.
+    /// Resolve the host names in a draft: through recursors, or from other slices if they are in the zone.
     ResolveNames { draft: AnswerDraft, names: Vec<DomainName>, kind: RecordType },
 }
 
@@ -116,7 +116,7 @@ impl DnsHandler {
         }
     }
 
-    /// Settings, state and time as they are now.
+    /// Captures the current configuration, state and time.
     pub(crate) fn context(&self) -> DnsContext {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let config = self.config.load();
@@ -216,13 +216,13 @@ impl DnsHandler {
         }))
     }
 
-    /// Has it noted who asks for a service.
+    /// Records the client's queries for a service.
     fn note_questions(&self, service: &FoldedName, reply: &DnsReply<'_>, count: u32) {
         let now = Timestamp(u64::from(reply.context.now) * 1000);
         self.sources.catalog.note_requests(service, (reply.client, "DNS"), count, now);
     }
 
-    /// On a node without a catalog: answers from a cached state, or returns what has to be asked first.
+    /// Answers from a cached state on a node without a catalog, or returns the required lookup.
     fn answer_without_catalog(
         &self,
         reply: &DnsReply<'_>,
@@ -234,7 +234,7 @@ impl DnsHandler {
         let (asked, topic) = (resolve_prepared_query(&question, zone), needed_topic(&question, zone));
         let state = match (asked, topic) {
             (None, None) => self.empty_state.clone(),
-            // The catalog is not loaded yet, or nobody may look at it, and may contain what was asked for.
+            // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !is_authorized => {
                 return Ok(reply.write_code(ResponseCode::ServFail, out));
             }
@@ -252,7 +252,7 @@ impl DnsHandler {
         self.answer_from_state(reply, (cache, key), question, &state, out)
     }
 
-    /// Answers from `state`, or returns what has to be asked first.
+    /// Answers from `state`, or returns the required lookup.
     fn answer_from_state(
         &self,
         reply: &DnsReply<'_>,
@@ -269,7 +269,7 @@ impl DnsHandler {
         self.execute_plan(plan, reply, kept, question, state, out)
     }
 
-    /// Carries out a plan on `state`, or returns what has to be asked first.
+    /// Executes a resolution against `state`, or returns the required lookup.
     fn execute_plan(
         &self,
         plan: DnsResolution,
@@ -315,7 +315,7 @@ impl DnsHandler {
         }
     }
 
-    /// Answers from records that were fetched from others.
+    /// Answers from remotely fetched records.
     fn answer_from_fetched(
         &self,
         reply: &DnsReply<'_>,
@@ -325,7 +325,8 @@ impl DnsHandler {
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let config = &reply.context.config;
-        // What a prepared query finds depends on more than one state: on the query, and on who has instances.
+        // A prepared query's result depends on more than one state: on the query, and on which datacenters have
+        // instances.
         let is_kept = !matches!(subject, DnsSubject::Query(_));
         let key = key.for_other_datacenter();
         if is_kept && let Some(cached) = cache.get(&key, &found.state) {
@@ -338,7 +339,7 @@ impl DnsHandler {
         reply.write_draft(draft, question.record_type, is_kept.then_some((cache, &key, &*found.state)), out)
     }
 
-    /// Runs a deferred query to its answer; `None` when the packet cannot be answered after all.
+    /// Runs a deferred query to completion. Returns `None` if the packet cannot be answered.
     pub(crate) async fn run_deferred(&self, mut deferred: Box<DeferredQuery>) -> Option<Vec<u8>> {
         let until = Instant::now() + DEFERRED_QUERY_TIMEOUT;
         loop {
@@ -370,7 +371,7 @@ impl DnsHandler {
                 match self.ask_datacenter(deferred, question, datacenter, subject).await {
                     Ok(Some(draft)) => finish_or_resolve(deferred, draft, question.record_type),
                     Ok(None) => DeferredOutcome::Failed,
-                    // There is no such datacenter.
+                    // The datacenter is unknown.
                     Err(CallError::Refused(_)) => DeferredOutcome::Draft(unknown.clone()),
                     Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
                         if matches!(subject, DnsSubject::Query(_)) {
@@ -415,7 +416,7 @@ impl DnsHandler {
         Ok(draft_from_fetched(config, question, &found, deferred.source))
     }
 
-    /// Answers from what a server of our own datacenter sends.
+    /// Answers from a slice fetched from a server in the local datacenter.
     async fn ask_servers(&self, deferred: &DeferredQuery, question: &DnsQuestion, topic: &Topic) -> DeferredOutcome {
         let Config { zone, authority, .. } = &*deferred.config;
         let fetched = self.sources.catalog.read(topic, ReadConsistency::Stale, authority).await;
@@ -457,13 +458,13 @@ impl DnsHandler {
 enum DeferredOutcome {
     Packet(Vec<u8>),
     Draft(AnswerDraft),
-    /// Recursors have to be asked now.
+    /// The query must continue with a recursor lookup.
     Recurse(Box<DeferredLookup>),
     Failed,
 }
 
 impl DeferredLookup {
-    /// Resolves only names that the client gets: one question must not become hundreds.
+    /// Resolves only the names that the client receives, so that one query does not fan out into hundreds.
     fn resolve_names(mut draft: AnswerDraft, kind: RecordType, zone: &Zone, recurses: bool) -> Self {
         draft.choose_set(rand::random_range(0..usize::MAX));
         let mut names = resolvable_names(&draft, zone, recurses);
@@ -475,7 +476,7 @@ impl DeferredLookup {
         matches!(self, Self::Forward | Self::ResolveNames { .. })
     }
 
-    /// The answer when the others do not answer.
+    /// Returns the answer to use when the lookup fails.
     fn fallback_answer(&self, zone: &Zone) -> EncodedDraft {
         match self {
             Self::ResolveNames { draft, names, kind } if !names.iter().any(|name| is_required(name, *kind, zone)) => {
@@ -500,7 +501,7 @@ fn query_origin(zone: &Zone, datacenter: &DatacenterName, client: IpAddr) -> Que
     QueryOrigin { node: zone.node.clone().filter(|_| *datacenter == zone.datacenter), client: Some(client) }
 }
 
-/// The answer from fetched records, in the zone of the datacenter that they are of: names in the answer belong to it.
+/// Builds a draft from fetched records, using their datacenter's zone so that names in the answer refer to it.
 fn draft_from_fetched(
     config: &Config,
     question: &DnsQuestion,
@@ -526,7 +527,7 @@ struct DnsReply<'a> {
 }
 
 impl DnsReply<'_> {
-    /// Whether recursors may be asked: the client wants it, and is one that we do it for.
+    /// Returns whether the client both requested recursion and is allowed to use it.
     fn recurses(&self) -> bool {
         self.query.recursion_desired && self.context.config.allows_recursion_for(self.client)
     }
@@ -536,8 +537,8 @@ impl DnsReply<'_> {
         self.query.subnet_address().unwrap_or(self.client).to_canonical()
     }
 
-    /// Writes the answer of a draft, or returns the lookup of the names in it. It is stored in `cache`, as made from
-    /// that state, if no client needs such a lookup.
+    /// Writes the answer for a draft, or returns the lookup needed for its names. The draft is stored in `cache`, tied
+    /// to that state, if no client would need such a lookup.
     fn write_draft(
         &self,
         draft: AnswerDraft,

@@ -1,5 +1,4 @@
-//! Questions over HTTPS (RFC 8484): what is asked in a request, and the response with the answer. Connections, TLS and
-//! HTTP itself are the caller's.
+//! Request and response encoding for DNS over HTTPS (RFC 8484). The caller handles connections, TLS and HTTP.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,11 +7,11 @@ use hickory_proto::op::Message;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 
-/// Where questions are asked, by convention.
+/// The conventional endpoint path.
 const PATH: &str = "/dns-query";
 const MESSAGE_TYPE: &str = "application/dns-message";
 
-/// Why a request is not answered.
+/// The status and message of a rejected request.
 pub(crate) type RefusedRequest = (StatusCode, &'static str);
 
 /// The DNS message that a request carries.
@@ -22,12 +21,12 @@ pub(crate) fn read_request(request: &Request<Bytes>) -> Result<Bytes, RefusedReq
     }
     match *request.method() {
         Method::POST if has_message_type(request) => Ok(request.body().clone()),
-        Method::POST => Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be an application/dns-message")),
+        Method::POST => Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, "Content-Type must be application/dns-message")),
         Method::GET => {
             let mut parameters = request.uri().query().unwrap_or_default().split('&');
             let encoded = parameters.find_map(|parameter| parameter.strip_prefix("dns="));
             let decoded = encoded.and_then(|text| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok());
-            let why = "the parameter dns must hold a DNS message in base64url";
+            let why = "the dns parameter must be a base64url-encoded DNS message";
             decoded.map(Bytes::from).ok_or((StatusCode::BAD_REQUEST, why))
         }
         _ => Err((StatusCode::METHOD_NOT_ALLOWED, "use GET or POST")),
@@ -40,7 +39,7 @@ fn has_message_type(request: &Request<Bytes>) -> bool {
     kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case(MESSAGE_TYPE))
 }
 
-/// The response with an answer. Caches on the way may keep it for as long as its records.
+/// Builds the response for an answer. HTTP caches may store it for the shortest TTL of its records.
 pub(crate) fn answer_response(answer: Vec<u8>) -> Response<Bytes> {
     let lifetime = format!("max-age={}", shortest_ttl(&answer));
     let mut response = Response::new(Bytes::from(answer));
@@ -50,7 +49,8 @@ pub(crate) fn answer_response(answer: Vec<u8>) -> Response<Bytes> {
     response
 }
 
-/// Of the records that answer, or else of those that say how long there is none; 0 when there are none at all.
+/// Returns the shortest TTL in the answer section, or in the authority section for a negative answer, or 0 if both are
+/// empty.
 fn shortest_ttl(answer: &[u8]) -> u32 {
     let Ok(message) = Message::from_vec(answer) else { return 0 };
     let records = if message.answers.is_empty() { &message.authorities } else { &message.answers };

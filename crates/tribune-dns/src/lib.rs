@@ -1,21 +1,20 @@
-//! The DNS server: packets in, `tribune_core::dns` decides, packets out.
+//! The DNS server: socket I/O around the resolution logic in `tribune_core::dns`.
 //!
-//! UDP is served by one thread per socket, which reads, answers and sends in batches (one by one where the socket
-//! listens on all addresses); TCP by a task per connection. All pass each packet to the same handler. Answers from
-//! our own datacenter never wait: they are made from the newest state at hand and cached, ready to send, until that
-//! state changes. Only names outside our zone (asked of recursors), other datacenters and, on client agents, the
-//! servers are waited for, off the threads that read.
+//! UDP uses one thread per socket, which reads, answers and sends in batches (one by one on wildcard sockets); TCP uses
+//! one task per connection. All share one handler. Local answers never block: they are built from the newest cached
+//! state and stored in encoded form until that state changes. Only lookups on recursors, other datacenters and, on
+//! client agents, the servers have to wait, and they run off the reader threads.
 //!
-//! Connections over TLS and requests over HTTPS are accepted, limited and decrypted by the caller; what they ask goes
-//! the same way.
+//! For TLS and HTTPS, the caller accepts, limits and decrypts the connections and passes the queries to the same
+//! handler.
 //!
-//! Unusual packets and other servers' answers are parsed by hickory. Its server loop and its encoder are not
-//! used: the loop bounds neither tasks nor connections, and the encoder cannot tell how much will fit.
+//! Unusual packets and upstream answers are parsed by hickory. Its server loop and encoder are not used: the loop
+//! bounds neither tasks nor connections, and the encoder cannot report how much will fit.
 //!
-//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per question, of one batch in 64),
-//! `dns.truncated` (answers that left records out), `dns.rate_limited`, `dns.refused`, `dns.recursion`,
-//! `dns.recursion_failed`, `dns.queries_unanswered` (prepared queries that nobody could execute), and permits that one
-//! client lost to another: `dns.overloaded` (questions), `dns.tcp_refused` (connections).
+//! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
+//! `dns.truncated` (answers with dropped records), `dns.rate_limited`, `dns.refused`, `dns.recursion`,
+//! `dns.recursion_failed`, `dns.queries_unanswered` (prepared queries that no server could execute), and revoked
+//! permits: `dns.overloaded` (queries), `dns.tcp_refused` (connections).
 
 mod config;
 mod source;

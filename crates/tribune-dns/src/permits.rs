@@ -1,8 +1,8 @@
-//! Permits that clients share: for connections, and for deferred queries.
+//! Fairly shared permits for connections and deferred queries.
 //!
-//! A client may hold all that are free. When none is, the client with the most permits loses its least recently used
-//! one to the new request. So a client that takes everything makes room for all others, and many clients behind one
-//! address lose only what is idle.
+//! One client may take all free permits. When none are left, a new request revokes the least recently used permit of
+//! the client that holds the most. A greedy client therefore cannot starve others, and many clients behind one address
+//! lose only idle permits.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,13 +25,13 @@ pub(crate) struct DnsPermits {
 #[derive(Debug, Default)]
 struct PermitTable {
     count: usize,
-    /// Rises with each use of any permit.
+    /// A counter incremented on every use of a permit.
     uses: u64,
     /// By client, from the least to the most recently used permit.
     clients: BTreeMap<IpAddr, BTreeMap<u64, CancellationToken>>,
 }
 
-/// A permit, free again when this is dropped.
+/// A permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct DnsPermit {
     permits: Arc<DnsPermits>,
@@ -76,7 +76,7 @@ impl PermitTable {
         Some(gone)
     }
 
-    /// Of clients with equally many, the one whose permit was idle for longest loses it.
+    /// Revokes a permit from the client that holds the most. Ties go to the longest-idle permit.
     fn revoke_from_greediest(&mut self) {
         let idlest = |held: &BTreeMap<u64, _>| held.first_key_value().map(|(last_use, _)| *last_use);
         let held = self.clients.iter().filter_map(|(client, held)| Some((held.len(), idlest(held)?, *client)));

@@ -1,10 +1,10 @@
-//! What is measured of questions: how many there are, and how long one takes.
+//! Query count and latency metrics.
 
 use std::time::Instant;
 
 use metrics::{Counter, Histogram, counter, histogram};
 
-/// The measurements of questions over one transport; found once and kept by whoever answers them.
+/// The metric handles for one transport, looked up once and reused.
 pub(crate) struct QueryMetrics {
     questions: Counter,
     time: Histogram,
@@ -15,7 +15,7 @@ impl QueryMetrics {
         Self { questions: counter!("dns.queries", "transport" => transport), time: histogram!("dns.domain_query") }
     }
 
-    /// So many questions were answered since `begun`, or deferred.
+    /// Records `count` queries that were answered or deferred since `begun`.
     pub(crate) fn record_questions(&self, count: usize, begun: Instant) {
         self.questions.increment(count as u64);
         self.time.record_many(begun.elapsed().as_secs_f64() * 1e3 / count as f64, count);

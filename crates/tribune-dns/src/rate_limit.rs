@@ -1,4 +1,4 @@
-//! Response rate limiting (RRL): how many answers a network gets over UDP, where sender addresses can be forged.
+//! Response rate limiting (RRL) per network for UDP, where source addresses can be spoofed.
 
 use std::hash::BuildHasher;
 use std::net::IpAddr;
@@ -8,15 +8,15 @@ use foldhash::fast::RandomState;
 
 use crate::config::{DnsRateLimit, any_contains};
 
-/// How many counters there are. Networks share one by chance, which can only make the limit stricter; with this
-/// many, one flood of forged senders touches one innocent network in 65 536.
+/// Number of counters. Hash collisions can only make the limit stricter; at this size, a spoofed flood affects one
+/// unrelated network in 65,536.
 const COUNTERS: usize = 1 << 16;
 
-/// What is done with an answer.
+/// The rate limiter's decision for a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RateVerdict {
     Send,
-    /// Send a truncated answer instead: the client asks again over TCP.
+    /// Send a truncated answer instead, so that the client retries over TCP.
     Slip,
     Drop,
 }

@@ -1,8 +1,8 @@
-//! The recursors, which are asked about names outside our zone.
+//! Forwarding of names outside the zone to the configured recursors.
 //!
-//! Each question is sent from a socket of its own, and so from a random port, with a random id; an answer counts only
-//! when it comes from the recursor that was asked and repeats id and question. Anything else is ignored until the
-//! timeout, so a forged packet cannot even make a question fail.
+//! Each query uses its own socket, and therefore a random port, and a random ID. An answer is accepted only if it comes
+//! from the queried recursor and echoes the ID and question. Anything else is ignored until the timeout, so a spoofed
+//! packet cannot even make a query fail.
 
 mod single_flight;
 
@@ -28,18 +28,19 @@ const MESSAGE_BYTES_MAX: usize = 65_535;
 /// The TC bit, in the third byte of a header.
 const TRUNCATED: u8 = 0x02;
 
-/// How long a recursor is skipped after a timeout; then one question tries it again.
+/// How long a recursor is skipped after a timeout before one query probes it again.
 const TIMEOUT_PAUSE: Duration = Duration::from_secs(5);
 
-/// How often a datagram that several clients wait for is sent within `recursor_timeout`, so that one loss does not fail all.
+/// Maximum number of sends within `recursor_timeout` of a datagram that several clients wait for, so that one loss does
+/// not fail them all.
 const SHARED_SENDS_MAX: u32 = 4;
 
-/// The client of the recursors, with what is known of their health.
+/// A client for the recursors that tracks their health.
 #[derive(Debug)]
 pub(crate) struct RecursorClient {
-    /// Our own addresses, which are never asked.
+    /// The server's own addresses, which are never queried.
     own: Vec<SocketAddr>,
-    /// Health of those that were asked; bounded, for only recursors from a configuration are.
+    /// The health of each queried recursor. Bounded because only configured recursors are queried.
     health: Mutex<BTreeMap<SocketAddr, RecursorHealth>>,
     flights: RecursorFlights,
 }
@@ -52,7 +53,7 @@ struct RecursorHealth {
 }
 
 impl RecursorHealth {
-    /// Whether a question skips it. The first one after the pause does not.
+    /// Returns whether to skip this recursor. The first query after the backoff does not.
     fn is_skipped(&mut self, now: Instant) -> bool {
         match self.skipped_until {
             None => false,
@@ -64,8 +65,8 @@ impl RecursorHealth {
         }
     }
 
-    /// A question that was sent at `sent` has timed out. A recursor that has answered another one since is not skipped:
-    /// the cause may be the name that was asked for.
+    /// Records the timeout of a query sent at `sent`. A recursor that has answered another query since is not skipped,
+    /// because the queried name may be the cause.
     fn record_timeout(&mut self, sent: Instant, now: Instant) {
         if self.last_answer.is_none_or(|last| last < sent) {
             self.skipped_until = Some(now + TIMEOUT_PAUSE);
@@ -78,8 +79,8 @@ impl RecursorClient {
         Self { own, health: Mutex::default(), flights: RecursorFlights::default() }
     }
 
-    /// Forwards `packet` over the transport it came by; returns the first useful answer with the id of the packet, or
-    /// `None` when no recursor has one. Those that timed out recently are asked last.
+    /// Forwards `packet` over the transport that it arrived on and returns the first usable answer with the packet's
+    /// ID, or `None` if there is none. Recursors that timed out recently are tried last.
     pub(crate) async fn forward_packet(
         &self,
         config: &Config,
@@ -96,8 +97,8 @@ impl RecursorClient {
         Some(answer)
     }
 
-    /// The addresses of a host name that a question of type `asked` is about; empty when no recursor knows any. They
-    /// complete an answer of ours, so recursors that timed out recently are not asked.
+    /// Resolves a host name to the address records relevant to a query of type `asked`, or none on failure. They only
+    /// supplement a local answer, so recursors that timed out recently are skipped.
     pub(crate) async fn resolve_addresses(
         &self,
         config: &Config,
@@ -127,7 +128,7 @@ impl RecursorClient {
         records
     }
 
-    /// The recursors in the order in which to ask them, and those that timed out recently.
+    /// Returns the recursors in query order, and separately those that timed out recently.
     fn recursor_order(&self, config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let mut recursors: Vec<SocketAddr> = usable_recursors(config, &self.own).collect();
         if config.recursor_strategy == RecursorStrategy::Random && !recursors.is_empty() {
@@ -140,7 +141,7 @@ impl RecursorClient {
             .partition(|recursor| !health.get_mut(recursor).is_some_and(|health| health.is_skipped(now)))
     }
 
-    /// Asks the recursors, unless the same packet is under way already or has just failed.
+    /// Queries the recursors, unless the same packet is already in flight or has just failed.
     async fn ask_once(
         &self,
         config: &Config,
@@ -153,7 +154,7 @@ impl RecursorClient {
             metrics::counter!("dns.recursion_suppressed").increment(1);
             return None;
         };
-        // Behind silent recursors, a loop is too slow to be recognized. A retry therefore starts with the next recursor.
+        // With unresponsive recursors, a loop is too slow to detect. A retry therefore starts with the next recursor.
         let first = flight.failures % recursors.len();
         recursors.rotate_left(first);
         let ask = self.ask_recursors(config, &flight, &recursors, packet, transport);
@@ -188,10 +189,10 @@ impl RecursorClient {
             match exchanged {
                 Ok(Ok(answer)) if is_useful(&answer) => return Some(answer),
                 Ok(Ok(answer)) => {
-                    debug!(%recursor, code = answer[3] & 0x0f, "recursor has no useful answer");
+                    debug!(%recursor, code = answer[3] & 0x0f, "recursor returned an error response");
                 }
-                Ok(Err(error)) => debug!(%recursor, %error, "recursor cannot be asked"),
-                Err(_) => debug!(%recursor, "recursor does not answer"),
+                Ok(Err(error)) => debug!(%recursor, %error, "failed to query recursor"),
+                Err(_) => debug!(%recursor, "recursor query timed out"),
             }
         }
         None
@@ -207,21 +208,21 @@ impl RecursorClient {
                 }
                 *health = RecursorHealth { last_answer: Some(now), skipped_until: None };
             }
-            // This took no time.
+            // An immediate error causes no delay, so there is no need to skip the recursor.
             Ok(Err(_)) => {}
             Err(_) => health.record_timeout(sent, now),
         }
     }
 }
 
-/// Truncates an answer to header and question, with the TC bit: the client asks again over TCP.
+/// Truncates an answer to its header and question and sets the TC bit, so that the client retries over TCP.
 fn truncate_answer(answer: &mut Vec<u8>) {
     answer.truncate(HEADER_BYTES + question_length(&answer[HEADER_BYTES..]));
     answer[2] |= TRUNCATED;
     answer[6..HEADER_BYTES].fill(0);
 }
 
-/// The recursors without our own addresses, which would be an endless loop.
+/// Returns the recursors except the server's own addresses, which would cause an endless loop.
 pub(crate) fn usable_recursors<'a>(config: &'a Config, own: &'a [SocketAddr]) -> impl Iterator<Item = SocketAddr> + 'a {
     config.recursors.iter().copied().filter(|recursor| !is_own_address(*recursor, own))
 }
@@ -293,7 +294,7 @@ fn question_length(bytes: &[u8]) -> usize {
     name_length(bytes).map(|name| name + 4).filter(|length| *length <= bytes.len()).unwrap_or(0)
 }
 
-/// Whether the code is NOERROR or NXDOMAIN; after any other the next recursor is asked.
+/// Returns whether the code is NOERROR or NXDOMAIN. After any other code, the next recursor is tried.
 fn is_useful(answer: &[u8]) -> bool {
     matches!(answer[3] & 0x0f, 0 | 3)
 }

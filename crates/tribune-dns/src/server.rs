@@ -1,4 +1,4 @@
-//! The DNS server: answers on its own sockets, and on connections that others have secured.
+//! The DNS server, which serves its own sockets and TLS connections accepted by the caller.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ use crate::sockets::DnsSockets;
 use crate::source::DnsSources;
 use crate::{https, recursors, tcp, udp};
 
-/// Answers DNS questions, by whatever way they come. Cheap to clone.
+/// A DNS server for all transports. Cheap to clone.
 #[derive(Clone)]
 pub struct DnsServer {
     handler: Arc<DnsHandler>,
@@ -34,18 +34,18 @@ impl DnsServer {
         let own_addresses = sockets.iter().map(DnsSockets::local_addr).collect::<io::Result<Vec<_>>>()?;
         let settings = config.load();
         if recursors::usable_recursors(&settings, &own_addresses).count() < settings.recursors.len() {
-            warn!("recursors holds our own dns address, which is left out: take it out of the list");
+            warn!("ignoring recursor that is this agent's own DNS address; remove it from recursors");
         }
         let handler = Arc::new(DnsHandler::new(sources, config, own_addresses.clone()));
         Ok(Self { handler, own_addresses })
     }
 
-    /// Answers on `sockets` until `shutdown`; then every thread and connection has ended. Must be called on a
+    /// Serves `sockets` until `shutdown` and returns once all threads and connections have stopped. Must be called on a
     /// multi-threaded tokio runtime.
     ///
-    /// Fails when a socket cannot be set up.
+    /// Fails if a socket cannot be set up.
     ///
-    /// Boxed here, so that it is compiled in this crate.
+    /// The future is boxed so that it is compiled in this crate.
     pub fn serve(self, sockets: Vec<DnsSockets>, shutdown: CancellationToken) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
             // Threads cannot be aborted: if this future is dropped, the guard stops them.
@@ -66,7 +66,7 @@ impl DnsServer {
                 let listener = tokio::net::TcpListener::from_std(sockets.tcp)?;
                 tasks.spawn(tcp::serve_tcp(listener, handler.clone(), shutdown.clone()));
             }
-            info!(addresses = ?self.own_addresses, "dns server listens");
+            info!(addresses = ?self.own_addresses, "listening for DNS queries");
             while let Some(ended) = tasks.join_next().await {
                 if let Err(error) = ended {
                     shutdown.cancel();
@@ -77,14 +77,13 @@ impl DnsServer {
         })
     }
 
-    /// Serves a connection of `client` that is encrypted (RFC 7858), to its end. It counts as one over TCP, and is
-    /// served alike.
+    /// Serves a DNS-over-TLS connection (RFC 7858) until it closes. It counts toward the TCP connection limit.
     pub async fn serve_secured(&self, stream: impl AsyncRead + AsyncWrite + Unpin, client: IpAddr) {
         let permit = self.handler.connections.acquire(client);
         tcp::serve_connection(stream, (SocketAddr::new(client, 0), "tls"), &self.handler, permit).await;
     }
 
-    /// Answers a question of `client` that came over HTTPS (RFC 8484).
+    /// Answers a DNS-over-HTTPS request (RFC 8484).
     pub async fn answer_request(&self, request: Request<Bytes>, client: IpAddr) -> Response<Bytes> {
         let packet = match https::read_request(&request) {
             Ok(packet) => packet,
@@ -97,7 +96,7 @@ impl DnsServer {
         QueryMetrics::new("https").record_questions(1, begun);
         match answer {
             Some(answer) => https::answer_response(answer),
-            None => https::refusal_response((StatusCode::BAD_REQUEST, "this is not a DNS question")),
+            None => https::refusal_response((StatusCode::BAD_REQUEST, "the message is not a DNS query")),
         }
     }
 }

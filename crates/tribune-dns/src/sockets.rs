@@ -17,16 +17,16 @@ pub struct DnsSockets {
     pub tcp: TcpListener,
 }
 
-/// Asked of the kernel for datagrams that wait to be read: some thousand questions, a few milliseconds of a flood.
+/// Requested size of the kernel's receive buffer: a few thousand queries, or a few milliseconds of a flood.
 const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
-/// Connections that wait to be accepted.
+/// The TCP listen backlog.
 const TCP_BACKLOG: i32 = 1024;
-/// Port 0 must be free for UDP and TCP alike; the kernel picks for UDP only, so a few picks may be needed.
+/// Maximum number of attempts to find a port that is free for both UDP and TCP. The kernel picks one for UDP only.
 const PORT_PICKS_MAX: usize = 16;
 
 impl DnsSockets {
-    /// Opens `udp_sockets` UDP sockets and a TCP listener on `address`, all on the same port; with port 0 on one
-    /// that is free. Only the program calls this, where it opens all its listeners.
+    /// Binds `udp_sockets` UDP sockets and a TCP listener to `address`, all on the same port. Port 0 selects a free
+    /// one. Only the binary calls this, where it opens all its listeners.
     pub fn bind(address: SocketAddr, udp_sockets: usize) -> io::Result<Self> {
         let mut last = None;
         for _ in 0..PORT_PICKS_MAX {
@@ -53,7 +53,7 @@ impl DnsSockets {
 fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_port(true)?;
-    // The kernel grants what its own limit allows; less only means that a flood is dropped earlier.
+    // The kernel caps the size at its own limit. A smaller buffer only drops a flood earlier.
     let _ = socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES);
     if address.ip().is_unspecified() {
         wildcard::enable_packet_info(&socket, address.is_ipv4())?;

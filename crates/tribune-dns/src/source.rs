@@ -1,4 +1,4 @@
-//! Where DNS has its answers from: the catalog of our own datacenter, and what others have.
+//! The DNS server's data sources: the local catalog and remote lookups.
 
 use std::sync::Arc;
 
@@ -7,19 +7,19 @@ use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoundRecords, RemoteLookup};
 
-/// Where the answers come from.
+/// The data sources for DNS answers.
 #[derive(Clone)]
 pub struct DnsSources {
-    /// Our own datacenter.
+    /// The local datacenter's catalog.
     pub catalog: Arc<dyn Catalog>,
-    /// Whether this node has all of that catalog, as servers do; client agents ask for it topic by topic.
+    /// Whether this node has the whole catalog, as servers do. Client agents fetch it by topic.
     pub has_whole_catalog: bool,
-    /// The other datacenters, and what prepared queries find.
+    /// Lookups in other datacenters and prepared query execution.
     pub remote: Arc<dyn RemoteLookup>,
 }
 
-/// For a catalog on its own: there are no other datacenters, and no prepared query is executed with its own token or
-/// for a client's address.
+/// A stub for a standalone catalog. It knows no other datacenters and executes no prepared queries that need their own
+/// token or a client's address.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoOtherDatacenters;
 

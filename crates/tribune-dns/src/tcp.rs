@@ -1,4 +1,4 @@
-//! The TCP side: a bounded number of connections that clients share, each with one question at a time.
+//! DNS over TCP: a bounded number of connections shared among clients, each handling one query at a time.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::handler::{DnsHandler, DnsPacketOutcome};
 use crate::permits::DnsPermit;
 use crate::query_metrics::QueryMetrics;
 
-/// How long accepting pauses after it failed, for example for lack of file descriptors.
+/// Backoff after a failed accept, for example when out of file descriptors.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `shutdown`, then closes them all.
@@ -32,14 +32,14 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn!(%error, "dns connection cannot be accepted");
+                warn!(%error, "failed to accept DNS connection");
                 tokio::time::sleep(FAILURE_PAUSE).await;
                 continue;
             }
         };
         let (handler, permit) = (handler.clone(), handler.connections.acquire(peer.ip()));
         connections.spawn(async move {
-            // Without it answers only come later.
+            // A failure only adds latency.
             let _ = stream.set_nodelay(true);
             serve_connection(stream, (peer, "tcp"), &handler, permit).await;
         });
@@ -47,8 +47,7 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
     connections.shutdown().await;
 }
 
-/// Serves a connection to its end, or until it has to make room for another client's. `transport` is its name in the
-/// metrics.
+/// Serves a connection until it closes or its permit is revoked. `transport` is the metric label.
 pub(crate) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     (peer, transport): (SocketAddr, &'static str),
@@ -60,7 +59,7 @@ pub(crate) async fn serve_connection(
         () = permit.revoked() => Ok(()),
     };
     if let Err(error) = ended {
-        debug!(%peer, %error, "dns connection ended");
+        debug!(%peer, %error, "failed to serve DNS connection");
     }
 }
 
@@ -86,7 +85,7 @@ async fn answer_questions(
     }
 }
 
-/// The answer to a message that did not come as a datagram, if it gets one.
+/// Returns the answer, if any, to a message received over a stream transport.
 pub(crate) async fn answer_packet(
     handler: &DnsHandler,
     cache: &mut DnsAnswerCache,

@@ -16,12 +16,12 @@ use crate::cache::DnsAnswerCache;
 use crate::handler::{DnsContext, DnsHandler, DnsPacketOutcome};
 use crate::query_metrics::QueryMetrics;
 
-/// How often a thread without questions checks whether it should stop.
+/// How often an idle thread checks for shutdown.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a thread pauses after its socket failed, so that it does not spin.
+/// Backoff after a socket error, so that the thread does not spin.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Answers what comes in by one socket.
+/// A worker that serves one UDP socket.
 pub(crate) struct UdpWorker {
     pub(crate) socket: Arc<UdpSocket>,
     pub(crate) handler: Arc<DnsHandler>,
@@ -55,11 +55,11 @@ impl UdpWorker {
         self.repeat(shutdown, |worker| worker.answer_batch(&mut inbox, &mut outbox));
     }
 
-    /// Reads and answers again and again, with a pause after a failure.
+    /// Calls `answer` in a loop until shutdown, backing off after errors.
     pub(crate) fn repeat(mut self, shutdown: &CancellationToken, mut answer: impl FnMut(&mut Self) -> io::Result<()>) {
         while !shutdown.is_cancelled() {
             if let Err(error) = answer(&mut self) {
-                warn!(%error, "dns socket cannot be read");
+                warn!(%error, "failed to read from DNS socket");
                 std::thread::sleep(FAILURE_PAUSE);
             }
         }
@@ -77,7 +77,7 @@ impl UdpWorker {
             let Some((address, peer)) = sender.and_then(|address| Some((address, socket_addr(&address)?))) else {
                 continue;
             };
-            // A client that gets no datagram asks again.
+            // Send errors are ignored; the client will retry.
             let reply_later = move |socket: &UdpSocket, answer: &[u8]| _ = socket.send_to(answer, peer);
             if self.answer_packet(&context, packet, peer, outbox.next_buffer(), reply_later) {
                 outbox.commit(address);
@@ -88,8 +88,8 @@ impl UdpWorker {
         Ok(())
     }
 
-    /// Answers one packet into `out`, which must be empty; `false` when there is no answer now. A deferred query runs
-    /// beside the worker's loop and passes its answer to `reply_later`.
+    /// Answers one packet into `out`, which must be empty. Returns `false` if there is no immediate answer. A deferred
+    /// query runs as a separate task and passes its answer to `reply_later`.
     pub(crate) fn answer_packet(
         &mut self,
         context: &DnsContext,

@@ -1,9 +1,8 @@
-//! UDP on an unspecified address (`0.0.0.0`, `[::]`): each reply leaves from the address its question came to.
+//! UDP on an unspecified address (`0.0.0.0`, `[::]`), replying from the address that each query was sent to.
 //!
-//! By default the kernel picks the source address of a reply by its route, and a host with several addresses would
-//! answer from another one than was asked; resolvers drop such answers. So each datagram is read with its local
-//! address and answered by a call of its own, for a batch has one source for all. Sockets on a single address need none
-//! of this.
+//! By default the kernel picks a reply's source address by route, so a multihomed host could answer from a different
+//! address, and resolvers drop such answers. Each datagram is therefore read with its local address and answered with
+//! its own system call, because a batch has a single source address. Sockets bound to one address do not need this.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, UdpSocket};
@@ -89,7 +88,7 @@ fn receive_datagram(
 }
 
 impl DatagramPath {
-    /// Sends an answer back. One that cannot be sent is dropped: the client asks again.
+    /// Sends an answer. Errors are ignored; the client will retry.
     fn send_reply(&self, socket: &UdpSocket, answer: &[u8]) {
         let source = self.local.as_ref().map(ReplySource::as_control);
         let slices = [IoSlice::new(answer)];
@@ -98,7 +97,8 @@ impl DatagramPath {
 }
 
 impl ReplySource {
-    /// Leaves out the interface, for the reply may take another one, unless the address is valid only there.
+    /// Extracts the reply source. Clears the interface, because the reply may be routed through another one, unless the
+    /// address is link-local.
     fn from_control(control: &ControlMessageOwned) -> Option<Self> {
         match control {
             ControlMessageOwned::Ipv4PacketInfo(info) => Some(Self::V4(in_pktinfo { ipi_ifindex: 0, ..*info })),

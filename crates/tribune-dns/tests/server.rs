@@ -1,4 +1,4 @@
-//! The server over real sockets, asked by hickory.
+//! Server tests over real sockets, with hickory as the client.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

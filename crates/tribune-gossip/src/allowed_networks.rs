@@ -1,7 +1,7 @@
-//! The networks that a pool is confined to (`serf_lan_allowed_cidrs`, `serf_wan_allowed_cidrs`).
+//! The network allowlist of a pool (`serf_lan_allowed_cidrs`, `serf_wan_allowed_cidrs`).
 //!
-//! They apply to the source of packets and connections, to the address that a member advertises, whichever member reports
-//! it, and to the destination of requests.
+//! It applies to the source of packets and connections, to a member's advertised address regardless of which member
+//! reports it, and to the destination of requests.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tribune_core::CallError;
 
 use crate::transport::{GossipTransport, MemberAddress};
 
-/// The networks in which members may be. The default allows every address.
+/// The networks that members may use. The default allows every address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedNetworks {
     /// The configuration key, for errors and metrics.
@@ -27,7 +27,7 @@ impl AllowedNetworks {
         Self { setting, networks }
     }
 
-    /// Whether an address is allowed. Those that are not are counted.
+    /// Returns whether an address is allowed, and counts rejections in a metric.
     pub fn admits(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let is_allowed = self.networks.is_empty() || self.networks.iter().any(|network| network.contains(&address));
@@ -37,12 +37,12 @@ impl AllowedNetworks {
         is_allowed
     }
 
-    /// Returns why an address is not allowed, if it is not.
+    /// Returns the rejection reason, or `None` if the address is allowed.
     pub(crate) fn refusal(&self, address: IpAddr) -> Option<String> {
         (!self.admits(address)).then(|| format!("{address} is outside {}: add its network there", self.setting))
     }
 
-    /// Returns a transport that sends nothing to other networks.
+    /// Wraps `transport` so that it only sends to allowed networks.
     pub(crate) fn confine(&self, transport: Arc<dyn GossipTransport>) -> Arc<dyn GossipTransport> {
         if self.networks.is_empty() { transport } else { Arc::new(ConfinedTransport(self.clone(), transport)) }
     }

@@ -1,5 +1,5 @@
-//! Tests of attacks by somebody who is in the pool, or reaches one that is not encrypted. Each of these once did
-//! lasting harm.
+//! Regression tests for attacks by a pool member, or by anyone who can reach an unencrypted pool. Each attack once
+//! caused lasting damage.
 
 mod impostors;
 

@@ -1,9 +1,9 @@
-//! Decrypts and decodes large messages off the runtime, on which Raft also runs.
+//! Decrypts and decodes large messages off the async runtime, which is shared with Raft.
 
-/// Messages up to this size are read in place: handing them to another thread takes longer.
+/// Messages up to this size are processed inline, because a thread handoff would take longer.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// Does work whose time grows with the size of a message. `None` when the runtime is shutting down.
+/// Runs work whose cost grows with the message size. Returns `None` if the runtime is shutting down.
 pub(crate) async fn run_off_runtime<T, F>(bytes: usize, work: F) -> Option<T>
 where
     T: Send + 'static,

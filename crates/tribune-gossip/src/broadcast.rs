@@ -1,5 +1,5 @@
-//! What is broadcast beside the state of members: facts, user events, force-leaves. Decides what is new, so that this
-//! node queues each broadcast once; the broadcast queue itself is foca's. Pure.
+//! Broadcasts other than membership updates: facts, user events and force-leaves. Deduplicates them so that this node
+//! queues each one once; foca owns the queue itself. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,27 +14,27 @@ use crate::member::{GossipPeer, MemberFacts, MemberKey};
 use crate::version::GossipVersion;
 use crate::wire::{GossipBroadcast, MEMBERS_MAX, decode_message};
 
-/// Facts up to this size are broadcast whole; of larger ones only the version is, and they are fetched.
+/// Facts up to this size are broadcast in full. For larger ones only the version is broadcast, and peers fetch them.
 pub(crate) const FACTS_BYTES_IN_PACKET: usize = 700;
 
-/// What the loop has to do because of a broadcast.
+/// An action that the engine loop must take in response to a broadcast.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum BroadcastEffect {
     /// A member's facts changed.
     FactsChanged(MemberKey),
-    /// Newer facts are to be fetched, best from the member that announced them.
+    /// Newer facts must be fetched, preferably from the member that announced them.
     FetchFacts { key: MemberKey, from: MemberKey },
-    /// Another member has facts about this node that claim to be as new as or newer than its own.
+    /// Another member holds conflicting facts about this node, with a version at least as high as the local one.
     RefuteFacts { version: GossipVersion },
-    /// Facts would change the role of a member, which has to confirm them.
+    /// The facts would change a member's role, so that member must confirm them.
     DisputeFacts(Box<MemberFacts>),
-    /// There is a new event.
+    /// A new event was stored.
     EventAdded,
     /// A failed member was forced to leave.
     ForceLeave { peer: GossipPeer, prune: bool },
 }
 
-/// Which changes of its facts a member has to confirm.
+/// The changes to a member's facts that require confirmation by that member.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GuardedFacts {
     pub(crate) role_tags: &'static [&'static str],
@@ -49,20 +49,20 @@ impl GuardedFacts {
     }
 }
 
-/// Everything broadcast that is known here.
+/// The local state of all broadcast data.
 #[derive(Debug)]
 pub(crate) struct BroadcastStore {
     own_facts: Arc<MemberFacts>,
     own_key: MemberKey,
     pub(crate) guarded: GuardedFacts,
     facts: BTreeMap<MemberKey, Arc<MemberFacts>>,
-    /// Versions that were announced and not fetched yet.
+    /// Versions that were announced but not yet fetched.
     announced_versions: BTreeMap<MemberKey, GossipVersion>,
     /// The newest generation of a member that was forced to leave, and whether it was pruned.
     force_left: BTreeMap<MemberKey, (GossipVersion, bool)>,
-    /// Versions beyond it are not accepted.
+    /// The highest accepted version.
     horizon: GossipVersion,
-    /// Free places in the broadcast queue; what does not fit is spread by push-pull.
+    /// Free slots in the broadcast queue. Push-pull propagates anything that does not fit.
     queue_room: usize,
     events: UserEventLog,
     effects: Vec<BroadcastEffect>,
@@ -108,31 +108,31 @@ impl BroadcastStore {
         &mut self.events
     }
 
-    /// What is to be done since the last call.
+    /// Returns and clears the effects accumulated since the last call.
     pub(crate) fn take_effects(&mut self) -> Vec<BroadcastEffect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// The number of other members that something is known of: the length of the longest list.
+    /// Returns the number of other members tracked, measured as the size of the largest map.
     pub(crate) fn len(&self) -> usize {
         self.facts.len().max(self.announced_versions.len()).max(self.force_left.len())
     }
 
-    /// Removes everything about a member.
+    /// Removes all data about a member.
     pub(crate) fn forget_member(&mut self, key: MemberKey) {
         self.facts.remove(&key);
         self.announced_versions.remove(&key);
         self.force_left.remove(&key);
     }
 
-    /// Removes everything about members for which `known` is false.
+    /// Removes all data about members for which `known` returns false.
     pub(crate) fn retain_members(&mut self, known: impl Fn(MemberKey) -> bool) {
         self.facts.retain(|key, _| known(*key));
         self.announced_versions.retain(|key, _| known(*key));
         self.force_left.retain(|key, _| known(*key));
     }
 
-    /// Takes facts, wherever they come from, unless their member has to confirm them. Returns whether they are new.
+    /// Stores facts from any source, unless they need confirmation by their member. Returns whether they are new.
     pub(crate) fn take_facts(&mut self, facts: MemberFacts) -> bool {
         let older = self.facts.get(&facts.key()).filter(|known| known.version < facts.version);
         if !older.is_some_and(|known| self.guarded.are_changed(known, &facts)) {
@@ -144,7 +144,7 @@ impl BroadcastStore {
         false
     }
 
-    /// Takes facts that need no confirmation. Returns whether they are new.
+    /// Stores facts that need no confirmation. Returns whether they are new.
     pub(crate) fn take_confirmed_facts(&mut self, facts: MemberFacts) -> bool {
         let key = facts.key();
         if facts.version > self.horizon {
@@ -169,7 +169,7 @@ impl BroadcastStore {
         true
     }
 
-    /// Takes an event. Returns whether it is new.
+    /// Stores an event. Returns whether it is new.
     pub(crate) fn take_event(&mut self, event: UserEvent) -> bool {
         let new = self.events.insert_event(event);
         if new {
@@ -184,7 +184,7 @@ impl BroadcastStore {
             GossipBroadcast::Facts(facts) => self.take_facts(facts),
             GossipBroadcast::Newer { version, .. } if version > self.horizon => false,
             GossipBroadcast::Newer { key, version } if key == self.own_key => {
-                // It is false, for this node knows its own version.
+                // The announcement is false, because this node is the authority on its own version.
                 if version > self.own_facts.version {
                     self.effects.push(BroadcastEffect::RefuteFacts { version });
                 }
@@ -200,15 +200,15 @@ impl BroadcastStore {
                 }
                 newer
             }
-            // Until the clock of the others is known it cannot be told whether the event is for this node; it comes
-            // again with a push-pull.
+            // Until the pool's clock is known, we cannot determine whether the event predates the join. Push-pull
+            // delivers it again.
             GossipBroadcast::Event(event) => self.events.has_joined() && self.take_event(event),
             GossipBroadcast::ForceLeave { peer, prune } => self.take_force_leave(peer, prune),
         };
         (new && self.queue_room > 0).then_some(topic)
     }
 
-    /// Takes a force-leave of a member. Returns whether it is new.
+    /// Records a force-leave. Returns whether it is new.
     pub(crate) fn take_force_leave(&mut self, peer: GossipPeer, prune: bool) -> bool {
         let known = self.force_left.get(&peer.key).copied().unwrap_or_default();
         if (peer.generation, prune) <= known || peer.generation > self.horizon || self.force_left.len() >= MEMBERS_MAX {
@@ -219,8 +219,8 @@ impl BroadcastStore {
         true
     }
 
-    /// The identity with which a force-leave from here names the member. If a forged one named a generation that it
-    /// never had, this is the next one, or no member would take the force-leave for new.
+    /// Returns the identity to use in a force-leave issued by this node. If a forged force-leave named a generation
+    /// that the member never had, uses the next generation, because peers would otherwise discard ours as stale.
     pub(crate) fn force_leave_target(&self, peer: GossipPeer) -> GossipPeer {
         let known = self.force_left.get(&peer.key).map(|(generation, _)| *generation);
         match known.filter(|generation| *generation > peer.generation) {
@@ -229,17 +229,17 @@ impl BroadcastStore {
         }
     }
 
-    /// Whether this generation of a member was pruned.
+    /// Returns whether this generation of a member was pruned.
     pub(crate) fn is_pruned(&self, peer: GossipPeer) -> bool {
         self.force_left.get(&peer.key).is_some_and(|(generation, prune)| *prune && peer.generation <= *generation)
     }
 
-    /// Members whose facts are known to have a newer version.
+    /// Returns the members for which a newer version of their facts was announced.
     pub(crate) fn announced_members(&self) -> impl Iterator<Item = MemberKey> {
         self.announced_versions.keys().copied()
     }
 
-    /// Moves the horizon on with the time.
+    /// Advances the horizon as time passes.
     pub(crate) fn set_horizon(&mut self, horizon: GossipVersion) {
         self.horizon = horizon;
         self.events.set_clock_max(horizon.get());
@@ -262,7 +262,7 @@ impl GossipBroadcast {
     }
 }
 
-/// What a broadcast is about: a newer one about the same replaces it in the queue.
+/// The subject of a broadcast. A newer broadcast with the same subject replaces it in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BroadcastKey {
     Facts(MemberKey, GossipVersion),
@@ -281,12 +281,12 @@ impl Invalidates for BroadcastKey {
     }
 }
 
-/// The handler that the protocol gives each received broadcast. The loop holds the same store; both are in one task, so
-/// the lock is never waited for.
+/// foca's handler for received broadcasts. Shares the store with the engine loop; both run in one task, so the lock is
+/// never contended.
 #[derive(Debug, Clone)]
 pub(crate) struct BroadcastReceiver {
     pub(crate) store: Arc<Mutex<BroadcastStore>>,
-    /// The sizes of broadcasts that other members sent.
+    /// Sizes of broadcasts received from other members.
     pub(crate) received: Histogram,
 }
 
@@ -295,15 +295,14 @@ impl BroadcastHandler<GossipPeer> for BroadcastReceiver {
     type Error = Infallible;
 
     fn receive_item(&mut self, data: &[u8], sender: Option<&GossipPeer>) -> Result<Option<BroadcastKey>, Infallible> {
-        // A broadcast of an unknown kind comes from a later version and is skipped; the rest of the packet still
-        // counts.
+        // Skip unknown broadcast types, which come from newer versions. The rest of the packet is still processed.
         let Some(broadcast) = decode_message::<GossipBroadcast>(data) else { return Ok(None) };
         match sender {
             Some(sender) => {
                 self.received.record(data.len() as f64);
                 Ok(self.store.lock().receive_broadcast(broadcast, sender.key))
             }
-            // This node broadcasts only what is new.
+            // Local broadcasts are always new.
             None => Ok(Some(broadcast.broadcast_key())),
         }
     }

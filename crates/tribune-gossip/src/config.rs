@@ -1,4 +1,4 @@
-//! What a pool is started with.
+//! Configuration and timing presets of a gossip pool.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,59 +16,59 @@ use crate::rotation::KeyringServers;
 /// See [`Config::reconnect_timeout`].
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 
-/// What a pool is started with. [`Config::new`] gives the defaults.
+/// Configuration of a gossip pool. [`Config::new`] returns the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The member's name: the node's, or `node.dc` in the pool of all servers.
+    /// The member name: the node name, or `node.dc` in the WAN pool.
     pub name: String,
     /// The node's id, a UUID.
     pub id: String,
     /// The datacenter the node belongs to.
     pub datacenter: DatacenterName,
-    /// The address the others reach this node under.
+    /// The address advertised to other members.
     pub address: SocketAddr,
-    /// The networks in which members may be. Default: all.
+    /// The networks that members may use. Default: all.
     pub allowed_networks: AllowedNetworks,
     /// The member's tags.
     pub tags: BTreeMap<String, String>,
-    /// In the pool of all servers: the pool of this datacenter. A server that claims to be of this datacenter and is no
-    /// member of it belongs to another one of the same name, and may not join.
+    /// WAN pool only: the local LAN pool. A server that claims to be in this datacenter but is not a LAN member belongs
+    /// to another datacenter with the same name, and its join is rejected.
     pub lan_pool: Option<GossipPool>,
     /// Intervals and timeouts. Default: [`GossipTiming::lan`].
     pub timing: GossipTiming,
-    /// The keys. Without them nothing is encrypted; with them everything is, and clear text is refused. The pool of all
-    /// servers needs none where its transport uses TLS.
+    /// The gossip encryption keys. If set, all traffic is encrypted and plaintext is rejected. The WAN pool needs no
+    /// keys if its transport uses TLS.
     pub keyring: Option<Keyring>,
-    /// Where the keys are kept when they change; nowhere by default (`disable_keyring_file`).
+    /// File to which keyring changes are persisted (see `disable_keyring_file`). Default: none.
     pub keyring_file: Option<PathBuf>,
-    /// The servers that must confirm each operation on the keyring. Without them, the default, every member may change it.
+    /// The servers that must confirm each keyring operation. Default: none, so any member may change the keyring.
     pub keyring_servers: Option<Arc<dyn KeyringServers>>,
-    /// Where addresses of members and the clock of user events are kept; nowhere by default.
+    /// File that stores member addresses and the user event clock. Default: none.
     pub state_file: Option<PathBuf>,
-    /// Whether the members in the state file are joined at the start although this node had left
-    /// (`rejoin_after_leave`). Default: false.
+    /// Whether to rejoin the members in the state file at startup even if this node had left (`rejoin_after_leave`).
+    /// Default: false.
     pub rejoin_after_leave: bool,
-    /// After what time a failed member is forgotten (`reconnect_timeout`). Default: 72 h.
+    /// Time after which a failed member is reaped (`reconnect_timeout`). Default: 72 h.
     pub reconnect_timeout: Duration,
-    /// After what time a member that left is forgotten. Default: 24 h.
+    /// Time after which a member that left is reaped. Default: 24 h.
     pub left_timeout: Duration,
-    /// Whether this node probes all members when several fail together. For the few nodes that act on failures.
+    /// Whether to probe all members when several fail together. Intended for the few nodes that act on failures.
     /// Default: false.
     pub sweeps: bool,
-    /// Whether this node probes a member before it believes that the member has failed or is leaving. For the few nodes
+    /// Whether to probe a member before accepting a report that it has failed or is leaving. Intended for the few nodes
     /// that act on departures. Default: false.
     pub confirms_departures: bool,
-    /// The tags that make up the role of a member. While a member answers, they change only when it says so itself.
+    /// The tags that define a member's role. While a member is reachable, changes to them require its confirmation.
     /// Default: none.
     pub role_tags: &'static [&'static str],
-    /// The generation of this node; it must be higher than before the last restart. Default: milliseconds since 1970.
+    /// The generation of this node. Must increase across restarts. Default: milliseconds since the Unix epoch.
     pub generation: u64,
-    /// The seed of the random numbers. Random by default; a simulation sets it.
+    /// The RNG seed. Random by default; simulations set it.
     pub seed: u64,
 }
 
 impl Config {
-    /// The defaults, for a node.
+    /// Returns the default configuration for a node.
     pub fn new(
         name: impl Into<String>,
         id: impl Into<String>,
@@ -101,12 +101,12 @@ impl Config {
     }
 }
 
-/// Intervals and timeouts of a pool: Consul's `gossip_lan` and `gossip_wan`, and what goes with them.
+/// Intervals and timeouts of a pool: Consul's `gossip_lan` and `gossip_wan`, plus related settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GossipTiming {
     /// Time between two probes (`probe_interval`).
     pub probe_interval: Duration,
-    /// How long a direct probe may take before indirect probes are sent (`probe_timeout`); less than
+    /// Timeout of a direct probe, after which indirect probes are sent (`probe_timeout`). Must be less than
     /// `probe_interval`.
     pub probe_timeout: Duration,
     /// A suspected member has this many probe intervals to refute the suspicion (`suspicion_mult`).
@@ -115,18 +115,18 @@ pub struct GossipTiming {
     pub retransmit_mult: u32,
     /// Time between two rounds of gossip, in which broadcasts are sent (`gossip_interval`).
     pub gossip_interval: Duration,
-    /// How many members each round goes to (`gossip_nodes`).
+    /// Number of members contacted in each gossip round (`gossip_nodes`).
     pub gossip_nodes: usize,
-    /// Time between two push-pulls with a random member; longer in pools of more than 32.
+    /// Time between two push-pulls with a random member. Scaled up in pools of more than 32 members.
     pub push_pull_interval: Duration,
     /// Time between two attempts to reconnect to failed members.
     pub reconnect_interval: Duration,
-    /// How long a probe over a stream may take.
+    /// Timeout of a probe over a stream.
     pub stream_timeout: Duration,
 }
 
 impl GossipTiming {
-    /// Inside a datacenter: a failure is known everywhere after 5 to 9 seconds.
+    /// Returns the LAN preset. All members detect a failure within 5 to 9 seconds.
     pub fn lan() -> Self {
         Self {
             probe_interval: Duration::from_secs(1),
@@ -141,8 +141,8 @@ impl GossipTiming {
         }
     }
 
-    /// Between datacenters: a failure is known 25 to 30 seconds after a probe failed, later where this node's own
-    /// health is bad; a link that heals is known within 5.
+    /// Returns the WAN preset. A failure is detected 25 to 30 seconds after a failed probe, or later if the local
+    /// health score is poor. A recovered link is detected within 5 seconds.
     pub fn wan() -> Self {
         Self {
             probe_interval: Duration::from_secs(5),
@@ -157,7 +157,7 @@ impl GossipTiming {
         }
     }
 
-    /// On one machine (`-dev`, tests): a failure is known after about 2 seconds.
+    /// Returns the single-machine preset (`-dev`, tests). A failure is detected in about 2 seconds.
     pub fn local() -> Self {
         Self {
             probe_interval: Duration::from_millis(200),
@@ -170,20 +170,20 @@ impl GossipTiming {
         }
     }
 
-    /// How long a suspected member has to refute the suspicion in a pool of so many. A broadcast needs time that grows
-    /// with the logarithm of the number; up to a hundred members the multiplier alone leaves enough of it.
+    /// Returns the time a suspect has to refute the suspicion. Scales with the logarithm of the pool size, as broadcast
+    /// latency does; up to 100 members, the multiplier alone is sufficient.
     pub(crate) fn suspicion_timeout(&self, members: usize) -> Duration {
         let scale = ((members.max(1) as f64).log10() - 1.0).max(1.0);
         (self.probe_interval * self.suspicion_mult).mul_f64(scale)
     }
 
-    /// How often each member sends a broadcast in a pool of so many.
+    /// Returns how many times each member transmits a broadcast in a pool of this size.
     pub(crate) fn retransmit_limit(&self, members: usize) -> u8 {
         let scale = ((members + 1) as f64).log10().ceil().max(1.0);
         (f64::from(self.retransmit_mult) * scale).min(255.0) as u8
     }
 
-    /// The time between two push-pulls in a pool of so many: one step longer per doubling beyond 32.
+    /// Returns the push-pull interval for a pool of this size, adding one base interval per doubling beyond 32 members.
     pub(crate) fn scaled_push_pull_interval(&self, members: usize) -> Duration {
         let doublings = (members.max(1) as f64 / 32.0).log2().ceil().max(0.0);
         self.push_pull_interval.mul_f64(1.0 + doublings)

@@ -1,5 +1,5 @@
-//! Recognises agents of Consul. They use the same ports, and are found beside ours while a datacenter changes over; the
-//! protocols have nothing in common.
+//! Detection of Consul agents. They use the same ports and run alongside Tribune agents during a migration, but the
+//! protocols are incompatible.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,35 +9,34 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// At the other end is an agent of Consul.
+/// The peer is a Consul agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is an agent of Consul, which cannot be a member together with agents of Tribune: start Tribune in its place, \
-     or join only agents of Tribune and give them ports of their own"
+    "the peer is a Consul agent, which cannot share a pool with Tribune agents: replace it with Tribune, or join \
+     only Tribune agents and give them separate ports"
 )]
 pub struct ConsulAgentFound;
 
-/// A request that an agent of Consul answers whoever asks: "ping", with a number and the name of nobody in particular.
+/// A request that a Consul agent answers for any sender: a ping with a sequence number and an empty node name.
 const PING: &[u8] = b"\x00\x82\xa5SeqNo\x01\xa4Node\xa0";
 
-/// First bytes of Consul's messages: an answer to a ping, a state, something compressed or encrypted, an error, a
-/// label.
+/// First bytes of Consul messages: ack, push-pull state, compressed, encrypted, error and label.
 const MESSAGE_TYPES: [u8; 6] = [2, 6, 9, 10, 13, 244];
 
-/// How long the answer to a ping may take.
+/// Timeout for the ping response.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a frame cannot be one of ours and begins like a message of Consul.
+/// Returns whether a frame's length prefix is invalid in our protocol and matches the start of a Consul message.
 pub(crate) fn is_message(length: usize) -> bool {
     u32::try_from(length).is_ok_and(|length| MESSAGE_TYPES.contains(&length.to_be_bytes()[0]))
 }
 
-/// Whether the other side closed the connection instead of answering, as Consul does when it has no gossip key.
+/// Returns whether the peer closed the connection without responding, as Consul does when it has no gossip key.
 pub(crate) fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe)
 }
 
-/// Whether an agent of Consul listens at this address for gossip: it is asked in its own language.
+/// Returns whether a Consul agent is listening for gossip at this address, by pinging it in Consul's protocol.
 pub async fn is_consul_agent(address: SocketAddr) -> bool {
     let asked = async {
         let mut stream = TcpStream::connect(address).await?;

@@ -1,4 +1,5 @@
-//! Encryption of packets and frames: a version, the label of the pool, and — with a keyring — AES-GCM around the rest.
+//! Framing and encryption of packets and frames: a version, the pool label and the body, which is encrypted with
+//! AES-GCM if there is a keyring.
 //!
 //! ```text
 //! packet   version  mode  pool tag (4)             [nonce (12)]  body
@@ -6,15 +7,15 @@
 //! answer   version  mode  length (2)  pool name     nonce (12)   body     bound to the request's nonce
 //! ```
 //!
-//! The label (kind of pool and datacenter) is authenticated with each of them, so nothing of one pool is accepted in
-//! another that has the same key. Frames hold it in clear text, so that a refusal can name both datacenters.
+//! The label (pool type and datacenter) is authenticated in every message, so pools that share a key never accept each
+//! other's traffic. Frames carry it in plaintext so that a rejection can name both datacenters.
 //!
-//! Replays. An answer is bound to the nonce of its request and is valid for no other. Replayed packets and requests do
-//! no harm, because their content is idempotent: probes are numbered and answered to the identity's own address only;
-//! the state of a member counts for one generation and incarnation of it, of which the highest wins; facts have a
-//! version; user events are identified by Lamport time and id. An old packet could bring back a removed member, but it
-//! is not shown until its facts are fetched from a member that has them. Only changes of the keyring are not
-//! idempotent: they need a challenge that is valid once (see `rotation.rs`).
+//! Replay protection: a response is bound to the nonce of its request. Replayed packets and requests are harmless
+//! because their content is idempotent: probes are numbered and acknowledged only to the identity's own address; member
+//! state applies to one generation and incarnation, and the highest wins; facts are versioned; user events are
+//! identified by Lamport time and id. An old packet could resurrect a removed member, but it stays hidden until its
+//! facts are fetched from a member that has them. Only keyring changes are not idempotent, so they require a single-use
+//! challenge (see `rotation.rs`).
 
 use std::sync::Arc;
 
@@ -29,17 +30,17 @@ use crate::keyring::Keyring;
 /// The version of the wire format.
 const VERSION: u8 = 1;
 
-/// Nothing is encrypted.
+/// The body is plaintext.
 const PLAIN: u8 = 0;
 /// The body is encrypted.
 const SEALED: u8 = 1;
-/// A refusal: an answer that is only a reason, never encrypted, for the other side may have no key of ours.
+/// A rejection: a response that contains only a reason. Never encrypted, because the peer may not share a key.
 const REFUSAL: u8 = 2;
 
-/// Bytes of the pool's tag in a packet: the beginning of a hash of its label.
+/// Length of the pool tag in a packet, which is a prefix of the label's hash.
 const TAG_LEN: usize = 4;
 
-/// Longest reason taken from an answer that is not authenticated.
+/// Maximum length of a reason read from an unauthenticated response.
 const REASON_BYTES_MAX: usize = 1024;
 
 const PACKET: u8 = b'p';
@@ -47,7 +48,7 @@ const REQUEST: u8 = b'q';
 const ANSWER: u8 = b'a';
 const PROOF: u8 = b'm';
 
-/// The label of a pool, in each of its packets and frames.
+/// The label that identifies a pool in each of its packets and frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PoolLabel {
     text: String,
@@ -55,12 +56,12 @@ pub(crate) struct PoolLabel {
 }
 
 impl PoolLabel {
-    /// The pool of a datacenter.
+    /// Returns the label of a datacenter's LAN pool.
     pub(crate) fn lan(datacenter: &DatacenterName) -> Self {
         Self::new(format!("lan {datacenter}"))
     }
 
-    /// The pool of all servers.
+    /// Returns the label of the WAN pool.
     pub(crate) fn wan() -> Self {
         Self::new("wan".into())
     }
@@ -73,23 +74,24 @@ impl PoolLabel {
     }
 }
 
-/// Why a message was refused. The text is for the other side and for the log.
+/// The reason a message was rejected. The text is logged and sent to the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum GossipRefusal {
-    #[error("the message is cut off or not of this protocol")]
+    #[error("the message is truncated or uses another protocol")]
     Malformed,
-    #[error("the message is of protocol version {0}; this agent speaks version {VERSION}")]
+    #[error("the message uses protocol version {0}, but this agent supports version {VERSION}")]
     Version(u8),
     #[error("{}", other_pool(.ours, .theirs))]
     OtherPool { ours: String, theirs: String },
-    #[error("the packet is of another pool")]
+    #[error("the packet belongs to another pool")]
     OtherTag,
     #[error("this pool is encrypted and the message is not: configure `encrypt` with the pool's key on all agents")]
     Plaintext,
     #[error("this pool is not encrypted and the message is: configure `encrypt` on all agents or on none")]
     UnexpectedEncryption,
     #[error(
-        "no key of the keyring opens the message: the gossip keys of the two agents differ, compare `encrypt` and `keyring -list`"
+        "no key in the keyring decrypts the message: the gossip keys of the two agents differ, compare `encrypt` \
+         and `keyring -list`"
     )]
     Undecryptable,
     #[error("{0}")]
@@ -97,7 +99,7 @@ pub(crate) enum GossipRefusal {
 }
 
 impl GossipRefusal {
-    /// A short word for the metrics.
+    /// Returns the metric label for this rejection.
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
@@ -114,26 +116,26 @@ impl GossipRefusal {
 fn other_pool(ours: &str, theirs: &str) -> String {
     match (ours.strip_prefix("lan "), theirs.strip_prefix("lan ")) {
         (Some(ours), Some(theirs)) => format!(
-            "datacenters differ: this agent is in datacenter '{ours}', the other in '{theirs}'; agents of one \
-             datacenter join over LAN, servers of several over WAN (join -wan)"
+            "datacenters differ: this agent is in datacenter '{ours}', the other in '{theirs}'; use a LAN join \
+             within a datacenter and a WAN join (join -wan) between servers of different datacenters"
         ),
-        _ => format!("pools differ: this is the pool '{ours}', the message is of the pool '{theirs}'"),
+        _ => format!("pools differ: this is pool '{ours}', but the message belongs to pool '{theirs}'"),
     }
 }
 
-/// A decrypted request, and what its answer must be encrypted with.
+/// A decrypted request and the parameters for encrypting its response.
 pub(crate) struct OpenedRequest {
     pub(crate) body: Vec<u8>,
     pub(crate) envelope: AnswerBinding,
 }
 
-/// What an answer is bound to.
+/// The nonce and key that bind a response to its request.
 pub(crate) struct AnswerBinding {
     nonce: [u8; NONCE_LEN],
-    /// The key that decrypted the request; the answer is encrypted with it, because a member that was away during a
-    /// rotation has no other.
+    /// The key that decrypted the request. The response uses the same key, because a member that missed a rotation has
+    /// no other.
     key: Option<String>,
-    /// The key of the request is not the primary key of this node.
+    /// Whether the request used a key other than this node's primary key.
     pub(crate) old_key: bool,
 }
 
@@ -174,12 +176,12 @@ impl GossipCrypto {
         self.open(PACKET, packet)
     }
 
-    /// Encrypts what is to be sent another way than as gossip, to show that this node has a key of the pool.
+    /// Encrypts a payload sent outside gossip, to prove that this node holds a key of the pool.
     pub(crate) fn seal_proof(&self, body: &[u8]) -> Bytes {
         self.seal(PROOF, body)
     }
 
-    /// Decrypts what [`GossipCrypto::seal_proof`] made of it.
+    /// Decrypts the output of [`GossipCrypto::seal_proof`].
     pub(crate) fn open_proof(&self, sealed: &[u8]) -> Result<Vec<u8>, GossipRefusal> {
         self.open(PROOF, sealed)
     }
@@ -216,7 +218,7 @@ impl GossipCrypto {
         Ok(decrypt(&*self.require_keyring()?, *nonce, &aad, rest)?.0)
     }
 
-    /// Encrypts a request; the answer is bound to the returned nonce.
+    /// Encrypts a request. The response is bound to the returned nonce.
     pub(crate) fn seal_request(&self, body: &[u8]) -> (Bytes, [u8; NONCE_LEN]) {
         let keyring = self.keyring.load();
         let writer = keyring.as_ref().map(|ring| ring.primary_key());
@@ -240,8 +242,8 @@ impl GossipCrypto {
         Ok(OpenedRequest { body, envelope })
     }
 
-    /// Encrypts the answer to a request. When the key of the request was removed in the meantime, no key is left that
-    /// the other side surely has, and the answer is never sent in clear text.
+    /// Encrypts the response to a request. If the request's key has since been removed, returns a rejection: the peer
+    /// may have no other key, and the response must never be sent in plaintext.
     pub(crate) fn seal_answer(&self, envelope: &AnswerBinding, body: &[u8]) -> Bytes {
         let Some(wanted) = envelope.key.as_deref() else {
             return self.seal_frame(ANSWER, None, self.random_nonce(), &envelope.nonce, body);
@@ -254,7 +256,7 @@ impl GossipCrypto {
         }
     }
 
-    /// The answer to a refused request: the reason in clear text.
+    /// Encodes the response to a rejected request, with the reason in plaintext.
     pub(crate) fn encode_refusal(&self, refusal: &GossipRefusal) -> Bytes {
         let reason = self.reason_for_other(refusal);
         let mut out = vec![VERSION, REFUSAL];
@@ -265,7 +267,7 @@ impl GossipCrypto {
         out.into()
     }
 
-    /// Decrypts the answer to the request with this nonce.
+    /// Decrypts the response to the request with this nonce.
     pub(crate) fn open_answer(&self, request: [u8; NONCE_LEN], frame: &[u8]) -> Result<Vec<u8>, GossipRefusal> {
         if let [VERSION, REFUSAL, ..] = frame {
             return Err(GossipRefusal::RefusedByOther(refusal_reason(frame)));
@@ -279,7 +281,7 @@ impl GossipCrypto {
         Ok(decrypt(&*self.require_keyring()?, parts.nonce, &aad, parts.body)?.0)
     }
 
-    /// Whether a message is encrypted exactly when the pool is.
+    /// Checks the version, and that the message is encrypted if and only if the pool is.
     fn check_mode(&self, version: u8, mode: u8) -> Result<(), GossipRefusal> {
         if version != VERSION {
             return Err(GossipRefusal::Version(version));
@@ -332,12 +334,12 @@ impl GossipCrypto {
         out.into()
     }
 
-    /// The associated data: what is authenticated beside the body.
+    /// Returns the associated data, which is authenticated along with the body.
     fn associated_data(&self, kind: u8, bound: &[u8]) -> Vec<u8> {
         [&[VERSION, kind], self.label.text.as_bytes(), b"\n", bound].concat()
     }
 
-    /// The reason from the view of the other side: "this agent" and "the other" are swapped.
+    /// Formats the reason from the peer's perspective, swapping "this agent" and "the other".
     fn reason_for_other(&self, refusal: &GossipRefusal) -> String {
         match refusal {
             GossipRefusal::OtherPool { ours, theirs } => other_pool(theirs, ours),
@@ -348,14 +350,14 @@ impl GossipCrypto {
     fn random_nonce(&self) -> [u8; NONCE_LEN] {
         let mut nonce = [0; NONCE_LEN];
         if self.random.fill(&mut nonce).is_err() {
-            // A nonce that is used twice reveals the key, so nothing may be sent. The system's source fails only where
-            // it does not exist.
-            panic!("the system gives no random numbers; gossip cannot be encrypted");
+            // Nonce reuse compromises the key, so nothing may be sent. The system RNG fails only on platforms that lack
+            // one.
+            panic!("system random number generator is unavailable; cannot encrypt gossip");
         }
         nonce
     }
 
-    /// The keyring, for the decryption of a message.
+    /// Returns the keyring needed to decrypt a message.
     fn require_keyring(&self) -> Result<Arc<Keyring>, GossipRefusal> {
         self.keyring().ok_or(GossipRefusal::UnexpectedEncryption)
     }
@@ -367,7 +369,7 @@ struct FrameParts<'a> {
     body: &'a [u8],
 }
 
-/// The reason in an answer that is not authenticated: shortened, and without control characters for the terminal.
+/// Extracts the reason from an unauthenticated response, truncated and stripped of terminal control characters.
 fn refusal_reason(frame: &[u8]) -> String {
     let length = frame.get(2..4).map_or(0, |it| usize::from(u16::from_be_bytes([it[0], it[1]])));
     let reason = frame.get(4 + length + NONCE_LEN..).unwrap_or_default();
@@ -385,7 +387,7 @@ fn encrypt(key: &crate::keyring::GossipKey, nonce: [u8; NONCE_LEN], aad: &[u8], 
     out
 }
 
-/// Decrypts a body. Returns also the position of its key in the keyring.
+/// Decrypts a body. Also returns the position of the matching key in the keyring.
 fn decrypt(
     keyring: &Keyring,
     nonce: [u8; NONCE_LEN],

@@ -1,5 +1,5 @@
-//! The one loop around the protocol. It owns everything that changes; the handles send it commands, and it publishes
-//! what they show.
+//! The event loop that drives the SWIM protocol (foca). It owns all mutable state, receives commands from the pool
+//! handles and publishes the state that they read.
 //!
 //! ```text
 //!  commands ──┐                                          ┌──▶ packet sender ──▶ transport (packets)
@@ -8,8 +8,8 @@
 //!  answers ───┴────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! The protocol asks for timers. Those that would declare a member failed are not handed back to it; that is decided
-//! in `engine/suspicion.rs`, after a final probe over a stream.
+//! foca schedules timers through the loop. Timers that would declare a member failed are not passed back to it:
+//! `engine/suspicion.rs` makes that decision after a final probe over a stream.
 
 mod admission;
 mod commands;
@@ -58,17 +58,17 @@ pub(crate) use push_pull::CHANGES_PER_REQUEST_MAX;
 use refutation::Refutation;
 use sweep::FailureSweep;
 
-/// Largest packet of the protocol; encrypted, it fits [`PACKET_BYTES_MAX`](crate::PACKET_BYTES_MAX).
+/// Maximum size of a foca packet, chosen so that it fits [`PACKET_BYTES_MAX`](crate::PACKET_BYTES_MAX) when encrypted.
 const BODY_BYTES_MAX: usize = 1180;
 
-/// Changes are collected for so long before they are published, so that a wave of joins is a few lists and not one
-/// list per member.
+/// Time for which changes are coalesced before publishing, so that a burst of joins does not produce one list per
+/// member.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(10);
 
-/// How many other members are asked for an indirect probe.
+/// Number of members used for an indirect probe.
 const INDIRECT_PROBES: usize = 3;
 
-/// Most broadcasts in the queue.
+/// Maximum number of queued broadcasts.
 const BROADCASTS_MAX: usize = 4096;
 
 type SwimProtocol = Foca<GossipPeer, PostcardCodec, StdRng, BroadcastReceiver>;
@@ -81,7 +81,7 @@ pub(crate) struct EngineChannels {
     pub(crate) outgoing: mpsc::Sender<(MemberAddress, Bytes)>,
 }
 
-/// What keeps this node from declaring healthy members failed, as in Lifeguard.
+/// Lifeguard state, which keeps this node from declaring healthy members failed.
 struct LifeguardState {
     awareness: Awareness,
     isolation: IsolationDetector,
@@ -94,10 +94,10 @@ struct LifeguardState {
     sent_incarnation: u16,
 }
 
-/// Lines of one kind about single members that are written per minute: a wave of joins can be read, a flood cannot.
+/// Maximum number of per-member log lines of each type per minute. Enough for a burst of joins, but caps a flood.
 const MEMBER_LINES_MAX: u32 = 128;
 
-/// Throttles of the log lines that others can cause.
+/// Throttles for log lines that peers can trigger.
 struct EngineLogThrottles {
     joined: LogThrottle<Instant>,
     lost: LogThrottle<Instant>,
@@ -107,14 +107,14 @@ struct EngineLogThrottles {
     refused: LogThrottle<Instant>,
 }
 
-/// How far this node has left the pool.
+/// Progress of this node's graceful leave.
 struct LeaveProgress {
     waiting: Vec<oneshot::Sender<()>>,
     begun: bool,
     done: bool,
 }
 
-/// The loop and all it owns.
+/// The event loop and its state.
 pub(crate) struct GossipEngine {
     shared: Arc<PoolShared>,
     timing: GossipTiming,
@@ -130,26 +130,26 @@ pub(crate) struct GossipEngine {
     sweep: FailureSweep,
     refutation: Refutation,
     disputes: DisputeQueue,
-    /// Versions beyond it are not accepted.
+    /// Upper bound on accepted versions.
     horizon: VersionHorizon,
-    /// Members of which only the identity is known: those of the last count, and those added by packets since.
+    /// Number of members without facts: the last count plus those added by packets since.
     without_facts: usize,
     leaving: LeaveProgress,
     exchanges: JoinSet<CompletedExchange>,
     rng: StdRng,
-    /// Addresses to try when nobody is left: from the state file and from joins.
+    /// Addresses to try when no other member remains, taken from the state file and from joins.
     seeds: BTreeSet<SocketAddr>,
     state_file: Option<StateFile>,
-    /// Failed members that the protocol remembers and the member list does not; removed when found twice.
+    /// Failed members that foca tracks but the member list does not. Removed when found in two consecutive checks.
     orphans: BTreeSet<GossipPeer>,
     orphans_checked: Instant,
     /// Writes of the state file and the keyring file.
     file_writes: JoinSet<()>,
     fetching: bool,
-    /// Another push-pull follows soon, because the last one brought members that were not known.
+    /// Whether a catch-up push-pull is scheduled because the last one discovered new members.
     catching_up: bool,
     fetches: u64,
-    /// Something changed that is not published yet.
+    /// Whether there are unpublished changes.
     dirty: bool,
     published: Instant,
     ticks: u64,
@@ -222,7 +222,7 @@ impl GossipEngine {
         }
     }
 
-    /// Runs until told to stop.
+    /// Runs until the stop token is canceled.
     pub(crate) async fn run(mut self) {
         self.start_timers(Instant::now());
         self.publish_members(Instant::now());
@@ -237,7 +237,7 @@ impl GossipEngine {
                 Some(done) = self.exchanges.join_next(), if !self.exchanges.is_empty() => {
                     match done {
                         Ok(finished) => self.finish_exchange(finished, Instant::now()),
-                        Err(error) => warn!(%error, "an exchange ended abnormally"),
+                        Err(error) => warn!(%error, "gossip exchange task failed"),
                     }
                 }
                 Some(packet) = self.channels.packets.recv() => self.handle_packets(packet, Instant::now()),
@@ -248,7 +248,7 @@ impl GossipEngine {
         self.save_state().await;
     }
 
-    /// When the loop has something to do even if nothing arrives.
+    /// Returns the time at which the loop must wake up even without input.
     fn next_wake_up(&self) -> Instant {
         let next_timer = self.timers.next_due().unwrap_or_else(|| Instant::now() + Duration::from_secs(1));
         if self.dirty { next_timer.min(self.published + PUBLISH_PAUSE) } else { next_timer }
@@ -293,7 +293,7 @@ impl GossipEngine {
         }
     }
 
-    /// Does what the protocol asked for.
+    /// Processes foca's pending packets, timers and notifications.
     fn drain_protocol(&mut self, now: Instant) {
         while self.runtime.backlog() > 0 {
             while let Some((to, packet)) = self.runtime.to_send() {
@@ -351,10 +351,7 @@ impl GossipEngine {
                 self.dirty = true;
             }
             OwnedNotification::Rejoin(own) => {
-                info!(
-                    generation = own.generation.get(),
-                    "the other members had declared this agent failed; it has rejoined"
-                );
+                info!(generation = own.generation.get(), "rejoined after other members declared this agent failed");
                 self.member_list.update_peer(own);
                 self.dirty = true;
             }
@@ -371,7 +368,7 @@ impl GossipEngine {
         }
         metrics::counter!("serf.member.join", "network" => self.shared.network).increment(1);
         metrics::counter!("memberlist.msg.alive", "network" => self.shared.network).increment(1);
-        // Back within a minute: the link or the node is unstable.
+        // Recovery within a minute indicates a flapping link or node.
         if before.is_some_and(|it| !it.active && now.duration_since(it.since) < Duration::from_secs(60)) {
             metrics::counter!("serf.member.flap", "network" => self.shared.network).increment(1);
         }
@@ -398,7 +395,7 @@ impl GossipEngine {
         metrics::counter!("serf.member.failed", "network" => self.shared.network).increment(1);
     }
 
-    /// At the end of each turn of the loop: acts on received broadcasts and publishes what changed.
+    /// Applies the effects of received broadcasts and publishes changes. Runs at the end of each loop iteration.
     fn finish_turn(&mut self, now: Instant) {
         let mut broadcasts = self.broadcasts.lock();
         broadcasts.set_horizon(self.horizon.at(now));
@@ -430,14 +427,14 @@ impl GossipEngine {
         }
     }
 
-    /// Changes the facts about this node and broadcasts them.
+    /// Updates this node's facts and broadcasts them.
     fn update_own_facts(&mut self, facts: MemberFacts) {
         self.broadcasts.lock().set_own_facts(facts.clone());
         self.broadcast_facts(&facts);
         self.dirty = true;
     }
 
-    /// Broadcasts facts: whole, or only their version when they are large.
+    /// Broadcasts facts in full, or only their version if they are large.
     fn broadcast_facts(&mut self, facts: &MemberFacts) {
         let whole = encode_message(&GossipBroadcast::Facts(facts.clone()));
         if whole.len() <= FACTS_BYTES_IN_PACKET {
@@ -449,7 +446,7 @@ impl GossipEngine {
 
     fn queue_broadcast(&mut self, broadcast: &[u8]) {
         if let Err(error) = self.foca.add_broadcast(broadcast) {
-            debug!(%error, "broadcast not queued");
+            debug!(%error, "failed to queue broadcast");
         }
         metrics::histogram!("serf.msgs.sent", "network" => self.shared.network).record(broadcast.len() as f64);
     }
@@ -459,12 +456,12 @@ impl GossipEngine {
         MemberAddress { socket: peer.address, datacenter }
     }
 
-    /// The name of a member for the log.
+    /// Returns a member's name for logging.
     fn member_name(&self, key: MemberKey) -> String {
         self.broadcasts.lock().facts(key).map_or_else(|| format!("{key:?}"), |facts| facts.name.clone())
     }
 
-    /// Publishes the members as they are now, and wakes whoever watches them.
+    /// Publishes the current member list and wakes watchers.
     fn publish_members(&mut self, now: Instant) {
         self.published = now;
         self.dirty = false;
@@ -474,18 +471,20 @@ impl GossipEngine {
         for conflict in conflicts {
             if let Some(more) = self.conflict_throttle.admit((), now) {
                 let (name, shown, hidden) = (&conflict.shown.name, conflict.shown.address, conflict.hidden.address);
-                warn!(%name, %shown, %hidden, more, "Node name conflicts: two living agents have this name; give one another node_name");
+                warn!(%name, %shown, %hidden, more, "Node name conflicts: two live agents have this name; change node_name on one of them");
             }
         }
         if let Some(stranger) = strangers.first()
             && let Some(more) = self.other_cluster_throttle.admit((), now)
         {
             let (name, address, count) = (&stranger.name, stranger.address, strangers.len());
-            warn!(%name, %address, count, more, "a server of another cluster is in this pool and is left out: an agent has joined both; correct its retry_join, or stop the server");
+            warn!(%name, %address, count, more, "ignoring a server of another cluster in this pool: an agent has joined both clusters; correct its \
+                 retry_join, or stop the server");
         }
     }
 
-    /// Stores the list where the handles read it. New round-trip times alone wake nobody.
+    /// Stores the list for the handles to read, without waking watchers, so that round-trip updates alone cause no
+    /// wakeups.
     fn store_visible_members(&mut self) -> VisibleMembers {
         let broadcasts = self.broadcasts.lock();
         let mut shown = self.member_list.visible_members(&broadcasts);
@@ -532,7 +531,7 @@ fn own_facts(config: &Config) -> MemberFacts {
     }
 }
 
-/// The settings of the protocol for a pool of so many.
+/// Returns the foca configuration for a pool of this size.
 fn protocol_config(timing: &GossipTiming, members: usize) -> foca::Config {
     let some = |count: usize| NonZeroUsize::new(count.max(1)).unwrap_or(NonZeroUsize::MIN);
     foca::Config {
@@ -544,7 +543,7 @@ fn protocol_config(timing: &GossipTiming, members: usize) -> foca::Config {
         remove_down_after: None,
         max_packet_size: some(BODY_BYTES_MAX),
         notify_down_members: true,
-        // Push-pull does more than an announcement, and reaches failed members too.
+        // Push-pull supersedes announcements and also reaches failed members.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams {

@@ -1,17 +1,17 @@
-//! Why a pool cannot be started.
+//! Errors from starting a pool.
 
 use crate::keyring::KeyringFileError;
 
-/// Why a pool cannot be started. The texts say what to change.
+/// An error starting a pool. The messages state what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A value of the configuration cannot be used.
+    /// A configuration value is invalid.
     #[error("gossip configuration: {0}")]
     Config(String),
-    /// A socket cannot be used.
+    /// A socket operation failed.
     #[error("gossip socket: {0}")]
     Socket(#[from] std::io::Error),
-    /// The keyring's file cannot be used.
+    /// The keyring file could not be read or written.
     #[error(transparent)]
     KeyringFile(#[from] KeyringFileError),
 }

@@ -1,46 +1,46 @@
-//! User events: what was fired, in which order, and what is new of what arrives. Pure.
+//! The user event log: ordering and deduplication of events. Performs no I/O.
 //!
-//! An event reaches a member many times: by broadcast from several others and again by push-pull. It is identified
-//! by its Lamport time and its id, and the last [`EVENTS_MAX`] are kept, as in Consul.
+//! An event reaches a member many times, by broadcast from several peers and again by push-pull. It is identified by
+//! its Lamport time and id, and the last [`EVENTS_MAX`] are retained, as in Consul.
 //!
-//! A new member gets the events that are fired after its join, as in Consul: a deployment of last week is not carried
-//! out once more where an agent is new or was restarted. Older events are kept there too, but only to pass them on. A
-//! member that was partitioned for a while and did not have to join again gets what it missed.
+//! As in Consul, a new member only sees events fired after it joined, so a new or restarted agent does not repeat last
+//! week's deployment. It stores older events only to forward them. A member that was partitioned but did not have to
+//! rejoin receives the events that it missed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// How many events are kept.
+/// Number of events retained.
 pub(crate) const EVENTS_MAX: usize = 256;
 
-/// Largest encoded event, as in Consul. It fits a packet beside its header.
+/// Maximum size of an encoded event, as in Consul. Fits in a packet along with the header.
 pub(crate) const EVENT_BYTES_MAX: usize = 512;
 
-/// An event that a user fired to all members.
+/// A user event, broadcast to all members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserEvent {
     /// A UUID.
     pub id: String,
-    /// Its name.
+    /// The event name.
     pub name: String,
-    /// Its payload.
+    /// The event payload.
     pub payload: Vec<u8>,
-    /// Regular expression for the names of the nodes it is meant for; empty for all. Carried, not applied.
+    /// Regular expression that selects nodes by name; empty matches all. This crate forwards it without applying it.
     pub node_filter: String,
-    /// Regular expression for the services whose nodes it is meant for; empty for all.
+    /// Regular expression that selects nodes by service; empty matches all.
     pub service_filter: String,
     /// Regular expression for tags of that service.
     pub tag_filter: String,
-    /// Version of the event's form.
+    /// Version of the event format.
     pub version: u32,
-    /// When it was fired, in the order of events; set by [`GossipPool::fire_event`](crate::GossipPool::fire_event).
+    /// The Lamport time at which the event was fired. Set by [`GossipPool::fire_event`](crate::GossipPool::fire_event).
     pub lamport_time: u64,
 }
 
 impl UserEvent {
-    /// An event for everybody.
+    /// Creates an event without filters.
     pub fn new(id: impl Into<String>, name: impl Into<String>, payload: impl Into<Vec<u8>>) -> Self {
         Self {
             id: id.into(),
@@ -54,12 +54,12 @@ impl UserEvent {
         }
     }
 
-    /// Whether it is as small as every event must be. In a packet it has one byte more, for the kind of broadcast.
+    /// Returns whether the event is within the size limit, allowing one byte for the broadcast type.
     pub(crate) fn is_small(&self) -> bool {
         postcard::to_slice(self, &mut [0; EVENT_BYTES_MAX - 1]).is_ok()
     }
 
-    /// What identifies it in a push-pull.
+    /// Returns the key that identifies the event in a push-pull.
     pub(crate) fn key(&self) -> u64 {
         let text = format!("{}\n{}", self.lamport_time, self.id);
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
@@ -69,46 +69,46 @@ impl UserEvent {
     }
 }
 
-/// Why an event was not fired.
+/// An error firing an event.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UserEventError {
-    /// It is too large.
+    /// The event exceeds the size limit.
     #[error(
         "user event exceeds configured limit of {EVENT_BYTES_MAX} bytes before encoding: it has {bytes} bytes; send a reference instead of the payload itself"
     )]
     TooLarge {
-        /// Its size, encoded.
+        /// The encoded size.
         bytes: usize,
     },
     /// The pool has stopped.
-    #[error("the pool of members has stopped")]
+    #[error("the gossip pool has stopped")]
     Stopped,
 }
 
-/// The events known here, in order.
+/// The ordered log of known events.
 #[derive(Debug)]
 pub(crate) struct UserEventLog {
     clock: u64,
-    /// Clocks of others beyond this are not followed.
+    /// Peer clocks above this value are ignored.
     clock_max: u64,
     /// Oldest first, by time and id.
     events: VecDeque<Arc<UserEvent>>,
-    /// Events up to this time were dropped for lack of room and are not accepted again.
+    /// Events up to this time were evicted and are not accepted again.
     floor: u64,
-    /// The clock of the others when this node joined them: events up to this time are not shown here.
+    /// The pool's clock when this node joined. Events up to this time are hidden locally.
     joined_at: Option<u64>,
 }
 
 impl UserEventLog {
-    /// A log whose clock continues from before a restart. A clock beyond `clock_max` starts at 0: this node then takes
-    /// over the clock of the members that it joins.
+    /// Creates a log that resumes from a saved clock. A clock above `clock_max` is reset to 0, so that this node adopts
+    /// the clock of the members that it joins.
     pub(crate) fn new(clock: u64, clock_max: u64) -> Self {
         let clock = if clock > clock_max { 0 } else { clock };
         Self { clock, clock_max, events: VecDeque::new(), floor: 0, joined_at: None }
     }
 
-    /// Not even one event a millisecond since 1970 makes a clock go beyond this (see `version.rs`), so there is always
-    /// room for the next event.
+    /// Sets the clock limit. Even one event per millisecond since the Unix epoch would not exceed it (see
+    /// `version.rs`), so there is always room for the next event.
     pub(crate) fn set_clock_max(&mut self, clock_max: u64) {
         self.clock_max = clock_max;
     }
@@ -117,33 +117,33 @@ impl UserEventLog {
         self.clock
     }
 
-    /// The time for the next event that is fired here.
+    /// Returns the Lamport time for the next local event.
     pub(crate) fn next_time(&self) -> u64 {
         self.clock.saturating_add(1)
     }
 
-    /// Takes over the clock of another member if it is ahead, as Lamport clocks do.
+    /// Advances the Lamport clock to a peer's value if that is ahead.
     pub(crate) fn witness(&mut self, clock: u64) {
-        // A clock that is ahead without bound would make all events of others too old.
+        // An unbounded clock would make all other members' events appear stale.
         if clock <= self.clock_max {
             self.clock = self.clock.max(clock);
         }
     }
 
-    /// This node joins others, whose clock this is.
+    /// Records a join, given the pool's clock.
     pub(crate) fn record_join(&mut self, clock: u64) {
         self.witness(clock);
         self.joined_at = self.joined_at.max(Some(clock.min(self.clock)));
     }
 
-    /// Whether this node has joined others since its start.
+    /// Returns whether this node has joined other members since it started.
     pub(crate) fn has_joined(&self) -> bool {
         self.joined_at.is_some()
     }
 
-    /// Takes an event. Returns whether it is new.
+    /// Inserts an event. Returns whether it is new.
     pub(crate) fn insert_event(&mut self, event: UserEvent) -> bool {
-        // The very next time is always accepted, so that this node can fire wherever its clock stands.
+        // The next time is always accepted, so that this node can fire events at any clock value.
         let too_late = event.lamport_time > self.clock_max.max(self.next_time());
         if too_late || event.lamport_time <= self.floor || !event.is_small() {
             return false;
@@ -165,7 +165,7 @@ impl UserEventLog {
         true
     }
 
-    /// The events that are shown on this node.
+    /// Returns the events visible on this node.
     pub(crate) fn shown_events(&self) -> Arc<[Arc<UserEvent>]> {
         let from = self.events.partition_point(|event| Some(event.lamport_time) <= self.joined_at);
         self.events.range(from..).cloned().collect()
@@ -175,7 +175,7 @@ impl UserEventLog {
         self.events.iter().map(|event| event.key()).collect()
     }
 
-    /// The events that are not among these.
+    /// Returns the events whose keys are not in `known`.
     pub(crate) fn missing_events(&self, known: &[u64]) -> Vec<UserEvent> {
         let known: std::collections::BTreeSet<u64> = known.iter().copied().collect();
         let missing = self.events.iter().filter(|event| !known.contains(&event.key()));

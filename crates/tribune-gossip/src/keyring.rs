@@ -1,9 +1,7 @@
-//! The keys that gossip is encrypted with: the primary key encrypts, and the others only decrypt, while a rotation is
-//! under way.
+//! Gossip encryption keys. The primary key encrypts; the others only decrypt, during a rotation.
 //!
-//! Keys have 16, 24 or 32 bytes. The first and the last are keys of AES-GCM with 128 and 256 bits. The library has no
-//! AES with 192 bits, so a key of 24 bytes is stretched by a hash to one of 256 bits: it is as strong as before, and
-//! all members do it alike.
+//! Keys are 16, 24 or 32 bytes long. 16- and 32-byte keys are used for AES-128-GCM and AES-256-GCM. ring has no
+//! AES-192, so every member hashes a 24-byte key to 256 bits, which preserves its strength.
 
 use std::fs;
 use std::io::Write;
@@ -15,28 +13,28 @@ use base64::engine::general_purpose::STANDARD;
 use ring::aead::{AES_128_GCM, AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::digest::{SHA256, digest};
 
-/// Most keys in a keyring. Every packet that no key decrypts costs one try per key.
+/// Maximum number of keys in a keyring. Each undecryptable packet costs one attempt per key.
 const KEYS_MAX: usize = 16;
 
-/// Largest keyring file that is read.
+/// Maximum size of a keyring file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Why a key or a change of the keyring was not accepted.
+/// An invalid key or keyring change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The text is not base64.
-    #[error("the key is not valid base64; `keygen` makes one")]
+    #[error("the key is not valid base64; generate one with `keygen`")]
     NotBase64,
-    /// The key has another length.
-    #[error("key size must be 16, 24 or 32 bytes, not {0}; `keygen` makes one")]
+    /// The key has an unsupported length.
+    #[error("key size must be 16, 24 or 32 bytes, not {0}; generate one with `keygen`")]
     Length(usize),
-    /// The key is not there.
+    /// The key is not in the keyring.
     #[error("Requested key is not in the keyring")]
     Absent,
     /// The key is the primary one.
     #[error("Removing the primary key is not allowed; use another key first")]
     Primary,
-    /// There are as many keys as there may be.
+    /// The keyring has reached its maximum size.
     #[error("the keyring holds {KEYS_MAX} keys already; remove one first")]
     Full,
     /// A keyring must hold a key.
@@ -44,7 +42,7 @@ pub enum KeyError {
     Empty,
 }
 
-/// Why the file of a keyring could not be read or written.
+/// An error reading or writing a keyring file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringFileError {
     /// Reading or writing failed.
@@ -52,7 +50,7 @@ pub enum KeyringFileError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         reason: std::io::Error,
     },
     /// The file does not hold a list of keys.
@@ -62,7 +60,7 @@ pub enum KeyringFileError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason the content is invalid.
         reason: String,
     },
 }
@@ -92,7 +90,7 @@ fn stretch_to_256_bits(bytes: &[u8]) -> ring::digest::Digest {
     digest(&SHA256, &[b"tribune gossip key of 192 bits\n", bytes].concat())
 }
 
-/// The cipher follows from the text.
+/// Compares only the text, because the cipher is derived from it.
 impl PartialEq for GossipKey {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
@@ -115,12 +113,12 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// A keyring of one key in base64.
+    /// Creates a keyring from one base64 key.
     pub fn new(primary: &str) -> Result<Self, KeyError> {
         Ok(Self { keys: vec![GossipKey::parse(primary)?] })
     }
 
-    /// A keyring of several keys; the first becomes the primary.
+    /// Creates a keyring from several keys. The first becomes the primary.
     pub fn from_keys<'a>(keys: impl IntoIterator<Item = &'a str>) -> Result<Self, KeyError> {
         let mut keys = keys.into_iter();
         let mut ring = Self::new(keys.next().ok_or(KeyError::Empty)?)?;
@@ -140,7 +138,7 @@ impl Keyring {
         &self.keys[0].text
     }
 
-    /// Whether the key is here.
+    /// Returns whether the keyring contains the key.
     pub fn contains(&self, key: &str) -> bool {
         self.key_position(key).is_some()
     }
@@ -165,7 +163,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Removes a key. Returns whether it was there.
+    /// Removes a key. Returns whether it was present.
     pub fn remove(&mut self, key: &str) -> Result<bool, KeyError> {
         match self.key_position(key) {
             None => Ok(false),
@@ -177,14 +175,14 @@ impl Keyring {
         }
     }
 
-    /// Reads a keyring file: a JSON list of keys, the primary first. `None` when there is none.
+    /// Reads a keyring file: a JSON list of keys, primary first. Returns `None` if the file does not exist.
     pub fn load(path: &Path) -> Result<Option<Self>, KeyringFileError> {
         let io = |reason| KeyringFileError::Io { path: path.to_owned(), reason };
         let damaged = |reason: String| KeyringFileError::Damaged { path: path.to_owned(), reason };
         match fs::metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(error)),
-            Ok(about) if about.len() > FILE_BYTES_MAX => return Err(damaged("it is too large".into())),
+            Ok(about) if about.len() > FILE_BYTES_MAX => return Err(damaged("file is too large".into())),
             Ok(_) => {}
         }
         let text = fs::read_to_string(path).map_err(io)?;
@@ -193,7 +191,7 @@ impl Keyring {
         ring.map(Some).map_err(|error| damaged(error.to_string()))
     }
 
-    /// Writes the keyring file, readable for its owner only, whole or not at all.
+    /// Writes the keyring file atomically, readable only by its owner.
     pub fn save(&self, path: &Path) -> Result<(), KeyringFileError> {
         let keys: Vec<&str> = self.keys().collect();
         let text = serde_json::to_string_pretty(&keys).unwrap_or_default() + "\n";
@@ -204,7 +202,7 @@ impl Keyring {
         self.keys.iter()
     }
 
-    /// The key with this text, as [`keys`](Self::keys) gives it.
+    /// Returns the key with this text, in the form that [`keys`](Self::keys) returns.
     pub(crate) fn find_key(&self, text: &str) -> Option<&GossipKey> {
         self.keys.iter().find(|key| key.text == text)
     }
@@ -219,18 +217,18 @@ impl Keyring {
     }
 }
 
-/// A short name for a key that reveals nothing of it.
+/// Returns a short identifier for a key that does not reveal the key.
 pub(crate) fn fingerprint(key: &str) -> String {
     let digest = digest(&SHA256, key.trim().as_bytes());
     digest.as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A new random key of 32 bytes, for AES with 256 bits, in base64.
+/// Generates a random 32-byte AES-256 key, encoded as base64.
 pub fn generate_key() -> String {
     STANDARD.encode(rand::random::<[u8; 32]>())
 }
 
-/// Replaces a file in one step, so that a crash leaves the old or the new one.
+/// Replaces a file atomically, so that a crash leaves either the old or the new content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;

@@ -1,5 +1,5 @@
-//! The transport of a datacenter's pool: packets over UDP, exchanges over TCP on the same port number. One connection
-//! is one exchange: a length, a request; a length, an answer.
+//! The LAN transport: packets over UDP, and exchanges over TCP on the same port. Each connection carries one
+//! length-prefixed request and one length-prefixed response.
 
 mod connection_slots;
 
@@ -24,27 +24,27 @@ use crate::pool::GossipPool;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress};
 use connection_slots::{ConnectionSlot, ConnectionSlots};
 
-/// Largest request that is read. Requests hold the states of all members and tags of few, so they are much smaller
-/// than answers.
+/// Maximum request size. Requests contain the state of all members but the tags of only a few, so they are much smaller
+/// than responses.
 pub(crate) const REQUEST_BYTES_MAX: usize = 2 << 20;
 
-/// How long a connection may take from its first byte to its last.
+/// Timeout for an entire connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long its first bytes may take: members send them as soon as they are connected.
+/// Timeout for the first bytes, which members send immediately after connecting.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Largest packet that is read; those of this protocol are smaller.
+/// Size of the receive buffer. Valid packets are smaller.
 const DATAGRAM_BYTES_MAX: usize = 2048;
 
-/// Pause after an error of a socket, so that a lasting one does not keep a core busy.
+/// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Sends packets from the socket that also receives, and opens a connection per exchange.
 pub(crate) struct LanTransport(pub(crate) Arc<UdpSocket>);
 
 impl LanTransport {
-    /// Connects from the address that packets are sent from, because the other side may allow only that network.
+    /// Connects from the UDP socket's address, because the peer may allow only that network.
     async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let source = self.0.local_addr()?.ip();
         let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -59,7 +59,7 @@ impl LanTransport {
 impl GossipTransport for LanTransport {
     async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
         if let Err(error) = self.0.send_to(&bytes, to.socket).await {
-            debug!(to = %to.socket, %error, "packet not sent");
+            debug!(to = %to.socket, %error, "failed to send packet");
         }
     }
 
@@ -114,7 +114,7 @@ async fn receive_packets(pool: GossipPool, udp: Arc<UdpSocket>, stop: Cancellati
             Ok((_, from)) if !pool.shared.allowed_networks.admits(from.ip()) => {}
             Ok((length, _)) => pool.receive_packet(&buffer[..length]),
             Err(error) => {
-                debug!(%error, "packet not received");
+                debug!(%error, "failed to receive packet");
                 sleep(ERROR_PAUSE).await;
             }
         }
@@ -141,7 +141,7 @@ async fn accept_connections(pool: GossipPool, tcp: TcpListener, stop: Cancellati
                     }
                 }
                 Err(error) => {
-                    debug!(%error, "connection not accepted");
+                    debug!(%error, "failed to accept connection");
                     sleep(ERROR_PAUSE).await;
                 }
             },
@@ -175,10 +175,10 @@ async fn serve_connection(
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.get_ref().is_some_and(|error| error.is::<ConsulAgentFound>()) => {
             if warnings.lock().admit((), Instant::now()).is_some() {
-                warn!(%client, "an agent asks to join that cannot: {error}");
+                warn!(%client, "rejected join request: {error}");
             }
         }
-        Ok(Err(error)) => debug!(%error, "exchange not served"),
+        Ok(Err(error)) => debug!(%error, "failed to serve exchange"),
         Err(_) => metrics::counter!("memberlist.connections_slow", "network" => "lan").increment(1),
     }
 }
@@ -197,12 +197,12 @@ async fn read_length(stream: &mut TcpStream, bytes_max: usize) -> io::Result<usi
         return Err(io::Error::other(ConsulAgentFound));
     }
     if length > bytes_max {
-        return Err(io::Error::other(format!("a frame of {length} bytes is larger than {bytes_max}")));
+        return Err(io::Error::other(format!("frame of {length} bytes exceeds the limit of {bytes_max}")));
     }
     Ok(length)
 }
 
-/// Memory is allocated as bytes arrive, not as the length claims.
+/// Reads a frame body, allocating as bytes arrive instead of trusting the declared length.
 async fn read_body(stream: &mut TcpStream, length: usize) -> io::Result<Bytes> {
     let mut frame = Vec::new();
     stream.take(length as u64).read_to_end(&mut frame).await?;

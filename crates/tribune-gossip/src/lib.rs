@@ -1,13 +1,13 @@
-//! Who is *there*: the pool of a datacenter's members (UDP and TCP, encrypted by a keyring) and the pool of all
-//! servers of the federation (inside mutual TLS).
+//! Gossip membership: the LAN pool of a datacenter's members (UDP and TCP, encrypted with a keyring) and the WAN pool
+//! of all federated servers (over mTLS).
 //!
-//! A [`GossipPool`] is started by [`start_lan_pool`] or [`start_wan_pool`] and is a cheap handle: it shows the [`GossipMember`]s,
-//! joins, leaves, fires [`UserEvent`]s and rotates keys. Behind it one loop drives the membership protocol (foca, an
-//! implementation of SWIM) and adds what memberlist and Serf have beyond it: push-pull of the full state over a stream,
-//! on joining and at intervals, tags, encryption, a final probe over a stream before a member is declared failed, the
-//! awareness of Lifeguard, a sweep of all members when several fail, and the known members kept over restarts.
+//! A [`GossipPool`] is a cheap handle returned by [`start_lan_pool`] or [`start_wan_pool`]. It lists the
+//! [`GossipMember`]s, joins, leaves, fires [`UserEvent`]s and rotates keys. Behind it, one event loop drives foca, an
+//! implementation of SWIM, and adds the features of memberlist and Serf: full-state push-pull over a stream on join and
+//! periodically, tags, encryption, a final stream probe before a member is declared failed, Lifeguard awareness, a
+//! sweep of all members when several fail, and persistence of known members across restarts.
 //!
-//! Nothing outside this crate names foca. The bytes go over a [`GossipTransport`].
+//! foca is private to this crate. Messages are sent over a [`GossipTransport`].
 
 mod allowed_networks;
 mod blocking;

@@ -1,18 +1,18 @@
-//! What keeps one bad link or one overloaded node from declaring others failed. Pure: time is an argument.
+//! Safeguards that keep one bad link or overloaded node from declaring other members failed. Performs no I/O: time is
+//! passed in.
 //!
-//! * [`Awareness`] is this node's awareness of its own health, as in Lifeguard: the worse, the longer its
-//!   timeouts.
-//! * [`IsolationDetector`] is whether it receives anything at all: an isolated node waits longer before it
-//!   declares others failed.
+//! * [`Awareness`] tracks local health, as in Lifeguard. A worse score lengthens timeouts.
+//! * [`IsolationDetector`] detects that no traffic is arriving. An isolated node waits longer before it declares other
+//!   members failed.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The worst health score; timeouts are multiplied by one more.
+/// The worst health score. Timeouts are multiplied by the score plus one.
 const SCORE_MAX: u32 = 8;
 
-/// The most by which the suspicion timeout is multiplied.
+/// Maximum multiplier of the suspicion timeout.
 const SUSPICION_FACTOR_MAX: u32 = 3;
 
 /// The local health score of Lifeguard: 0 is healthy.
@@ -22,12 +22,12 @@ pub(crate) struct Awareness {
 }
 
 impl Awareness {
-    /// A probe was answered: packets pass in both directions.
+    /// Records an acknowledged probe, which proves connectivity in both directions.
     pub(crate) fn probe_answered(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// This node suspected a member that is alive, or had to refute a suspicion.
+    /// Records that this node suspected a live member or had to refute a suspicion.
     pub(crate) fn increase_score(&mut self) {
         self.score = (self.score + 1).min(SCORE_MAX);
     }
@@ -37,7 +37,7 @@ impl Awareness {
         time * (self.score + 1).min(SUSPICION_FACTOR_MAX)
     }
 
-    /// A time of the probing, scaled by the score.
+    /// Scales a probe interval or timeout by the score.
     pub(crate) fn scale_timeout(&self, time: Duration) -> Duration {
         time * (self.score + 1)
     }
@@ -58,13 +58,13 @@ impl IsolationDetector {
         Self { last_contact: now }
     }
 
-    /// Something was received from another member.
+    /// Records that a message was received from another member.
     pub(crate) fn record_contact(&mut self, now: Instant) {
         self.last_contact = now;
     }
 
-    /// Whether the fault is more likely here than at the others: several are known, and nothing was received from any
-    /// of them for a time in which this node probed some. With one or two others there is nothing to compare.
+    /// Returns whether the fault is more likely local than remote: several members are known, and none was heard from
+    /// for long enough to have probed some of them. One or two peers are too few to decide.
     pub(crate) fn is_isolated(&self, now: Instant, others: usize, probe_interval: Duration) -> bool {
         others >= 3 && now.duration_since(self.last_contact) > probe_interval * 5 / 2
     }

@@ -1,9 +1,9 @@
-//! Who a member is: the small identity that is in every packet, the facts about it that are sent seldom, and what the
-//! handle shows of both.
+//! Member types: the compact identity sent in every packet, the rarely sent facts, and the public view that combines
+//! them.
 //!
-//! An identity is sent with every change of a member's state, so it holds only a key, an address and a generation.
-//! Name, id and tags are *facts* (the metadata of memberlist): they have a version of their own, are broadcast, and are
-//! fetched over a stream by members that learn of a newer version. A member is shown once its facts are known.
+//! An identity accompanies every state change, so it contains only a key, an address and a generation. Name, id and
+//! tags are *facts* (memberlist's metadata): they are versioned separately, broadcast, and fetched over a stream by
+//! members that learn of a newer version. A member becomes visible once its facts are known.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,69 +17,69 @@ use tribune_core::{DatacenterName, FoldedName};
 use crate::version::GossipVersion;
 use crate::wire::at_most;
 
-/// Longest name and id, in bytes; the core refuses longer names.
+/// Maximum length of a name or id, in bytes. The core rejects longer names.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// Most tags of one member. Servers carry about twenty.
+/// Maximum number of tags per member. Servers have about twenty.
 const TAGS_MAX: usize = 64;
 
-/// Most bytes in all tags of one member together.
+/// Maximum total size of a member's tags, in bytes.
 const TAG_BYTES_MAX: usize = 4096;
 
-/// The tag with the cluster that a server belongs to. Servers of different clusters do not join, and do not see each
-/// other among the members.
+/// The tag that identifies a server's cluster. Servers of different clusters cannot join each other and are hidden from
+/// each other's member lists.
 pub const CLUSTER_TAG: &str = "cluster";
 
-/// A member of a pool, as the handle shows it.
+/// The public view of a pool member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipMember {
-    /// Its name: the node's, or `node.dc` in the pool of all servers.
+    /// The node name, or `node.dc` in the WAN pool.
     pub name: String,
     /// The node's id, a UUID.
     pub id: String,
-    /// The datacenter it belongs to.
+    /// The member's datacenter.
     pub datacenter: DatacenterName,
-    /// Where it listens for this pool.
+    /// The member's gossip address for this pool.
     pub address: SocketAddr,
-    /// Its tags.
+    /// The member's tags.
     pub tags: Arc<BTreeMap<String, String>>,
-    /// Its status.
+    /// The member's status.
     pub status: MemberStatus,
-    /// Since when it has this status.
+    /// When the member entered this status.
     pub since: Instant,
-    /// The smoothed round-trip time to it, once measured.
+    /// The smoothed round-trip time to the member, once measured.
     pub round_trip: Option<Duration>,
 }
 
-/// The members that are still listed as alive but did not answer a probe.
+/// The members that are still listed as alive but failed a probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Suspicions {
-    /// Their names.
+    /// The names of the suspected members.
     pub names: Vec<String>,
     /// Whether a sweep is running, which may add more.
     pub is_incomplete: bool,
 }
 
-/// The status of a member, with the number that stands for it in the API.
+/// The status of a member. The discriminant is the numeric value used in the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberStatus {
-    /// It is alive.
+    /// The member is alive.
     Alive = 1,
-    /// It is alive and about to leave.
+    /// The member is alive and about to leave.
     Leaving = 2,
-    /// It left, or was forced to leave.
+    /// The member left, or was forced to leave.
     Left = 3,
-    /// It stopped answering without leaving.
+    /// The member stopped responding without leaving.
     Failed = 4,
 }
 
 impl MemberStatus {
-    /// The status that a number in the API stands for.
+    /// Returns the status for a numeric API value.
     pub fn from_number(number: u8) -> Option<Self> {
         [Self::Alive, Self::Leaving, Self::Left, Self::Failed].into_iter().find(|status| *status as u8 == number)
     }
 
-    /// The word that Consul shows.
+    /// Returns Consul's name for the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -96,10 +96,10 @@ impl std::fmt::Display for MemberStatus {
     }
 }
 
-/// What identifies a member: the first eight bytes of a hash of its name and its id together.
+/// A member's key: the first eight bytes of a hash of its name and id.
 ///
-/// Two nodes with one name, or with one id, are therefore two members and never replace one another inside the
-/// protocol; that they must not both be members is decided when one of them joins.
+/// Two nodes that share only a name or only an id are therefore distinct members and never replace each other within
+/// the protocol. Such conflicts are resolved when one of them joins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct MemberKey([u8; 8]);
 
@@ -119,19 +119,19 @@ impl std::fmt::Debug for MemberKey {
     }
 }
 
-/// The identity of a member in the protocol. A later generation of the same key replaces an earlier one; at another
-/// address only once the earlier one does not answer (see `engine/disputes.rs`).
+/// A member's identity in foca. A later generation of the same key replaces an earlier one. If the address differs, the
+/// earlier one must first fail a probe (see `engine/disputes.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GossipPeer {
     pub(crate) key: MemberKey,
     pub(crate) address: SocketAddr,
-    /// Milliseconds since 1970 at which the process started, and one more for each time that it had to rejoin because
-    /// others had declared it failed.
+    /// The process start time in milliseconds since the Unix epoch, plus one for each rejoin after being declared
+    /// failed.
     pub(crate) generation: GossipVersion,
 }
 
 impl GossipPeer {
-    /// Whether both are the same member at the same address, in whichever generation.
+    /// Returns whether both are the same member at the same address, ignoring the generation.
     pub(crate) fn is_same_agent(self, other: Self) -> bool {
         (self.key, self.address) == (other.key, other.address)
     }
@@ -153,7 +153,7 @@ impl foca::Identity for GossipPeer {
     }
 }
 
-/// What a member says about itself: memberlist's metadata, and its name and id.
+/// The data that a member publishes about itself: memberlist's metadata, plus its name and id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberFacts {
     pub(crate) name: String,
@@ -161,7 +161,7 @@ pub(crate) struct MemberFacts {
     pub(crate) datacenter: DatacenterName,
     #[serde(deserialize_with = "tags")]
     pub(crate) tags: Arc<BTreeMap<String, String>>,
-    /// It is about to leave, or has left.
+    /// Whether the member is about to leave or has left.
     pub(crate) leaving: bool,
     /// Starts at the generation and rises with each change.
     pub(crate) version: GossipVersion,
@@ -172,30 +172,30 @@ impl MemberFacts {
         MemberKey::of(&self.name, &self.id)
     }
 
-    /// The clusters of two members that cannot be in one pool, because they belong to different ones. A member without
-    /// one may be in any pool: a new server, or a client agent.
+    /// Returns both cluster ids if the members belong to different clusters and so cannot share a pool. A member
+    /// without a cluster (a new server or a client agent) may join any pool.
     pub(crate) fn conflicting_clusters<'a>(&'a self, other: &'a Self) -> Option<(&'a str, &'a str)> {
         let (ours, theirs) = (self.tags.get(CLUSTER_TAG)?, other.tags.get(CLUSTER_TAG)?);
         (ours != theirs).then_some((ours, theirs))
     }
 
-    /// An upper bound of their bytes on the wire.
+    /// Returns an upper bound on the encoded size, in bytes.
     pub(crate) fn encoded_bytes_max(&self) -> usize {
-        /// Lengths of texts, the version and the rest.
+        /// Overhead for length prefixes, the version and other fields.
         const FRAME_BYTES: usize = 32;
         let tags: usize = self.tags.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         self.name.len() + self.id.len() + self.datacenter.as_str().len() + tags + FRAME_BYTES
     }
 
-    /// Whether the facts are of a size that a member may have.
+    /// Checks that the facts are within the size limits.
     pub(crate) fn check_size(&self) -> Result<(), String> {
         check_name_and_id(&self.name, &self.id).and_then(|()| check_tags(&self.tags))
     }
 }
 
-/// Reads tags, no more than a member may have.
+/// Deserializes tags, enforcing the limit on their number.
 fn tags<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BTreeMap<String, String>>, D::Error> {
-    // A map is written as the list of its pairs.
+    // A map is encoded as a list of pairs.
     let pairs: Vec<(String, String)> = at_most::<_, _, TAGS_MAX>(deserializer)?;
     Ok(Arc::new(pairs.into_iter().collect()))
 }
@@ -206,7 +206,7 @@ pub(crate) fn check_name_and_id(name: &str, id: &str) -> Result<(), String> {
     if fits(name) && fits(id) {
         Ok(())
     } else {
-        Err(format!("name and id of a member must have 1 to {TEXT_BYTES_MAX} bytes"))
+        Err(format!("member name and id must be 1 to {TEXT_BYTES_MAX} bytes long"))
     }
 }
 
@@ -216,7 +216,7 @@ pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), String> 
     if tags.len() <= TAGS_MAX && bytes <= TAG_BYTES_MAX {
         Ok(())
     } else {
-        Err(format!("a member has at most {TAGS_MAX} tags of {TAG_BYTES_MAX} bytes together"))
+        Err(format!("a member can have at most {TAGS_MAX} tags totaling {TAG_BYTES_MAX} bytes"))
     }
 }
 

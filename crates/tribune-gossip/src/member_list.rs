@@ -1,4 +1,4 @@
-//! The member list: the state of each member, since when it has it, and the part that is published. Pure.
+//! The member list: each member's status, the time of its last status change, and the published view. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,30 +11,30 @@ use crate::broadcast::BroadcastStore;
 use crate::member::{GossipMember, GossipPeer, MemberFacts, MemberKey, MemberStatus};
 use crate::version::GossipVersion;
 
-/// A new measurement counts as one part in this many of the smoothed round-trip time.
+/// The inverse weight of a new sample in the smoothed round-trip time.
 const ROUND_TRIP_WEIGHT: u32 = 4;
 
-/// A member as the protocol knows it, without its facts.
+/// A member's protocol state, without its facts.
 #[derive(Debug, Clone)]
 pub(crate) struct MemberEntry {
     pub(crate) peer: GossipPeer,
     pub(crate) active: bool,
-    /// It left, or was forced to leave.
+    /// Whether the member left or was forced to leave.
     pub(crate) left: bool,
     pub(crate) since: Instant,
-    /// When this node first heard of it.
+    /// When this node first learned of the member.
     known_since: Instant,
     pub(crate) round_trip: Option<Duration>,
 }
 
 impl MemberEntry {
-    /// Orders members that claim one name; the least keeps it. A member chooses its generation itself, so that only
-    /// decides between members that became known together.
+    /// Orders members that claim the same name; the lowest wins. A member chooses its own generation, so that only
+    /// breaks ties between members discovered at the same time.
     pub(crate) fn seniority(&self) -> (Instant, GossipVersion) {
         (self.known_since, self.peer.generation)
     }
 
-    /// The status of the member; `leaving` is what its own facts say.
+    /// Returns the member's status. `leaving` comes from its facts.
     pub(crate) fn status(&self, leaving: bool) -> MemberStatus {
         match (self.active, self.left || leaving) {
             (true, _) if leaving => MemberStatus::Leaving,
@@ -45,7 +45,7 @@ impl MemberEntry {
     }
 }
 
-/// Two living members that cannot both be right.
+/// Two live members with the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NameConflict {
     pub(crate) shown: GossipMember,
@@ -58,7 +58,7 @@ pub(crate) struct VisibleMembers {
     /// Sorted by name.
     pub(crate) members: Vec<GossipMember>,
     pub(crate) conflicts: Vec<NameConflict>,
-    /// Living members that are left out because they belong to another cluster.
+    /// Live members that are hidden because they belong to another cluster.
     pub(crate) other_clusters: Vec<GossipMember>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct MemberList {
 }
 
 impl MemberList {
-    /// Returns whether that changed something.
+    /// Returns whether the addresses changed.
     pub(crate) fn set_registered_addresses(&mut self, addresses: BTreeMap<FoldedName, IpAddr>) -> bool {
         std::mem::replace(&mut self.registered_addresses, addresses) != self.registered_addresses
     }
@@ -98,7 +98,7 @@ impl MemberList {
         self.active
     }
 
-    /// A member is up. Returns its former entry, if it was known.
+    /// Marks a member as up. Returns its previous entry, if any.
     pub(crate) fn mark_up(&mut self, peer: GossipPeer, now: Instant) -> Option<MemberEntry> {
         let before = self.entries.get(&peer.key).cloned();
         let since = before.as_ref().filter(|it| it.active).map_or(now, |it| it.since);
@@ -108,26 +108,26 @@ impl MemberList {
         before
     }
 
-    /// A member is down. Returns whether it was up before.
+    /// Marks a member as down. Returns whether it was up.
     pub(crate) fn mark_down(&mut self, peer: GossipPeer, now: Instant) -> bool {
         let Some(entry) = self.entries.get(&peer.key).filter(|it| it.active).cloned() else { return false };
         self.insert_entry(MemberEntry { peer, active: false, left: false, since: now, ..entry });
         true
     }
 
-    /// Adds a member that was already gone when this node first heard of it.
+    /// Adds a member that had already departed when this node learned of it.
     pub(crate) fn add_departed(&mut self, peer: GossipPeer, left: bool, since: Instant, now: Instant) {
         self.insert_entry(MemberEntry { peer, active: false, left, since, known_since: now, round_trip: None });
     }
 
-    /// A member has a new generation or address.
+    /// Updates a member's generation and address.
     pub(crate) fn update_peer(&mut self, peer: GossipPeer) {
         if let Some(entry) = self.entries.get_mut(&peer.key) {
             entry.peer = peer;
         }
     }
 
-    /// Forces a failed member to leave. Returns whether that changed something.
+    /// Forces a failed member to leave. Returns whether its status changed.
     pub(crate) fn force_leave(&mut self, key: MemberKey, generation: GossipVersion, now: Instant) -> bool {
         let dismissed = |entry: &&mut MemberEntry| !entry.active && !entry.left && entry.peer.generation <= generation;
         let Some(entry) = self.entries.get_mut(&key).filter(dismissed) else { return false };
@@ -142,7 +142,7 @@ impl MemberList {
         Some(entry)
     }
 
-    /// Takes a measured round-trip time to a member.
+    /// Records a round-trip time sample for a member.
     pub(crate) fn record_round_trip(&mut self, key: MemberKey, sample: Duration) {
         if let Some(entry) = self.entries.get_mut(&key) {
             let smooth = |old: Duration| (old * (ROUND_TRIP_WEIGHT - 1) + sample) / ROUND_TRIP_WEIGHT;
@@ -150,7 +150,7 @@ impl MemberList {
         }
     }
 
-    /// Members that are gone for longer than their status allows.
+    /// Returns the failed and left members whose timeout has expired.
     pub(crate) fn expired_peers(
         &self,
         now: Instant,
@@ -170,7 +170,7 @@ impl MemberList {
         self.iter().filter(overdue).map(|entry| entry.peer).collect()
     }
 
-    /// Members that are gone and may be removed because a living member has their name.
+    /// Returns the departed members that can be removed because a live member has their name.
     pub(crate) fn replaced_peers(&self, broadcasts: &BroadcastStore) -> Vec<GossipPeer> {
         let facts = |entry: &MemberEntry| broadcasts.facts(entry.peer.key).cloned();
         let living = self.iter().filter(|it| it.active).filter_map(facts).map(|it| FoldedName::new(&it.name));
@@ -181,9 +181,9 @@ impl MemberList {
             .collect()
     }
 
-    /// The list that is published. Members without known facts are not in it; of several with one name only the living
-    /// one, or the senior of those, is. Servers of another cluster, brought here by an agent that joined both, are left
-    /// out: they must not be taken for ours.
+    /// Builds the published list. Omits members without facts. Of several members with the same name, includes only the
+    /// live one, or the most senior live one. Omits servers of another cluster, introduced by an agent that joined
+    /// both, so that they are not mistaken for ours.
     pub(crate) fn visible_members(&self, broadcasts: &BroadcastStore) -> VisibleMembers {
         let mut by_name: BTreeMap<FoldedName, (&MemberEntry, GossipMember)> = BTreeMap::new();
         let mut shown = VisibleMembers::default();
@@ -210,8 +210,9 @@ impl MemberList {
         shown
     }
 
-    /// Which of two members of one name is published: the living one; of two living the one at the registered address,
-    /// else the senior; of two gone the younger.
+    /// Returns whether `one` is published instead of the same-named `two`. A live member wins; between two live
+    /// members, the one at the registered address, then the more senior; between two departed members, the later
+    /// generation.
     fn precedes(&self, one: &(&MemberEntry, GossipMember), two: &(&MemberEntry, GossipMember)) -> bool {
         let rank = |(entry, member): &(&MemberEntry, GossipMember)| {
             (!self.is_registered_at(&member.name, member.address), entry.seniority())

@@ -1,4 +1,4 @@
-//! Sends packets beside the loop, which must not wait for a network.
+//! Sends packets in a separate task, so that the event loop never blocks on the network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tokio::time::timeout;
 
 use crate::transport::{GossipTransport, MemberAddress};
 
-/// Packets in flight at a time; the rest waits in the queue or is dropped before it.
+/// Maximum number of packets in flight. Further packets are queued, or dropped if the queue is full.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// A packet that takes longer is useless.
+/// Send timeout. A packet that takes longer is stale.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long packets still in flight may take when the pool stops.
+/// Grace period for in-flight packets when the pool stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends until the loop has ended, and then what is still in flight.
+/// Sends packets until the event loop exits, then flushes those in flight.
 pub(crate) async fn send_packets(
     transport: Arc<dyn GossipTransport>,
     mut packets: mpsc::Receiver<(MemberAddress, Bytes)>,

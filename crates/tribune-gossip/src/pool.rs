@@ -1,4 +1,4 @@
-//! The handle to a pool, how one is started, and who owns what runs.
+//! The pool handle, pool startup, and ownership of the background tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -33,19 +33,19 @@ use crate::stream_client::StreamClient;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
 use crate::wire::{GossipAnswer, GossipRequest, decode_message, encode_message};
 
-/// Commands that wait for the loop.
+/// Capacity of the command queue.
 const COMMANDS_MAX: usize = 256;
 
-/// Packets that wait for the loop; more are dropped, as the network would.
+/// Capacity of the inbound packet queue. Excess packets are dropped, as on a congested network.
 const PACKETS_MAX: usize = 2048;
 
-/// Packets that wait to be sent.
+/// Capacity of the outbound packet queue.
 const OUTGOING_MAX: usize = 2048;
 
-/// Addresses tried at a time by one join.
+/// Number of addresses that one join tries concurrently.
 const JOINS_AT_ONCE: usize = 16;
 
-/// A pool of members. Cheap to clone; all clones are the same pool.
+/// A handle to a gossip pool. Cheap to clone; all clones refer to the same pool.
 #[derive(Clone)]
 pub struct GossipPool {
     pub(crate) shared: Arc<PoolShared>,
@@ -57,8 +57,8 @@ impl std::fmt::Debug for GossipPool {
     }
 }
 
-/// Owns the tasks of a pool. Dropping it ends them at once; [`GossipTasks::stop`] ends them in order.
-#[must_use = "the pool runs for as long as this is kept"]
+/// Owns the tasks of a pool. Dropping it aborts them; [`GossipTasks::stop`] shuts them down gracefully.
+#[must_use = "the pool stops when this is dropped"]
 pub struct GossipTasks {
     stop: CancellationToken,
     engine: JoinSet<()>,
@@ -69,15 +69,15 @@ pub struct GossipTasks {
 /// The outcome of a join.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinOutcome {
-    /// How many addresses were of members with which the state was exchanged.
+    /// Number of addresses with which a push-pull succeeded.
     pub joined: usize,
-    /// How many were this node's own; they are neither joined nor failed.
+    /// Number of addresses that were this node's own. They count as neither joined nor failed.
     pub own: usize,
-    /// Which failed, and why.
+    /// The addresses that failed, each with the reason.
     pub failures: Vec<(SocketAddr, String)>,
 }
 
-/// Whom a successful push-pull reached.
+/// The outcome of a successful push-pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PushPullOutcome {
     Joined,
@@ -95,7 +95,7 @@ pub(crate) enum EngineCommand {
     FireEvent { event: UserEvent, reply: oneshot::Sender<Result<UserEvent, UserEventError>> },
 }
 
-/// What the handles and the loop share.
+/// State shared between the handles and the event loop.
 pub(crate) struct PoolShared {
     pub(crate) commands: mpsc::Sender<EngineCommand>,
     pub(crate) packets: mpsc::Sender<Vec<u8>>,
@@ -116,15 +116,15 @@ pub(crate) struct PoolShared {
     /// Held while the keyring is changed.
     pub(crate) keyring_change: tokio::sync::Mutex<()>,
     pub(crate) keyring_servers: Option<Arc<dyn KeyringServers>>,
-    /// The operations whose outcome this node waits for.
+    /// Keyring operations sent by this node that are still in progress.
     pub(crate) sent_keyring_operations: Mutex<Vec<SentKeyringOperation>>,
-    /// Held while servers are asked for newer keys.
+    /// Held while requesting newer keys from the servers.
     pub(crate) keyring_catch_up: tokio::sync::Mutex<()>,
     pub(crate) keyring_throttle: Mutex<LogThrottle<Instant>>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
 
-/// Starts the pool of a datacenter on a UDP socket and a TCP listener of the same port.
+/// Starts the LAN pool on a UDP socket and a TCP listener bound to the same port.
 pub async fn start_lan_pool(
     config: Config,
     udp: UdpSocket,
@@ -143,7 +143,7 @@ pub async fn start_lan_pool(
     Ok((pool, running))
 }
 
-/// Starts the pool of all servers over a transport. What arrives is given to [`GossipPool::receive_packet`] and
+/// Starts the WAN pool over a transport. The caller passes inbound messages to [`GossipPool::receive_packet`] and
 /// [`GossipPool::receive_request`].
 pub async fn start_wan_pool(
     config: Config,
@@ -158,7 +158,7 @@ fn check_config(config: &Config) -> Result<(), Error> {
     check_name_and_id(&config.name, &config.id).and_then(|()| check_tags(&config.tags)).map_err(Error::Config)?;
     if config.address.ip().is_unspecified() || config.address.port() == 0 {
         return Err(Error::Config(format!(
-            "the others cannot reach this agent at {}; set `advertise`",
+            "other members cannot reach this agent at {}; set `advertise`",
             config.address
         )));
     }
@@ -166,7 +166,7 @@ fn check_config(config: &Config) -> Result<(), Error> {
     refusal.map_or(Ok(()), |reason| Err(Error::Config(format!("the advertised address {reason}"))))
 }
 
-/// The keys: those of the file, else those of the configuration, which are then written to the file.
+/// Loads the keyring file. If there is none, uses the configured keys and writes them to the file.
 async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
     let Some(path) = config.keyring_file.clone() else { return Ok(config.keyring.clone()) };
     let configured = config.keyring.clone();
@@ -179,7 +179,8 @@ async fn load_keyring(config: &Config) -> Result<Option<Keyring>, Error> {
         };
         if let Some(configured) = configured.as_ref().filter(|it| !saved.contains(it.primary())) {
             let (file, encrypt) = (fingerprint(saved.primary()), fingerprint(configured.primary()));
-            warn!(path = %path.display(), %file, %encrypt, "the key of `encrypt` is not in the keyring file, which counts; remove the file to use `encrypt`");
+            warn!(path = %path.display(), %file, %encrypt, "the `encrypt` key is not in the keyring file, which takes precedence; remove the file to use \
+                 `encrypt`");
         }
         Ok(Some(saved))
     });
@@ -228,7 +229,7 @@ async fn start_pool(
     tasks.spawn(engine.run());
     let mut packet_sender = JoinSet::new();
     packet_sender.spawn(send_packets(transport, outgoing_in));
-    // The handle shows this node from the beginning.
+    // Wait for the first publication, so that the member list always includes this node.
     let mut started = shared.changes.subscribe();
     let _ = started.wait_for(|count| *count > 0).await;
     (GossipPool { shared }, GossipTasks { stop, engine: tasks, packet_sender, listeners: None })
@@ -240,32 +241,33 @@ async fn open_state_file(config: &Config) -> Option<StateFile> {
 }
 
 impl GossipPool {
-    /// All members known, this node included, sorted by name.
+    /// Returns all known members, including this node, sorted by name.
     pub fn members(&self) -> Arc<[GossipMember]> {
         Arc::clone(&self.shared.members.load())
     }
 
-    /// The members in a datacenter that may answer: a failed one may only be unreachable by gossip.
+    /// Returns the members of a datacenter that may respond to requests. Includes failed members, which may be
+    /// unreachable only by gossip.
     pub fn members_in(&self, datacenter: &DatacenterName) -> Vec<GossipMember> {
         let may_answer = |member: &&GossipMember| matches!(member.status, MemberStatus::Alive | MemberStatus::Failed);
         let there = |member: &&GossipMember| member.datacenter == *datacenter;
         self.members().iter().filter(there).filter(may_answer).cloned().collect()
     }
 
-    /// The datacenters of all members that have not left, in their order.
+    /// Returns the sorted datacenters of all members that have not left.
     pub fn datacenters(&self) -> BTreeSet<DatacenterName> {
         let members = self.members();
         let stay = members.iter().filter(|member| member.status != MemberStatus::Left);
         stay.map(|member| member.datacenter.clone()).collect()
     }
 
-    /// Changes whenever the members do.
+    /// Returns a receiver that is notified when the members change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
-    /// The suspected members. A change of these alone is not signaled. Read them before the members, so that a suspect
-    /// that fails between the two calls is not missed.
+    /// Returns the suspected members. Changes to suspicions alone are not signaled. Read them before the members, so
+    /// that a suspect that fails between the two calls is not missed.
     pub fn suspicions(&self) -> Arc<Suspicions> {
         self.shared.suspicions.load_full()
     }
@@ -295,7 +297,8 @@ impl GossipPool {
         outcome
     }
 
-    /// Leaves: the others see this node as leaving and then as left, not as failed. Returns once that was broadcast.
+    /// Leaves the pool gracefully: other members see this node as leaving and then as left, not as failed. Returns once
+    /// the leave has been broadcast.
     pub async fn leave(&self) {
         let (reply, answer) = oneshot::channel();
         if self.shared.commands.send(EngineCommand::Leave { reply }).await.is_ok() {
@@ -303,8 +306,8 @@ impl GossipPool {
         }
     }
 
-    /// Forces a failed member to leave: it counts as left, or is removed at once (`prune`). Returns whether there is a
-    /// member of that name. One that is alive stays.
+    /// Forces a failed member to leave: marks it as left, or removes it immediately if `prune` is set. Returns whether
+    /// a member with that name exists. Live members are unaffected.
     pub async fn force_leave(&self, name: &str, prune: bool) -> bool {
         let (reply, answer) = oneshot::channel();
         let command = EngineCommand::ForceLeave { name: name.to_owned(), prune, reply };
@@ -319,13 +322,13 @@ impl GossipPool {
         answer.await.unwrap_or(Ok(())).map_err(Error::Config)
     }
 
-    /// Sets the addresses that names are known to have from a better source than gossip. An agent at such an address
-    /// gets its name back from one that took it meanwhile.
+    /// Sets name-to-address mappings from a more authoritative source than gossip. An agent at its registered address
+    /// reclaims its name from any agent that has taken it.
     pub async fn set_registered_addresses(&self, addresses: BTreeMap<FoldedName, IpAddr>) {
         let _ = self.shared.commands.send(EngineCommand::SetRegisteredAddresses(addresses)).await;
     }
 
-    /// Fires an event to all members. Returns it as it was fired, with its Lamport time.
+    /// Broadcasts an event to all members. Returns the event with its Lamport time set.
     pub async fn fire_event(&self, event: UserEvent) -> Result<UserEvent, UserEventError> {
         let (reply, answer) = oneshot::channel();
         self.shared
@@ -336,29 +339,29 @@ impl GossipPool {
         answer.await.unwrap_or(Err(UserEventError::Stopped))
     }
 
-    /// The last events, oldest first.
+    /// Returns the most recent events, oldest first.
     pub fn events(&self) -> Arc<[Arc<UserEvent>]> {
         Arc::clone(&self.shared.events.load())
     }
 
-    /// Changes whenever there is a new event.
+    /// Returns a receiver that is notified of each new event.
     pub fn event_changes(&self) -> watch::Receiver<u64> {
         self.shared.event_changes.subscribe()
     }
 
-    /// Encrypts something for other members that is not sent as gossip, which shows that this node has a key of the pool.
-    /// Without a keyring it stays readable, and shows nothing.
+    /// Encrypts a payload sent to other members outside gossip, proving that this node holds a key of the pool. Without
+    /// a keyring, the payload stays in plaintext and proves nothing.
     pub fn seal_proof(&self, body: &[u8]) -> Bytes {
         self.shared.stream_client.crypto.seal_proof(body)
     }
 
-    /// Decrypts what another member made with [`GossipPool::seal_proof`], or says why it is none.
+    /// Decrypts the output of another member's [`GossipPool::seal_proof`], or returns the reason it is invalid.
     pub fn open_proof(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
         self.shared.stream_client.crypto.open_proof(sealed).map_err(|refusal| refusal.to_string())
     }
 
-    /// Handles a packet that arrived for this pool. One that is forged, cut off or of another pool is counted and
-    /// dropped, and so is one that comes when too many wait.
+    /// Handles an inbound packet. Packets that are forged, truncated, meant for another pool or in excess of the queue
+    /// capacity are counted and dropped.
     pub fn receive_packet(&self, packet: &[u8]) {
         let network = self.shared.network;
         metrics::counter!("memberlist.udp.received", "network" => network).increment(packet.len() as u64);
@@ -372,8 +375,8 @@ impl GossipPool {
         }
     }
 
-    /// Handles a request that arrived for this pool and returns the answer to send back. Never fails: a refused request
-    /// is answered with the reason.
+    /// Handles an inbound request and returns the response. Never fails: the response to a rejected request contains
+    /// the reason.
     pub async fn receive_request(&self, request: Bytes) -> Bytes {
         let crypto = self.shared.stream_client.crypto.clone();
         if request.len() > EXCHANGE_BYTES_MAX {
@@ -418,11 +421,11 @@ fn read_request(crypto: &GossipCrypto, request: &[u8]) -> Result<(GossipRequest,
     Ok((request, opened.envelope))
 }
 
-const STOPPED: &str = "the pool of members has stopped or is overloaded";
+const STOPPED: &str = "the gossip pool has stopped or is overloaded";
 
 impl GossipTasks {
-    /// Ends everything in order: the loop first, then the packets in flight, then the listeners. Leave first, or the
-    /// others declare this node failed.
+    /// Stops the event loop, flushes in-flight packets, then stops the listeners. Leave first, or other members will
+    /// declare this node failed.
     pub async fn stop(mut self) {
         self.stop.cancel();
         while self.engine.join_next().await.is_some() {}
@@ -430,12 +433,12 @@ impl GossipTasks {
         if let Some(listeners) = self.listeners.take() {
             listeners.stop().await;
         }
-        info!("pool of members stopped");
+        info!("gossip pool stopped");
     }
 }
 
 impl PoolShared {
-    /// Why a member cannot be in one pool with this node; `None` when it can.
+    /// Returns the reason a member cannot share a pool with this node, or `None` if it can.
     pub(crate) fn incompatibility(&self, ours: &MemberFacts, theirs: &MemberFacts) -> Option<String> {
         self.datacenter_mismatch(&ours.datacenter, &theirs.datacenter)
             .or_else(|| self.duplicate_datacenter(&ours.datacenter, theirs))
@@ -447,25 +450,25 @@ impl PoolShared {
             .then(|| format!("Member '{}' part of wrong datacenter '{theirs}'; expected '{ours}'", self.name))
     }
 
-    /// A member that claims to be of our datacenter may be of another one with the same name.
+    /// Detects a member of a different datacenter that has the same name as ours.
     fn duplicate_datacenter(&self, ours: &DatacenterName, facts: &MemberFacts) -> Option<String> {
         let lan_pool = self.lan_pool.as_ref().filter(|_| facts.datacenter == *ours)?;
         let is_sibling = lan_pool.members().iter().any(|member| member.id == facts.id);
         (!is_sibling).then(|| {
             format!(
-                "two datacenters are called '{ours}': '{}' is no member of the one of '{}'; give one of them \
-                 another name (`datacenter`) and new certificates",
+                "two datacenters are called '{ours}': '{}' is not in the same one as '{}'; rename one of them \
+                 (`datacenter`) and issue it new certificates",
                 facts.name, self.name
             )
         })
     }
 
-    /// Counts refused messages, and logs them once per interval.
+    /// Counts rejected messages and logs them at most once per interval.
     pub(crate) fn report_refused(&self, refusal: &GossipRefusal, what: &'static str) {
         metrics::counter!("memberlist.refused", "network" => self.network, "reason" => refusal.reason()).increment(1);
         let spoken = self.refusal_throttle.lock().admit((), Instant::now());
         if let Some(more) = spoken {
-            warn!(what, reason = %refusal, more, network = self.network, "gossip message refused");
+            warn!(what, reason = %refusal, more, network = self.network, "rejected gossip message");
         }
     }
 }
@@ -473,9 +476,9 @@ impl PoolShared {
 fn cluster_mismatch(ours: &MemberFacts, theirs: &MemberFacts) -> Option<String> {
     let (here, there) = ours.conflicting_clusters(theirs)?;
     Some(format!(
-        "servers of two clusters do not join: '{}' belongs to cluster {here}, '{}' to cluster {there}; correct the \
-         address (retry_join, start_join), or, if one of them shall change over to the other's cluster, stop it, move \
-         its data_dir away and start it again, without bootstrap or bootstrap_expect = 1",
+        "servers of different clusters cannot join: '{}' belongs to cluster {here}, '{}' to cluster {there}; \
+         correct the address (retry_join, start_join), or, to move a server to the other cluster, stop it, move its \
+         data_dir aside and restart it without bootstrap or bootstrap_expect = 1",
         ours.name, theirs.name
     ))
 }

@@ -1,9 +1,9 @@
-//! Rotation of the gossip keys on all members: install everywhere, use everywhere, remove everywhere, each step only
-//! when the one before is complete.
+//! Pool-wide rotation of gossip keys: install, use, then remove, each step only after the previous one has completed on
+//! all members.
 //!
-//! A member that is away during a rotation gets the new keys when it comes back, as long as its old key is still in the
-//! keyrings. An operation needs a challenge from the member that carries it out, which is valid once and for a short
-//! time: a replayed request changes no keyring. With TLS it also needs the confirmation of a server (see
+//! A member that is offline during a rotation receives the new keys when it returns, as long as its old key is still
+//! installed. Each operation requires a short-lived, single-use challenge from the member that applies it, so a
+//! replayed request cannot change a keyring. With TLS, it also requires confirmation by a server (see
 //! `rotation/confirmation.rs`).
 
 mod confirmation;
@@ -25,34 +25,34 @@ use confirmation::ConfirmableOperation;
 pub use confirmation::KeyringServers;
 pub(crate) use confirmation::SentKeyringOperation;
 
-/// Most unused challenges.
+/// Maximum number of outstanding challenges.
 const CHALLENGES_MAX: usize = 64;
 
 /// How long a challenge is valid.
 const CHALLENGE_TIME: Duration = Duration::from_secs(30);
 
-/// Members that are sent an operation at a time.
+/// Maximum number of members contacted concurrently.
 const MEMBERS_AT_ONCE: usize = 32;
 
-/// Longest error text of a member that is reported.
+/// Maximum length of a member's error message in a report.
 const MESSAGE_CHARS_MAX: usize = 256;
 
 /// The outcome of an operation on all members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyringReport {
-    /// How many members were asked, this one included.
+    /// Number of members contacted, including this one.
     pub nodes: usize,
-    /// How many carried it out.
+    /// Number of members that applied the operation.
     pub answered: usize,
-    /// How many members have each key (base64) afterwards.
+    /// Number of members that have each key (base64) after the operation.
     pub keys: BTreeMap<String, usize>,
-    /// How many members have each key as their primary one.
+    /// Number of members that use each key as their primary.
     pub primary_keys: BTreeMap<String, usize>,
-    /// What went wrong, by member.
+    /// Error messages by member name.
     pub messages: BTreeMap<String, String>,
 }
 
-/// Why an operation was not carried out, or not by all.
+/// A keyring operation that was rejected, or that failed on some members.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The pool is not encrypted.
@@ -61,26 +61,26 @@ pub enum KeyringError {
     /// The key is invalid.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// It was not begun, because afterwards some members could not decrypt what others send.
+    /// The operation was not started, because it would leave some members unable to decrypt traffic from others.
     #[error("{reason}")]
     Refused {
-        /// Why it was not begun.
+        /// The reason for the rejection.
         reason: String,
-        /// Who has which keys.
+        /// The current distribution of keys.
         report: KeyringReport,
     },
-    /// Some members did not carry it out.
-    #[error("{failed}/{} nodes reported failure; repeat the step when that is mended", .report.nodes)]
+    /// The operation failed on some members.
+    #[error("{failed}/{} nodes reported failure; fix the errors and retry", .report.nodes)]
     Partial {
-        /// How many did not.
+        /// Number of members that failed.
         failed: usize,
-        /// Who, and why.
+        /// The results, including each member's error.
         report: KeyringReport,
     },
 }
 
 impl KeyringError {
-    /// What went wrong with which member.
+    /// Returns the error messages by member name.
     pub fn messages(&self) -> &BTreeMap<String, String> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         match self {
@@ -90,7 +90,7 @@ impl KeyringError {
     }
 }
 
-/// The name of a member and its answer.
+/// A member's name and its response.
 type MemberReply = (String, Result<KeyringState, String>);
 
 /// Challenges that were issued and not used yet.
@@ -120,7 +120,7 @@ impl GossipPool {
         self.shared.stream_client.crypto.keyring().is_some()
     }
 
-    /// Which keys the members have.
+    /// Lists the keys installed on the members.
     pub async fn keyring_list(&self) -> Result<KeyringReport, KeyringError> {
         self.run_on_all(GossipKeyringOperation::List).await
     }
@@ -132,15 +132,15 @@ impl GossipPool {
         self.run_on_all(GossipKeyringOperation::Install(key.trim().to_owned())).await
     }
 
-    /// Makes a key the primary one on all members. Refused while a member does not have it.
+    /// Makes a key the primary on all members. Rejected if any member lacks the key.
     pub async fn keyring_use(&self, key: &str) -> Result<KeyringReport, KeyringError> {
         Keyring::new(key)?;
         let report = self.run_keyring_operation(GossipKeyringOperation::List).await?;
         let have = report.keys.get(key.trim()).copied().unwrap_or(0);
         if have < report.nodes {
             let reason = format!(
-                "the key is installed on {have}/{} members; the others could not read what is written with it: install \
-                 it first, and force-leave members that do not answer",
+                "the key is installed on {have}/{} members, and the rest could not decrypt traffic that uses it: \
+                 install it first, and force-leave unresponsive members",
                 report.nodes
             );
             return Err(KeyringError::Refused { reason, report });
@@ -149,21 +149,21 @@ impl GossipPool {
         self.run_on_all(GossipKeyringOperation::Use(key.trim().to_owned())).await
     }
 
-    /// Removes a key from all members. Refused while it is the primary one of a member, or may be because the member
-    /// does not answer: the others could not decrypt its messages any more.
+    /// Removes a key from all members. Rejected if it is any member's primary key, or may be because the member does
+    /// not respond: other members could no longer decrypt that member's messages.
     pub async fn keyring_remove(&self, key: &str) -> Result<KeyringReport, KeyringError> {
         Keyring::new(key)?;
         let report = self.run_keyring_operation(GossipKeyringOperation::List).await?;
         let used = report.primary_keys.get(key.trim()).copied().unwrap_or(0);
         if used > 0 {
-            let reason = format!("{}: {used}/{} members write with it", KeyError::Primary, report.nodes);
+            let reason = format!("{}: {used}/{} members use it as their primary key", KeyError::Primary, report.nodes);
             return Err(KeyringError::Refused { reason, report });
         }
         if report.answered < report.nodes {
             let silent = report.nodes - report.answered;
             let reason = format!(
-                "{silent}/{} members do not say which keys they have, and would be locked out if they write with this one: \
-                 repeat it when they answer, or stop and force-leave them",
+                "{silent}/{} members did not report their keys, and would be locked out if this is their primary \
+                 key: retry when they respond, or stop and force-leave them",
                 report.nodes
             );
             return Err(KeyringError::Refused { reason, report });
@@ -172,7 +172,7 @@ impl GossipPool {
         self.run_on_all(GossipKeyringOperation::Remove(key.trim().to_owned())).await
     }
 
-    /// Carries out one operation on all living members; an error unless all have answered.
+    /// Runs an operation on all live members. Fails unless it succeeds on all of them.
     async fn run_on_all(&self, operation: GossipKeyringOperation) -> Result<KeyringReport, KeyringError> {
         let report = self.run_keyring_operation(operation).await?;
         match report.nodes - report.answered {
@@ -181,7 +181,7 @@ impl GossipPool {
         }
     }
 
-    /// The same, whoever has answered.
+    /// Runs an operation on all live members and reports the results, including failures.
     async fn run_keyring_operation(&self, operation: GossipKeyringOperation) -> Result<KeyringReport, KeyringError> {
         if !self.is_encrypted() {
             return Err(KeyringError::NotEncrypted);
@@ -215,20 +215,20 @@ impl GossipPool {
         let (client, wait) = (&self.shared.stream_client, self.shared.exchange_timeout);
         let GossipAnswer::Challenge(challenge) = client.send_request(&to, &GossipRequest::Challenge, wait).await?
         else {
-            return Err("no challenge was given".into());
+            return Err("the member did not return a challenge".into());
         };
         let sent = SentKeyringOperation { member: member.name.clone(), challenge, operation: operation.clone() };
         let _confirmable = ConfirmableOperation::new(&self.shared, sent);
         match client.send_request(&to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
             GossipAnswer::Keyring(state) => state,
-            _ => Err("the answer is to another question".into()),
+            _ => Err("unexpected response type".into()),
         }
     }
 
     pub(crate) fn issue_challenge(&self) -> GossipAnswer {
         let mut bytes = [0; 16];
         if SystemRandom::new().fill(&mut bytes).is_err() {
-            return GossipAnswer::Refused("no random numbers".into());
+            return GossipAnswer::Refused("system random number generator is unavailable".into());
         }
         let challenge = u128::from_be_bytes(bytes);
         self.shared.challenges.lock().issue(challenge, Instant::now());
@@ -243,10 +243,10 @@ impl GossipPool {
         operation: GossipKeyringOperation,
     ) -> GossipAnswer {
         if !sealed {
-            return GossipAnswer::Refused("the keyring is only changed by members that have a key of it".into());
+            return GossipAnswer::Refused("keyring operations must be encrypted with a key in the keyring".into());
         }
         if !self.shared.challenges.lock().redeem(challenge, Instant::now()) {
-            return GossipAnswer::Refused("the challenge was used or is too old".into());
+            return GossipAnswer::Refused("the challenge was already used or has expired".into());
         }
         if let Err(reason) = self.shared.confirm_keyring_operation(challenge, &operation).await {
             return GossipAnswer::Refused(reason);
@@ -259,7 +259,7 @@ impl PoolShared {
     /// Changes this node's keyring, on disk first.
     async fn change_keyring(&self, operation: GossipKeyringOperation) -> Result<KeyringState, String> {
         let _turn = self.keyring_change.lock().await;
-        let keyring = self.stream_client.crypto.keyring().ok_or("encryption is not enabled here")?;
+        let keyring = self.stream_client.crypto.keyring().ok_or("encryption is not enabled on this agent")?;
         let mut keyring = Keyring::clone(&keyring);
         let changed = match &operation {
             GossipKeyringOperation::List => Ok(false),
@@ -281,7 +281,7 @@ impl PoolShared {
         written.await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
-    /// The others have rotated their keys while this node was away: it takes the new ones, with the same primary key.
+    /// Adopts the keys, including the primary, from a rotation that this node missed.
     async fn adopt_keyring(&self, keys: &[String]) {
         let _turn = self.keyring_change.lock().await;
         let (Some(keyring), Some(primary)) = (self.stream_client.crypto.keyring(), keys.first()) else {
@@ -290,12 +290,12 @@ impl PoolShared {
         let mut keyring = Keyring::clone(&keyring);
         let adopted = keys.iter().try_for_each(|key| keyring.install(key).map(drop));
         if let Err(error) = adopted.and_then(|()| keyring.use_key(primary)) {
-            warn!(%error, "the others write with a gossip key that this agent cannot take");
+            warn!(%error, "failed to adopt the gossip key used by other members");
             return;
         }
-        info!(key = %fingerprint(primary), "the gossip keys were rotated while this agent was away; it took the new ones");
+        info!(key = %fingerprint(primary), "adopted gossip keys that were rotated while this agent was offline");
         if let Err(error) = self.save_keyring(&keyring).await {
-            warn!(%error, "the new gossip keys are not kept over a restart");
+            warn!(%error, "failed to persist the new gossip keys; they will be lost on restart");
         }
         self.stream_client.crypto.set_keyring(keyring);
     }

@@ -1,4 +1,4 @@
-//! The state that a pool keeps over a restart: addresses of members and the clock of user events.
+//! Pool state persisted across restarts: member addresses and the user event clock.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -9,10 +9,10 @@ use tracing::warn;
 
 use crate::keyring::replace_file;
 
-/// Largest file that is read.
+/// Maximum size of the state file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Version of the file's form.
+/// Version of the file format.
 const VERSION: u32 = 1;
 
 /// The saved state.
@@ -20,7 +20,7 @@ const VERSION: u32 = 1;
 pub(crate) struct SavedPoolState {
     /// The clock of user events.
     pub(crate) clock: u64,
-    /// The node had left; it does not rejoin by itself.
+    /// Whether the node had left, in which case it does not rejoin automatically.
     pub(crate) left: bool,
     pub(crate) members: Vec<SavedMember>,
 }
@@ -39,14 +39,15 @@ struct StateFileContent {
     state: SavedPoolState,
 }
 
-/// The file.
+/// The state file and its last known content.
 #[derive(Debug)]
 pub(crate) struct StateFile {
     path: PathBuf,
-    /// What is written. An empty list never replaces its members, because they are needed most when all are away.
+    /// The persisted state. Its members are never replaced by an empty list, because they are needed most when all are
+    /// unreachable.
     state: SavedPoolState,
     rejoin_after_leave: bool,
-    /// This run has written the file.
+    /// Whether this process has written the file.
     written: bool,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct StateFileDraft {
 }
 
 impl StateFile {
-    /// Reads the file. A damaged one is renamed and logged; the pool then starts without known members.
+    /// Reads the file. A corrupt file is renamed and logged, and the pool starts without known members.
     pub(crate) fn open(path: &Path, rejoin_after_leave: bool) -> Self {
         let state = match read_state(path) {
             Ok(state) => state.unwrap_or_default(),
@@ -66,7 +67,7 @@ impl StateFile {
                 let mut aside = path.as_os_str().to_owned();
                 aside.push(".damaged");
                 let moved = fs::rename(path, &aside);
-                warn!(path = %path.display(), %reason, aside = %aside.display(), moved = moved.is_ok(), "the file of known members is damaged and was put aside; members are found by retry_join");
+                warn!(path = %path.display(), %reason, aside = %aside.display(), moved = moved.is_ok(), "moved corrupt gossip state file aside; relying on retry_join to find members");
                 SavedPoolState::default()
             }
         };
@@ -82,13 +83,13 @@ impl StateFile {
         self.state.members.is_empty()
     }
 
-    /// Addresses of the saved members, unless the node had left them.
+    /// Returns the addresses of the saved members, unless the node had left and must not rejoin.
     pub(crate) fn seed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let away = self.state.left && !self.rejoin_after_leave;
         self.state.members.iter().filter(move |_| !away).map(|member| member.address)
     }
 
-    /// The new content for this state, if it differs from the last one.
+    /// Serializes `state` for writing. Returns `None` if it is unchanged since the last write.
     pub(crate) fn prepare_write(&mut self, mut state: SavedPoolState) -> Option<StateFileDraft> {
         if state.members.is_empty() {
             state.members.clone_from(&self.state.members);
@@ -106,7 +107,7 @@ impl StateFile {
 impl StateFileDraft {
     pub(crate) fn write(self) {
         if let Err(error) = replace_file(&self.path, &self.content) {
-            warn!(path = %self.path.display(), %error, "the file of known members cannot be written");
+            warn!(path = %self.path.display(), %error, "failed to write gossip state file");
         }
     }
 }
@@ -115,13 +116,13 @@ fn read_state(path: &Path) -> Result<Option<SavedPoolState>, String> {
     match fs::metadata(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.to_string()),
-        Ok(about) if about.len() > FILE_BYTES_MAX => return Err("it is too large".into()),
+        Ok(about) if about.len() > FILE_BYTES_MAX => return Err("file is too large".into()),
         Ok(_) => {}
     }
     let content = fs::read(path).map_err(|error| error.to_string())?;
     let content: StateFileContent = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
     if content.version != VERSION {
-        return Err(format!("it is of version {}, not {VERSION}", content.version));
+        return Err(format!("unsupported file version {}, expected {VERSION}", content.version));
     }
     Ok(Some(content.state))
 }

@@ -1,4 +1,4 @@
-//! The client side of an exchange: one request to another member over a stream, and its answer.
+//! The client side of an exchange: one request to another member over a stream, and its response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,17 @@ use crate::crypto::GossipCrypto;
 use crate::transport::{GossipTransport, MemberAddress};
 use crate::wire::{GossipAnswer, GossipRequest, decode_message, encode_message};
 
-/// Encrypts requests, sends them and decrypts the answers.
+/// Encrypts and sends requests, and decrypts the responses.
 #[derive(Clone)]
 pub(crate) struct StreamClient {
     pub(crate) transport: Arc<dyn GossipTransport>,
     pub(crate) crypto: Arc<GossipCrypto>,
-    /// What the metrics call this pool.
+    /// The `network` label of this pool's metrics.
     pub(crate) network: &'static str,
 }
 
 impl StreamClient {
-    /// Sends a request and waits for the answer; the error is a text for people, who
-    /// know whom it is about.
+    /// Sends a request and waits for the response. The error is a human-readable message that does not name the peer.
     pub(crate) async fn send_request(
         &self,
         to: &MemberAddress,
@@ -32,7 +31,7 @@ impl StreamClient {
         metrics::counter!("memberlist.tcp.sent", "network" => self.network).increment(frame.len() as u64);
         let answer = match timeout(wait, self.transport.send_request(to, frame)).await {
             Ok(answer) => answer.map_err(|error| error.reason().to_owned())?,
-            Err(_) => return Err(format!("no answer within {wait:?}")),
+            Err(_) => return Err(format!("no response within {wait:?}")),
         };
         let length = answer.len();
         metrics::counter!("memberlist.tcp.received", "network" => self.network).increment(length as u64);
@@ -44,7 +43,7 @@ impl StreamClient {
         match read.map_err(|refusal| refusal.to_string())? {
             Some(GossipAnswer::Refused(reason)) => Err(reason),
             Some(answer) => Ok(answer),
-            None => Err("the answer cannot be read: the other agent speaks another version".into()),
+            None => Err("failed to decode the response: the peer uses another protocol version".into()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The timers of the loop, in order of time.
+//! The event loop's timer queue, ordered by deadline.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use tokio::time::Instant;
 
 use crate::member::GossipPeer;
 
-/// What the loop does when a timer expires.
+/// The task to run when a timer expires.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum TimedTask {
-    /// A timer of the protocol.
+    /// A foca timer.
     ProtocolTimer(Timer<GossipPeer>),
     /// The suspicion timeout of a member.
     SuspicionTimeout { peer: GossipPeer, incarnation: u16 },
     /// Push-pull with a random member.
     PushPull,
-    /// One more push-pull, because the last one brought members that were not known.
+    /// An extra push-pull, because the last one discovered new members.
     CatchUp,
-    /// Try failed members again.
+    /// Reconnect to failed members.
     Reconnect,
-    /// Maintenance: everything that has a time limit.
+    /// Periodic maintenance.
     Tick,
-    /// Broadcast the leave once more; the number of times that remain.
+    /// Broadcast the leave again. Contains the number of remaining rounds.
     BroadcastLeave(u32),
 }
 
-/// All timers. Of those for one time, the one set first goes first.
+/// Pending timers. Timers with the same deadline fire in insertion order.
 #[derive(Debug, Default)]
 pub(crate) struct TimerQueue {
     queue: BTreeMap<(Instant, u64), TimedTask>,
@@ -39,12 +39,12 @@ impl TimerQueue {
         self.queue.insert((at, self.count), task);
     }
 
-    /// When the next one is due.
+    /// Returns the earliest deadline.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.queue.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Takes one that is due.
+    /// Removes and returns the next expired timer.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<TimedTask> {
         let first = self.queue.first_entry().filter(|entry| entry.key().0 <= now)?;
         Some(first.remove())

@@ -1,5 +1,5 @@
-//! The transport of packets and requests to other members. The pool of a datacenter has its own (`lan.rs`); the
-//! pool of all servers is given one over HTTP/2 inside mutual TLS; tests bring one that loses, delays and partitions.
+//! The transport for packets and requests to other members. The LAN pool has its own (`lan.rs`), the WAN pool is given
+//! one that uses HTTP/2 over mTLS, and tests supply one that simulates loss, delay and partitions.
 
 use std::net::SocketAddr;
 
@@ -7,28 +7,28 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tribune_core::{CallError, DatacenterName};
 
-/// Largest packet that is handed to a transport. Fits the smallest path of IPv6 (1280 bytes) with its headers.
+/// Maximum size of a packet passed to a transport. With headers, it fits the minimum IPv6 MTU (1280 bytes).
 pub const PACKET_BYTES_MAX: usize = 1232;
 
-/// Largest request or answer of an exchange. The full state of ten thousand members with their tags fits.
+/// Maximum size of a request or response. Fits the full state of 10,000 members with their tags.
 pub const EXCHANGE_BYTES_MAX: usize = 8 << 20;
 
 /// The address of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct MemberAddress {
-    /// The socket it listens on.
+    /// The member's socket address.
     pub socket: SocketAddr,
-    /// The datacenter it said it belongs to; `None` before the first exchange with it.
+    /// The datacenter that the member reported, or `None` before the first exchange with it.
     pub datacenter: Option<DatacenterName>,
 }
 
-/// Sends packets, which may get lost, and requests, which are answered.
+/// Sends unreliable packets and request-response exchanges.
 #[async_trait]
 pub trait GossipTransport: Send + Sync + 'static {
     /// Sends a packet. Its loss is not reported.
     async fn send_packet(&self, to: &MemberAddress, bytes: Bytes);
 
-    /// Sends a request and returns the answer; an error does not repeat an address that is joined. The caller bounds the
-    /// time; dropping the future must end the attempt.
+    /// Sends a request and returns the response. Errors should not repeat the address being joined. The caller enforces
+    /// the timeout, so dropping the future must cancel the attempt.
     async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError>;
 }

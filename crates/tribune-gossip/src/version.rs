@@ -1,16 +1,15 @@
-//! The numbers by which newer replaces older — the generation of a member, the version of its facts — and how high
-//! honest nodes can have counted.
+//! Version numbers for member generations and facts, and the upper bound that honest nodes can have reached.
 //!
-//! Whoever is in the pool can send any number for any member. So nothing is ever computed from a received one but its
-//! successor, and one beyond the [`VersionHorizon`] is not accepted. Because the horizon rises by a thousand a second,
-//! there is always room above an accepted number: a member can refute whatever is said about it with a higher one.
+//! Any pool member can send any number for any member. The only value ever computed from a received number is therefore
+//! its successor, and numbers beyond the [`VersionHorizon`] are rejected. The horizon advances by 1,000 per second, so
+//! there is always headroom above an accepted number, and a member can refute any claim about itself with a higher one.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Milliseconds since 1970 at which a process started, and one more for each change since.
+/// The process start time in milliseconds since the Unix epoch, plus one for each change since.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct GossipVersion(u64);
@@ -30,8 +29,8 @@ impl GossipVersion {
     }
 }
 
-/// How far ahead of this node's clock a version may be. A host whose clock was never set, or is decades ahead, must
-/// still find the others; the protection is not how far the horizon is, but that it moves.
+/// Maximum distance by which a version may be ahead of the local clock. A host whose clock is unset or decades ahead
+/// must still be able to join. The protection comes from the horizon advancing, not from its distance.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The highest version that an honest node can have reached.
@@ -42,7 +41,7 @@ pub(crate) struct VersionHorizon {
 }
 
 impl VersionHorizon {
-    /// For a node that started now, at this time in milliseconds since 1970.
+    /// Creates the horizon for a node started at `start`, with `generation` in milliseconds since the Unix epoch.
     pub(crate) fn new(generation: u64, start: Instant) -> Self {
         Self { start, at_start: generation.saturating_add(as_milliseconds(CLOCK_SKEW_MAX)) }
     }

@@ -1,7 +1,7 @@
-//! The messages: requests and their answers, and broadcasts, as they are encoded inside an encrypted frame or packet.
+//! Wire messages: the requests, responses and broadcasts carried inside encrypted frames and packets.
 //!
-//! Every list is read up to a bound (see `wire/bounded.rs`), so that a message in memory is not many times as large as
-//! its bytes.
+//! Every list is decoded with a length limit (see `wire/bounded.rs`), so that a decoded message cannot be many times
+//! larger than its encoding.
 
 mod bounded;
 
@@ -11,11 +11,11 @@ use crate::event::{EVENTS_MAX, UserEvent};
 use crate::member::{GossipPeer, MemberFacts, MemberKey};
 use crate::version::GossipVersion;
 
-/// Most members in one push-pull, and in a pool.
+/// Maximum number of members in a push-pull and in a pool.
 pub(crate) const MEMBERS_MAX: usize = 16_384;
 
-/// Members whose facts are given or asked for at once; more are asked for again. However large their tags are, they
-/// fit a request together with all events.
+/// Maximum number of members whose facts are sent or requested at once; the rest take further requests. Even with the
+/// largest tags, they fit in one request along with all events.
 pub(crate) const FACTS_AT_ONCE: usize = 256;
 
 pub(crate) use bounded::at_most;
@@ -23,32 +23,32 @@ pub(crate) use bounded::at_most;
 /// A request to another member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipRequest {
-    /// Push-pull: the full state, for the full state of the other side.
+    /// Push-pull: sends the full local state and requests the peer's.
     Sync(Box<PushPullRequest>),
-    /// A probe of this member, with its suspected incarnation, if any, which it then refutes.
+    /// Probes the member. If a suspected incarnation is given, the member refutes it.
     Ping { target: MemberKey, suspected: Option<u16> },
-    /// Facts that are newer here than there.
+    /// Pushes facts and events that the peer lacks.
     Tell {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
         facts: Vec<MemberFacts>,
         #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
         events: Vec<UserEvent>,
     },
-    /// The facts of these members.
+    /// Requests the facts of these members.
     Fetch {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
         keys: Vec<MemberKey>,
     },
-    /// A challenge for a change of the keyring.
+    /// Requests a challenge for a keyring operation.
     Challenge,
     /// An operation on the keyring.
     Keyring { challenge: u128, operation: GossipKeyringOperation },
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipAnswer {
-    /// The state of the other side, as far as it differs.
+    /// The responder's state, where it differs from the request.
     Sync(Box<PushPullAnswer>),
     /// The ack to a probe.
     Pong { peer: GossipPeer },
@@ -61,13 +61,13 @@ pub(crate) enum GossipAnswer {
     Noted,
     /// A challenge for one keyring operation.
     Challenge(u128),
-    /// What the keyring holds afterwards.
+    /// The keyring after the operation.
     Keyring(Result<KeyringState, String>),
-    /// The request was refused, for this reason.
+    /// The request was rejected for this reason.
     Refused(String),
 }
 
-/// Why a push-pull takes place.
+/// The reason for a push-pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PushPullPurpose {
     Join,
@@ -75,22 +75,22 @@ pub(crate) enum PushPullPurpose {
     Reconnect,
 }
 
-/// The state of the side that begins a push-pull.
+/// The state of the node that initiates a push-pull.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PushPullRequest {
     pub(crate) purpose: PushPullPurpose,
     pub(crate) from: GossipPeer,
     pub(crate) facts: MemberFacts,
-    /// All members known, without the sender.
+    /// All known members except the sender.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
     pub(crate) lamport: u64,
-    /// Keys of the events known.
+    /// Keys of the known events.
     #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
     pub(crate) events: Vec<u64>,
 }
 
-/// The state of the other side, as far as it differs.
+/// The responder's state, where it differs from the request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PushPullAnswer {
     pub(crate) from: GossipPeer,
@@ -111,12 +111,12 @@ pub(crate) struct PushPullAnswer {
     /// Keys of events that only the request had.
     #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
     pub(crate) events_wanted: Vec<u64>,
-    /// The keyring, when the request was encrypted with a key that is no longer the primary one; empty where it
-    /// has to be fetched from a server.
+    /// The keyring, if the request was encrypted with a key that is no longer the primary. Empty if it must be fetched
+    /// from a server.
     pub(crate) keyring: Option<Vec<String>>,
 }
 
-/// What one side knows of a member.
+/// One node's record of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerRecord {
     pub(crate) peer: GossipPeer,
@@ -159,7 +159,7 @@ pub(crate) struct KeyringState {
     pub(crate) keys: Vec<String>,
 }
 
-/// A broadcast: what gossip spreads beside the state of members.
+/// A gossip broadcast other than a membership update.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipBroadcast {
     /// A member's facts.
@@ -173,12 +173,12 @@ pub(crate) enum GossipBroadcast {
     ForceLeave { peer: GossipPeer, prune: bool },
 }
 
-/// Encodes a message. That cannot fail for any of them; an empty message is refused everywhere.
+/// Encodes a message. Encoding cannot fail for these types, and all receivers reject the empty fallback.
 pub(crate) fn encode_message<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_stdvec(message).unwrap_or_default()
 }
 
-/// Decodes a message; all bytes must belong to it.
+/// Decodes a message, rejecting trailing bytes.
 pub(crate) fn decode_message<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Some(message),

@@ -1,5 +1,5 @@
-//! What the state machine has handed over and is not recorded yet. Handing over never waits: beyond a limit batches are
-//! dropped, and the history has a gap.
+//! The queue of batches between the state machine and the recorder. Pushing never blocks: beyond a limit, batches are
+//! dropped and the history has a gap.
 
 use std::collections::VecDeque;
 
@@ -8,27 +8,27 @@ use tribune_core::{Change, Index, Timestamp};
 
 use crate::record::change_weight;
 
-/// What may wait: seconds of the heaviest load.
+/// Maximum size of the queue in bytes: several seconds of peak load.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// What one batch of the log has changed.
+/// The changes from one batch of log entries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AppliedChanges {
     /// The index of the last entry of the batch.
     pub through: Index,
     /// When it was applied.
     pub time: Timestamp,
-    /// The entries that changed something, with what they changed.
+    /// The entries that changed the state, with their changes.
     pub entries: Vec<(Index, Vec<Change>)>,
 }
 
-/// Something for the recorder to do.
+/// An input to the recorder.
 #[derive(Debug)]
 pub(crate) enum HistoryEvent {
     Applied(AppliedChanges),
-    /// The state at this index came from elsewhere.
+    /// The state was replaced by a snapshot at this index.
     Replaced(Index, Timestamp),
-    /// The log up to now may be dropped soon: what is recorded must be known to be complete.
+    /// The log may be compacted soon, so the history must record that it is complete up to here.
     Checkpoint,
 }
 
@@ -47,18 +47,18 @@ pub(crate) struct BatchQueue {
     filled: Condvar,
 }
 
-/// What the recorder takes at once.
+/// The events that the recorder takes in one batch.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingEvents {
     pub(crate) events: VecDeque<HistoryEvent>,
     weight: usize,
-    /// Whether batches were dropped behind these events.
+    /// Whether batches were dropped after these events.
     pub(crate) is_cut: bool,
     pub(crate) is_closed: bool,
 }
 
 impl BatchQueue {
-    /// Adds an event, or drops it when too many wait.
+    /// Adds an event, or drops it if the queue is full.
     pub(crate) fn push(&self, event: HistoryEvent) {
         let weight = event.weight();
         let mut waiting = self.waiting.lock();
@@ -76,13 +76,13 @@ impl BatchQueue {
         self.filled.notify_one();
     }
 
-    /// Nothing is taken from now on; what waits is recorded.
+    /// Stops accepting events. Queued events are still recorded.
     pub(crate) fn close(&self) {
         self.waiting.lock().is_closed = true;
         self.filled.notify_one();
     }
 
-    /// Everything that waits, as soon as there is something.
+    /// Blocks until the queue is non-empty or closed, then takes all events.
     pub(crate) fn take_all(&self) -> WaitingEvents {
         let mut waiting = self.waiting.lock();
         while waiting.events.is_empty() && !waiting.is_closed {

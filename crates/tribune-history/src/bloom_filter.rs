@@ -1,17 +1,17 @@
-//! Which names a segment mentions, so that a question about one service need not read all files.
+//! A Bloom filter of the names in a segment, so that a query for one service need not read every file.
 
 use bytes::Bytes;
 use tribune_core::{Change, ChangeKind};
 
 use crate::stable_hash::stable_hash;
 
-/// Bytes of a filter. A segment mentions some ten thousand names, of which one in a hundred is then found where it is not.
+/// Filter size in bytes. Gives a false positive rate of about 1% for the roughly 10,000 names in a segment.
 const FILTER_BYTES: usize = 16 << 10;
 
-/// Bits that stand for each name.
+/// Number of bits set per name.
 const BITS_PER_NAME: u64 = 4;
 
-/// A set of names that may claim to hold one that it does not, and never the other way round.
+/// A set of names with false positives but no false negatives.
 #[derive(Debug, Clone)]
 pub(crate) struct BloomFilter(Vec<u8>);
 
@@ -36,7 +36,7 @@ impl MentionedName {
         Self(stable_hash(b'k', key))
     }
 
-    /// Every name by which a change may be asked for.
+    /// Returns every name by which a change can be queried.
     fn all_of(change: &Change) -> impl Iterator<Item = Self> {
         let node = change.node().map(|node| Self::node(node.folded().as_str()));
         let service = change.service().map(|service| Self::service(service.folded().as_str()));

@@ -6,25 +6,25 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use tribune_core::Index;
 
-/// A position between two changes: behind all that happened before change `ordinal` of the log entry at `index`.
+/// A position in the history, just before change `ordinal` of the log entry at `index`.
 ///
-/// It follows from the log alone, so it means the same on every server. Behind the last change of an entry it is the
-/// beginning of the next entry.
+/// Cursors derive from the log alone, so they are valid on every server. The position after an entry's last change is
+/// the start of the next entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HistoryCursor {
     /// The index of the entry.
     pub index: Index,
-    /// How many changes of that entry are behind.
+    /// The number of that entry's changes before this position.
     pub ordinal: u32,
 }
 
-/// The text is no cursor.
+/// The string is not a valid cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a cursor is two numbers with a dot between them, as an earlier answer gave it")]
+#[error("cursor must be two numbers separated by a dot, as returned by an earlier response")]
 pub struct InvalidCursor;
 
 impl HistoryCursor {
-    /// The position behind everything that the entry at `index` has done.
+    /// Returns the position after all changes of the entry at `index`.
     pub fn behind(index: Index) -> Self {
         Self { index: Index(index.0.saturating_add(1)), ordinal: 0 }
     }

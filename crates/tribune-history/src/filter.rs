@@ -1,43 +1,43 @@
-//! Which changes somebody wants to know, and may.
+//! Filtering of changes by query conditions and ACLs.
 
 use smol_str::SmolStr;
 use tribune_core::{Authority, Change, ChangeKind, FoldedName, KvKey, Timestamp};
 
 use crate::bloom_filter::{BloomFilter, MentionedName};
 
-/// A question to the history. All its conditions must hold.
+/// A history query. All conditions must hold.
 #[derive(Debug, Clone)]
 pub struct HistoryFilter {
-    /// Who asks: they are told only what happened to records that they may read.
+    /// The caller, who sees only changes to records that it may read.
     pub authority: Authority,
-    /// What it must be about; empty for everything.
+    /// The kinds of change to include. Empty means all.
     pub kinds: Vec<ChangeKind>,
-    /// The node on which it happened.
+    /// Only changes on this node.
     pub node: Option<FoldedName>,
-    /// The service to whose instances or checks it happened.
+    /// Only changes to this service's instances or checks.
     pub service: Option<FoldedName>,
-    /// The keys to which it happened.
+    /// Only changes to these keys.
     pub key: Option<KeySelection>,
-    /// Nothing that happened earlier.
+    /// Only changes at or after this time.
     pub not_before: Option<Timestamp>,
 }
 
-/// One key or many.
+/// A single key or a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySelection {
     /// This key.
     One(KvKey),
-    /// All keys that begin with this text.
+    /// All keys with this prefix.
     Below(SmolStr),
 }
 
 impl HistoryFilter {
-    /// Everything that this caller may know.
+    /// Creates a filter that matches every change visible to the caller.
     pub fn everything(authority: Authority) -> Self {
         Self { authority, kinds: Vec::new(), node: None, service: None, key: None, not_before: None }
     }
 
-    /// Whether a change is wanted and may be shown.
+    /// Returns whether a change matches and is visible to the caller.
     pub fn matches(&self, change: &Change) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&change.kind()))
             && self.node.as_ref().is_none_or(|node| change.node().is_some_and(|on| on.folded() == *node))
@@ -46,7 +46,7 @@ impl HistoryFilter {
             && change.is_visible_to(&self.authority)
     }
 
-    /// Whether something of a segment may match, by the names that it mentions.
+    /// Returns whether a segment with these names may contain a match.
     pub(crate) fn may_match(&self, names: &BloomFilter) -> bool {
         let key = match &self.key {
             Some(KeySelection::One(key)) => Some(MentionedName::key(key.as_str())),

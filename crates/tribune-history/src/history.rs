@@ -20,21 +20,21 @@ use crate::recorder::Recorder;
 use crate::status_times::StatusSince;
 use crate::timeline::Timeline;
 
-/// Memory for the history of a server that has no directory.
+/// Memory limit for the history of a server without a data directory.
 const MEMORY_BYTES_MAX: u64 = 32 << 20;
 
-/// How long changes are gathered before they are written: under load each write of the datacenter would otherwise wake the
-/// thread, and touch a file. Nobody sees that the history is so much behind.
+/// How long changes are batched before they are written. Under load, every write would otherwise wake the thread and
+/// touch a file. The resulting lag is not noticeable.
 const GATHERING_TIME: Duration = Duration::from_millis(5);
 
-/// How much is kept, and where.
+/// The history's retention limits and location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryConfig {
-    /// The directory of its files; `None` keeps less, in memory.
+    /// The directory for its files. `None` keeps a smaller history in memory.
     pub directory: Option<PathBuf>,
-    /// How long changes are kept.
+    /// Maximum age of retained changes.
     pub age_max: Duration,
-    /// How many bytes of them.
+    /// Maximum total size in bytes.
     pub bytes_max: u64,
 }
 
@@ -44,7 +44,7 @@ impl Default for HistoryConfig {
     }
 }
 
-/// What happened in the datacenter, as far as this server knows. Clones are cheap and stand for the same history.
+/// This server's record of the datacenter's changes. Clones are cheap and share the same history.
 #[derive(Debug, Clone)]
 pub struct History(Arc<HistoryParts>);
 
@@ -53,24 +53,24 @@ struct HistoryParts {
     timeline: Arc<ArcSwap<Timeline>>,
     /// The end of the timeline.
     progress: Arc<watch::Sender<HistoryCursor>>,
-    /// Whether nobody shall wait any more.
+    /// Whether waits should return immediately.
     is_closing: watch::Sender<bool>,
-    /// Closed when the times of all checks are read.
+    /// Closed once the check status times have been loaded.
     opening: watch::Receiver<()>,
     writer: HistoryWriter,
 }
 
-/// Who writes.
+/// The execution context of the recorder.
 #[derive(Debug)]
 enum HistoryWriter {
-    /// Whoever hands something over: it costs little where nothing is written to files.
+    /// The calling thread, which is cheap when no files are written.
     Caller(Box<Mutex<Recorder>>),
-    /// A thread that may wait for the disk.
+    /// A dedicated thread that may block on disk I/O.
     Thread { queue: Arc<BatchQueue>, thread: Mutex<Option<JoinHandle<()>>> },
 }
 
 impl History {
-    /// Opens the history, or begins one. `states` always holds the newest state. Blocks while files are read, except
+    /// Opens or creates the history. `states` must always hold the newest state. Blocks while reading files, except
     /// those that [`History::wait_opened`] waits for.
     pub fn open(mut config: HistoryConfig, states: Arc<ArcSwap<State>>, now: Timestamp) -> io::Result<Self> {
         let (timeline, progress) = (Arc::<ArcSwap<Timeline>>::default(), Arc::new(watch::Sender::default()));
@@ -93,8 +93,8 @@ impl History {
         Ok(Self(Arc::new(HistoryParts { timeline, progress, is_closing: watch::Sender::new(false), opening, writer })))
     }
 
-    /// Waits until [`History::since`] knows what it knew before a restart. What is handed over meanwhile is
-    /// queued.
+    /// Waits until the status times for [`History::since`] have been reloaded after a restart. Changes recorded in the
+    /// meantime are queued.
     pub async fn wait_opened(&self) {
         // Nothing is ever sent.
         let _closed = self.0.opening.clone().changed().await;
@@ -107,26 +107,25 @@ impl History {
         }
     }
 
-    /// Records what a batch of the log has changed. Must be called for each batch in the order of the log, and never
-    /// waits.
+    /// Records the changes of a batch. Must be called for every batch in log order. Never blocks.
     pub fn record(&self, mut batch: AppliedChanges) {
-        // After a restart the log brings much that is recorded already, and would fill the queue with it.
+        // After a restart, log replay would fill the queue with changes that are already recorded.
         let end = self.end().index;
         batch.entries.retain(|(index, _)| *index >= end);
         self.hand_over(HistoryEvent::Applied(batch));
     }
 
-    /// Notes that the state at this index came from elsewhere: what led to it is unknown, unless it is recorded already.
+    /// Records that the state was replaced by a snapshot at this index. Any changes not yet recorded become a gap.
     pub fn note_replaced_state(&self, through: Index, time: Timestamp) {
         self.hand_over(HistoryEvent::Replaced(through, time));
     }
 
-    /// Notes that the log up to now may be dropped soon.
+    /// Records that the log up to now may be compacted soon.
     pub fn note_snapshot(&self) {
         self.hand_over(HistoryEvent::Checkpoint);
     }
 
-    /// The position behind all that has happened.
+    /// Returns the position after the newest change.
     pub fn end(&self) -> HistoryCursor {
         self.0.timeline.load().end
     }
@@ -136,12 +135,12 @@ impl History {
         self.end() == HistoryCursor::default()
     }
 
-    /// Whether everything behind this position is in memory, so that [`History::read_after`] reads no file.
+    /// Returns whether everything after this position is in memory, so that [`History::read_after`] reads no file.
     pub fn is_in_memory(&self, after: HistoryCursor) -> bool {
         self.0.timeline.load().is_in_memory(after)
     }
 
-    /// What happened after a position, oldest first; without one from the oldest that is known. May read files.
+    /// Reads changes after a position, oldest first. `None` starts at the oldest retained change. May read files.
     pub fn read_after(
         &self,
         after: Option<HistoryCursor>,
@@ -150,7 +149,7 @@ impl History {
     ) -> Result<HistoryPage, HistoryReadError> {
         let read = self.0.timeline.load_full().read_after(after, filter, limit);
         match read {
-            // The file was removed while it was read: what was asked for is too old by now.
+            // The file was removed during the read, so the cursor has expired.
             Err(HistoryReadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 Err(HistoryReadError::Gone { oldest: self.0.timeline.load().floor })
             }
@@ -158,7 +157,7 @@ impl History {
         }
     }
 
-    /// What happened before a position, newest first; without one from the newest. May read files.
+    /// Reads changes before a position, newest first. `None` starts at the newest change. May read files.
     pub fn read_before(
         &self,
         before: Option<HistoryCursor>,
@@ -168,7 +167,7 @@ impl History {
         self.0.timeline.load_full().read_before(before, filter, limit)
     }
 
-    /// Since when this check of a node has its status. What is so new that it is not recorded yet has happened `now`.
+    /// Returns when a check entered its current status. A change too recent to be recorded is reported as `now`.
     pub fn since(&self, node: &NodeName, check: &Versioned<Check>, now: Timestamp) -> StatusSince {
         let timeline = self.0.timeline.load();
         match timeline.status_times.since(node, &check.value) {
@@ -177,7 +176,7 @@ impl History {
         }
     }
 
-    /// Waits until something is behind this position, but no longer than `until` or the end of the history.
+    /// Waits until the history advances past `after`, `until` is reached, or the history closes.
     pub async fn wait(&self, after: HistoryCursor, until: Instant) {
         let (mut progress, mut closing) = (self.0.progress.subscribe(), self.0.is_closing.subscribe());
         tokio::select! {
@@ -187,32 +186,32 @@ impl History {
         }
     }
 
-    /// Whether it will record nothing more.
+    /// Returns whether the history is shutting down.
     pub fn is_closing(&self) -> bool {
         *self.0.is_closing.borrow()
     }
 
-    /// Wakes all who wait; nobody will wait again.
+    /// Wakes all waiters and makes future waits return immediately.
     pub fn end_waits(&self) {
         self.0.is_closing.send_replace(true);
     }
 
-    /// Writes what was handed over, and what the next start needs. Blocks until that is done. What is there can still be
-    /// read.
+    /// Flushes queued changes and the data needed for the next start, blocking until done. The history remains
+    /// readable.
     pub fn close(&self) {
         self.end_waits();
         if let HistoryWriter::Thread { queue, thread } = &self.0.writer {
             queue.close();
             let thread = thread.lock().take();
             if thread.is_some_and(|thread| thread.join().is_err()) {
-                tracing::error!("the history ended with a panic");
+                tracing::error!("history writer thread panicked");
             }
         }
     }
 }
 
 impl Drop for HistoryParts {
-    /// Ends the thread of a history that nobody has closed.
+    /// Stops the writer thread if the history was not closed.
     fn drop(&mut self) {
         if let HistoryWriter::Thread { queue, .. } = &self.writer {
             queue.close();

@@ -1,16 +1,16 @@
-//! What happened in a datacenter: kept on each server for some days, read by people who ask and by programs that follow.
+//! The change history of a datacenter, retained on each server for a few days for operators and streaming clients.
 //!
-//! The state machine hands over what each applied batch changed and never waits; a thread of the history's own appends it
-//! to files. Readers look at an immutable time line and read older files themselves.
+//! The state machine submits the changes of each applied batch without blocking, and a dedicated thread appends them to
+//! files. Readers use an immutable timeline and read older files themselves.
 //!
 //! ```text
 //!   state machine ─▶ BatchQueue ─▶ Recorder ─▶ segment files          HistoryReader
 //!                    bounded          └──────▶ Timeline (published) ─────┘   └─ older segments, by their summaries
 //! ```
 //!
-//! A change has a [`HistoryCursor`], which follows from the log alone: whoever goes on at another server misses nothing and
-//! sees nothing twice. Where a server does not know everything, because it got the whole state at once or could not
-//! keep up, there is a gap, and cursors from before it are refused.
+//! Each change has a [`HistoryCursor`] derived from the log alone, so a client that resumes on another server sees no
+//! omissions or duplicates. If a server missed changes, because it installed a snapshot or could not keep up, its
+//! history has a gap and earlier cursors are rejected.
 
 mod cursor;
 mod stable_hash;

@@ -1,4 +1,4 @@
-//! Reading the history: forwards from a cursor, as programs do, and backwards from the newest change, as people do.
+//! Paged reads of the history: forward from a cursor, or backward from the newest change.
 
 use std::io;
 use std::sync::Arc;
@@ -11,58 +11,59 @@ use crate::record::{EntryChanges, HistoryRecord, change_weight};
 use crate::segment::ClosedSegment;
 use crate::timeline::Timeline;
 
-/// A page ends after about so many bytes, since keys bring their values along. Each of a thousand streams may hold one.
+/// Approximate page size limit in bytes. Key changes include values, and each of a thousand streams may hold a page.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Files that are read for one page. Whoever looks for something rare gets an empty page, and asks on.
+/// Maximum number of files read per page. A search for a rare change may return an empty page with a cursor to continue
+/// from.
 const FILES_PER_PAGE: usize = 64;
 
-/// Something that happened, with its place in the history.
+/// A history event and its position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PastChange {
-    /// The position behind it.
+    /// The position after the event.
     pub cursor: HistoryCursor,
-    /// The index of the log entry that did it; 0 for a gap.
+    /// The index of the log entry that caused it, or 0 for a gap.
     pub index: Index,
     /// When this server applied it.
     pub time: Timestamp,
-    /// What it was.
+    /// The event.
     pub event: PastEvent,
 }
 
-/// What stands in the history.
+/// An entry in the history.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PastEvent {
-    /// Something changed.
+    /// A change to the state.
     Change(Change),
-    /// What happened before this is not known here, until the next older change.
+    /// This server missed the changes between this point and the next older change.
     Gap,
 }
 
-/// A part of the history.
+/// A page of the history.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistoryPage {
-    /// The changes in the order in which they were asked for.
+    /// The changes, in the requested order.
     pub changes: Vec<PastChange>,
-    /// What comes next is behind this position.
+    /// The position from which to read newer changes.
     pub cursor: HistoryCursor,
-    /// Of a page with the newest first: where older ones are, if there may be any.
+    /// For a newest-first page, the position from which to read older changes, if there may be any.
     pub older: Option<HistoryCursor>,
-    /// Whether nothing more has happened by now.
+    /// Whether the page reaches the current end of the history.
     pub is_latest: bool,
 }
 
-/// Why a page cannot be read.
+/// An error from reading the history.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum HistoryReadError {
-    /// What happened behind that cursor is not known any more, or never was.
-    #[error("the history from there on is gone; the oldest cursor is {oldest}")]
+    /// The changes after the cursor have expired or were never recorded.
+    #[error("history at this cursor is no longer available; the oldest cursor is {oldest}")]
     Gone {
-        /// From here on everything is known.
+        /// The oldest position from which the history is complete.
         oldest: HistoryCursor,
     },
     /// A file cannot be read.
-    #[error("the history cannot be read: {0}")]
+    #[error("failed to read history: {0}")]
     Io(Arc<io::Error>),
 }
 
@@ -73,12 +74,12 @@ impl From<io::Error> for HistoryReadError {
 }
 
 impl Timeline {
-    /// Whether what happened after this position is in memory.
+    /// Returns whether everything after this position is in memory.
     pub(crate) fn is_in_memory(&self, after: HistoryCursor) -> bool {
         self.closed.last().is_none_or(|segment| segment.summary.end <= after)
     }
 
-    /// What happened after this position, oldest first; without one from the oldest that is known.
+    /// Reads changes after a position, oldest first. `None` starts at the oldest retained change.
     pub(crate) fn read_after(
         &self,
         after: Option<HistoryCursor>,
@@ -112,7 +113,7 @@ impl Timeline {
         Ok(page.finish_forwards(self.end.max(after), true))
     }
 
-    /// What happened before this position, newest first; without one from the newest.
+    /// Reads changes before a position, newest first. `None` starts at the newest change.
     pub(crate) fn read_before(
         &self,
         before: Option<HistoryCursor>,
@@ -127,7 +128,7 @@ impl Timeline {
             if older.is_some() || page.is_too_old(segment.summary.last_time) {
                 break;
             }
-            // A gap concerns every question.
+            // Gaps are reported regardless of the filter.
             if segment.summary.last_gap.is_none() && !is_wanted(segment, filter) {
                 continue;
             }
@@ -138,7 +139,7 @@ impl Timeline {
             files += 1;
             older = match segment.records() {
                 Ok(records) => page.add_before(before, records.iter().rev().map(Arc::as_ref)),
-                // It was removed meanwhile, with all that is older.
+                // The segment was removed in the meantime, along with all older ones.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error.into()),
             };
@@ -151,7 +152,7 @@ fn is_wanted(segment: &ClosedSegment, filter: &HistoryFilter) -> bool {
     filter.not_before.is_none_or(|time| segment.summary.last_time >= time) && filter.may_match(&segment.summary.names)
 }
 
-/// Gathers what fits into a page.
+/// Collects changes until a page is full.
 struct PageBuilder<'a> {
     filter: &'a HistoryFilter,
     limit: usize,
@@ -172,7 +173,7 @@ impl<'a> PageBuilder<'a> {
         self.filter.not_before.is_some_and(|not_before| time < not_before)
     }
 
-    /// Adds what lies behind a position. Where it stopped, if the page is full.
+    /// Adds the changes after a position. Returns the stop position if the page fills up.
     fn add_after<'r>(
         &mut self,
         after: HistoryCursor,
@@ -181,7 +182,7 @@ impl<'a> PageBuilder<'a> {
         for record in records {
             let entry = match record {
                 HistoryRecord::Changes(entry) if !self.is_too_old(entry.time) => entry,
-                // The end of a gap that nobody knew of: a damaged file.
+                // A previously unknown gap, caused by a damaged file.
                 HistoryRecord::Gap { at, .. } if *at > after => {
                     return match self.changes.last() {
                         Some(last) => Ok(Some(last.cursor)),
@@ -200,7 +201,7 @@ impl<'a> PageBuilder<'a> {
         Ok(None)
     }
 
-    /// Adds what lies before a position, from records with the newest first. Where it stopped, if the page is full.
+    /// Adds the changes before a position from newest-first records. Returns the stop position if the page fills up.
     fn add_before<'r>(
         &mut self,
         before: HistoryCursor,
@@ -226,7 +227,7 @@ impl<'a> PageBuilder<'a> {
         None
     }
 
-    /// Adds a change if it is wanted.
+    /// Adds a change if it matches the filter.
     fn add_change(&mut self, entry: &EntryChanges, place: usize) -> bool {
         let change = &entry.changes[place];
         if !self.filter.matches(change) {

@@ -1,4 +1,4 @@
-//! What is kept: changes of one log entry, and where knowledge begins.
+//! The stored records: the changes of a log entry, completeness markers and gaps.
 
 use std::sync::Arc;
 
@@ -7,23 +7,24 @@ use tribune_core::{Change, ChangedValue, Timestamp};
 
 use crate::cursor::HistoryCursor;
 
-/// Changes in one record. A command may remove a million keys, and no reader should have to load them all at once.
+/// Maximum number of changes per record. A command may delete a million keys, and readers should not have to load them
+/// all at once.
 const CHANGES_PER_RECORD: usize = 256;
 
-/// Output of checks that is kept: the first lines say what is wrong.
+/// Maximum check output retained, in bytes. The first lines usually identify the problem.
 const OUTPUT_BYTES_MAX: usize = 1 << 10;
 
-/// What a change takes at least, in memory and roughly on the disk too.
+/// The fixed size of a change in memory, and approximately on disk.
 const CHANGE_OVERHEAD_BYTES: usize = 200;
 
 /// One record of the history, in the order of [`HistoryRecord::position`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum HistoryRecord {
-    /// Something happened.
+    /// Changes from one log entry.
     Changes(EntryChanges),
-    /// Everything before this position is recorded. Nothing need have happened.
+    /// The history is complete up to this position, even if nothing changed.
     Complete(HistoryCursor),
-    /// What happened before this position, since the record before, is not known.
+    /// The changes between the previous record and this position are unknown.
     Gap {
         at: HistoryCursor,
         /// When the gap ended.
@@ -52,7 +53,7 @@ impl HistoryRecord {
         }
     }
 
-    /// The position behind it.
+    /// Returns the position after the record.
     pub(crate) fn end(&self) -> HistoryCursor {
         match self {
             Self::Changes(entry) => entry.position_behind(entry.changes.len()),
@@ -60,7 +61,7 @@ impl HistoryRecord {
         }
     }
 
-    /// Roughly the bytes it takes.
+    /// Returns the approximate size in bytes.
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Changes(entry) => entry.changes.iter().map(change_weight).sum(),
@@ -70,7 +71,7 @@ impl HistoryRecord {
 }
 
 impl EntryChanges {
-    /// The changes of one entry behind `from`, in records of bounded size.
+    /// Splits an entry's changes after `from` into records of bounded size.
     pub(crate) fn split(
         from: HistoryCursor,
         time: Timestamp,
@@ -90,7 +91,7 @@ impl EntryChanges {
         })
     }
 
-    /// The position before the change at this place of the record; at the end that behind all of them.
+    /// Returns the position after the first `count` changes of this record.
     pub(crate) fn position_behind(&self, count: usize) -> HistoryCursor {
         if self.is_last && count == self.changes.len() {
             return HistoryCursor::behind(self.from.index);
@@ -102,7 +103,7 @@ impl EntryChanges {
     }
 }
 
-/// Roughly the bytes that a change takes.
+/// Returns the approximate size of a change in bytes.
 pub(crate) fn change_weight(change: &Change) -> usize {
     let length = |value: &Option<ChangedValue>| {
         value.as_ref().and_then(|value| value.value.as_ref()).map_or(0, |value| value.as_bytes().len())

@@ -1,7 +1,7 @@
-//! Writes the history: the only one who changes the [`Timeline`] and the files.
+//! The history writer, which is the only code that modifies the [`Timeline`] and the files.
 //!
-//! A segment is closed when it is large enough, and the oldest ones are removed when there is too much or when they are
-//! too old. What the log brings a second time, after a restart, is known by its position and left out.
+//! A segment is closed when it is full, and the oldest segments are removed when they exceed the size or age limit.
+//! Entries replayed from the log after a restart are recognized by their position and skipped.
 
 use std::fs;
 use std::io;
@@ -22,36 +22,37 @@ use crate::segment_file::{RecordFile, encode_record, read_records, read_whole, w
 use crate::status_times::StatusTimes;
 use crate::timeline::Timeline;
 
-/// Parts into which the history is cut. The newest one is in memory, and the oldest is removed as a whole.
+/// Number of segments that the history is divided into. The newest is in memory, and the oldest is removed as a whole.
 const SEGMENTS: u64 = 256;
 
-/// A segment is at least this large, however small the history shall be.
+/// Minimum segment size, regardless of the configured history size.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 
-/// Segments after which the times of all checks are written, unless there are many. At a start they are completed from the
-/// segments since.
+/// Minimum number of segments between writes of the status file. At startup, it is brought up to date from the later
+/// segments.
 const SEGMENTS_PER_STATUS_FILE: usize = 16;
-/// With many checks there is one segment for so many, whose times take about as many bytes as a segment of the usual size.
+/// With many checks, the interval is one segment per this many checks, whose status times take about as much space as a
+/// typical segment.
 const CHECKS_PER_SEGMENT: usize = 16_384;
 
 const STATUS_FILE: &str = "status-times";
 const SEGMENT_SUFFIX: &str = "changes";
 
-/// The times of all checks, as they were at this position.
+/// The status times of all checks as of a position.
 type WrittenStatusTimes = (HistoryCursor, StatusTimes);
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
     config: HistoryConfig,
-    /// The state that changes lead to, for what they do not tell.
+    /// The current state, used to reconcile status times after a gap.
     states: Arc<ArcSwap<State>>,
     timeline: Timeline,
     published: Arc<ArcSwap<Timeline>>,
     /// Gets the end of the timeline whenever it moves.
     progress: Arc<watch::Sender<HistoryCursor>>,
-    /// Of the newest segment.
+    /// The summary of the newest segment.
     summary: SegmentSummary,
-    /// That of the newest segment; `None` in memory, and while it cannot be written.
+    /// The newest segment's file. `None` for an in-memory history and while it cannot be written.
     file: Option<RecordFile>,
     /// Encoded records that are not in the file yet.
     unwritten: Vec<u8>,
@@ -61,13 +62,13 @@ pub(crate) struct Recorder {
     next_number: u64,
     /// Whether batches were lost since the last one.
     has_lost: bool,
-    /// Where the history ended when the times of all checks were last written.
+    /// The end of the history when the status file was last written.
     status_file_end: HistoryCursor,
 }
 
 impl Recorder {
-    /// Opens what is there. Blocks while it reads the summaries and the newest segment. Nothing may be recorded in a
-    /// directory before [`Recorder::read_status_times`].
+    /// Opens the existing history, blocking while it reads the summaries and the newest segment. With a directory,
+    /// [`Recorder::read_status_times`] must be called before anything is recorded.
     pub(crate) fn open(
         config: HistoryConfig,
         states: Arc<ArcSwap<State>>,
@@ -106,7 +107,7 @@ impl Recorder {
                 segment.delete();
                 continue;
             }
-            // A file that was lost, or was cut off by a power failure, leaves a gap behind it.
+            // A file that was lost or truncated by a power failure leaves a gap.
             if segment.summary.start != self.timeline.end {
                 self.timeline.floor = segment.summary.start;
             }
@@ -117,7 +118,7 @@ impl Recorder {
         self.reopen_newest()
     }
 
-    /// Goes on with the last segment that was written.
+    /// Reopens the last segment for appending.
     fn reopen_newest(&mut self) -> io::Result<()> {
         self.summary = SegmentSummary::new(self.timeline.end);
         let Some(last) = self.timeline.closed.pop_back() else { return Ok(()) };
@@ -131,7 +132,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Reads since when checks have their status: with a million of them that takes a second or more.
+    /// Loads the check status times, which takes a second or more for a million checks.
     pub(crate) fn read_status_times(&mut self) {
         let Some(directory) = &self.config.directory else { return };
         let written: Option<WrittenStatusTimes> = read_whole(&directory.join(STATUS_FILE));
@@ -145,7 +146,7 @@ impl Recorder {
         for segment in timeline.closed.iter().filter(|segment| segment.summary.end > known) {
             match segment.records() {
                 Ok(records) => self.follow_statuses(records.iter().map(Arc::as_ref), known),
-                Err(error) => warn!(%error, "cannot read a part of the history"),
+                Err(error) => warn!(%error, "failed to read history segment"),
             }
         }
         self.follow_statuses(timeline.newest.iter().map(Arc::as_ref), known);
@@ -160,7 +161,7 @@ impl Recorder {
         }
     }
 
-    /// Records these events and publishes the result once. Behind them, others may have been lost.
+    /// Records `events` and publishes the result once. `is_cut` indicates that later events were dropped.
     pub(crate) fn record_events(&mut self, events: impl IntoIterator<Item = HistoryEvent>, is_cut: bool) {
         for event in events {
             match event {
@@ -205,14 +206,14 @@ impl Recorder {
         }
     }
 
-    /// Notes that not everything up to this index is known.
+    /// Records a gap that ends at this index.
     fn begin_anew(&mut self, through: Index, time: Timestamp) {
         let at = HistoryCursor::behind(through).max(self.timeline.end);
         self.has_lost = false;
         self.timeline.floor = at;
         self.timeline.status_times.forget_all_but(&self.states.load(), time);
         self.push_record(HistoryRecord::Gap { at, time });
-        // Changes since the last file would not tell what the state has told here.
+        // Replaying changes onto the previous status file would not reproduce this reconciliation.
         self.write_status_times();
     }
 
@@ -222,13 +223,13 @@ impl Recorder {
         if self.config.directory.is_some()
             && let Err(error) = encode_record(&record, &mut self.unwritten)
         {
-            warn!(%error, "cannot write a change into the history");
+            warn!(%error, "failed to encode history record");
             self.is_file_behind = true;
         }
         self.timeline.newest.push_back(Arc::new(record));
     }
 
-    /// Writes what is encoded. On a full disk it stays in memory, and in the file there is a gap.
+    /// Writes the encoded records. If the disk is full, they stay in memory and the file gets a gap.
     fn write_records(&mut self) {
         if self.unwritten.is_empty() {
             return;
@@ -237,7 +238,7 @@ impl Recorder {
         let written = self.append_to_file(&encoded);
         if let Err(error) = written {
             if !self.is_file_behind {
-                warn!(%error, "cannot write the history; what happens now will not be known after a restart");
+                warn!(%error, "failed to write history; current changes will be missing after a restart");
             }
             self.is_file_behind = true;
         }
@@ -288,24 +289,24 @@ impl Recorder {
         let (content, bytes) = match (self.file.take(), &self.config.directory) {
             (Some(file), _) => {
                 if let Err(error) = summary.write_beside(file.path()) {
-                    warn!(%error, "cannot write the summary of a part of the history, which is made anew at the next start");
+                    warn!(%error, "failed to write history segment summary; it will be rebuilt at the next start");
                 }
                 (SegmentContent::File(file.path().to_owned()), file.length())
             }
             (None, None) => (SegmentContent::Memory(records), summary.weight as u64),
             (None, Some(_)) => {
-                // Nothing could be written, and memory is no place for all of it.
+                // Nothing could be written, and the records cannot all stay in memory.
                 self.timeline.floor = self.timeline.end;
                 return;
             }
         };
-        // What the file lacks is gone from now on.
+        // Records missing from the file are now lost.
         self.timeline.floor = self.timeline.floor.max(summary.last_gap.unwrap_or_default());
         self.timeline.closed.push_back(Arc::new(ClosedSegment { summary, content, bytes }));
         let is_newer = |segment: &&Arc<ClosedSegment>| segment.summary.end > self.status_file_end;
         let since = self.timeline.closed.iter().rev().take_while(is_newer).count();
         let interval = SEGMENTS_PER_STATUS_FILE.max(self.timeline.status_times.check_count() / CHECKS_PER_SEGMENT);
-        // What has failed is tried again after another interval.
+        // A failed write is retried after another interval.
         if since > 0 && since.is_multiple_of(interval) {
             self.write_status_times();
         }
@@ -317,7 +318,7 @@ impl Recorder {
         let times = (self.timeline.end, &self.timeline.status_times);
         match write_whole(&directory.join(STATUS_FILE), &times) {
             Ok(()) => self.status_file_end = self.timeline.end,
-            Err(error) => warn!(%error, "cannot write since when checks have their status"),
+            Err(error) => warn!(%error, "failed to write check status times"),
         }
     }
 
@@ -344,7 +345,7 @@ impl Recorder {
             self.write_status_times();
         }
         self.timeline.floor = self.timeline.floor.max(oldest.summary.end);
-        // Nobody shall be sent to a file that is gone.
+        // Publish first, so that new readers do not open the deleted file.
         self.published.store(Arc::new(self.timeline.clone()));
         oldest.delete();
         Some(oldest)
@@ -356,7 +357,7 @@ impl Recorder {
         self.progress.send_if_modified(|told| std::mem::replace(told, end) != end);
     }
 
-    /// Writes what a restart needs.
+    /// Writes the data needed for a restart.
     pub(crate) fn close(&mut self) {
         self.push_record(HistoryRecord::Complete(self.timeline.end));
         self.write_records();

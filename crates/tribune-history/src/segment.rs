@@ -1,5 +1,4 @@
-//! A closed piece of the history: its records are in a file, or in memory where there is no directory. What it holds is
-//! known without reading it.
+//! Closed history segments, stored in a file or in memory, with summaries that describe them without a read.
 
 use std::fs;
 use std::io;
@@ -18,7 +17,7 @@ use crate::segment_file::{read_records, read_whole, write_whole};
 /// The records of a segment, in their order.
 pub(crate) type SegmentRecords = imbl::Vector<Arc<HistoryRecord>>;
 
-/// What is known of a segment without reading it.
+/// The metadata of a segment, available without reading its records.
 #[derive(Debug, Clone)]
 pub(crate) struct SegmentSummary {
     pub(crate) start: HistoryCursor,
@@ -28,11 +27,11 @@ pub(crate) struct SegmentSummary {
     /// When its last change happened.
     pub(crate) last_time: Timestamp,
     pub(crate) names: BloomFilter,
-    /// Roughly the bytes of its records.
+    /// The approximate size of its records in bytes.
     pub(crate) weight: usize,
 }
 
-/// A summary as it stands in a file beside the records.
+/// The on-disk form of a summary, stored next to the segment file.
 #[derive(Serialize, Deserialize)]
 struct WrittenSummary {
     start: HistoryCursor,
@@ -41,18 +40,18 @@ struct WrittenSummary {
     last_time: Timestamp,
     weight: u64,
     names: Bytes,
-    /// The length of the records' file: one that was cut off by a power failure has another.
+    /// The length of the segment file, used to detect truncation by a power failure.
     length: u64,
 }
 
 impl SegmentSummary {
-    /// That of a segment that begins here.
+    /// Creates the summary of an empty segment at `start`.
     pub(crate) fn new(start: HistoryCursor) -> Self {
         let (last_gap, last_time, names) = (None, Timestamp::default(), BloomFilter::default());
         Self { start, end: start, last_gap, last_time, names, weight: 0 }
     }
 
-    /// Takes a record into account.
+    /// Updates the summary for an appended record.
     pub(crate) fn include(&mut self, record: &HistoryRecord) {
         self.end = self.end.max(record.end());
         self.weight += record.weight();
@@ -85,7 +84,7 @@ impl SegmentSummary {
         write_whole(&summary_path(records), &written)
     }
 
-    /// Reads it, or makes it from the records where it is missing.
+    /// Reads the summary, or rebuilds it from the records if it is missing or stale.
     fn read_beside(records: &Path, length: u64) -> io::Result<Self> {
         let written: Option<WrittenSummary> = read_whole(&summary_path(records));
         if let Some(written) = written.filter(|written| written.length == length)
@@ -110,11 +109,11 @@ pub(crate) fn summary_path(records: &Path) -> PathBuf {
 pub(crate) struct ClosedSegment {
     pub(crate) summary: SegmentSummary,
     pub(crate) content: SegmentContent,
-    /// What it takes, on the disk or in memory.
+    /// Its size in bytes, on disk or in memory.
     pub(crate) bytes: u64,
 }
 
-/// Where the records of a segment are.
+/// The storage of a segment's records.
 #[derive(Debug)]
 pub(crate) enum SegmentContent {
     Memory(SegmentRecords),
@@ -122,7 +121,7 @@ pub(crate) enum SegmentContent {
 }
 
 impl ClosedSegment {
-    /// A segment that is in this file already.
+    /// Opens an existing segment file.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let bytes = fs::metadata(&path)?.len();
         Ok(Self { summary: SegmentSummary::read_beside(&path, bytes)?, content: SegmentContent::File(path), bytes })
@@ -151,7 +150,7 @@ impl ClosedSegment {
                 if let Err(error) = fs::remove_file(&file)
                     && error.kind() != io::ErrorKind::NotFound
                 {
-                    tracing::warn!(%error, file = %file.display(), "cannot remove old history");
+                    tracing::warn!(%error, file = %file.display(), "failed to remove old history file");
                 }
             }
         }

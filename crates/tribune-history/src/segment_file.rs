@@ -1,6 +1,7 @@
-//! Records in files: each behind its length and its checksum, so that a file that was cut off is good up to there.
+//! The record file format. Each record is prefixed with its length and checksum, so a truncated file is readable up to
+//! the last complete record.
 //!
-//! Nothing is synced: what a power failure takes is applied again from the log, or is a gap.
+//! Files are never fsynced: data lost in a power failure is replayed from the log or becomes a gap.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How a file begins whose records this version reads.
+/// The magic bytes of the format that this version reads.
 const MAGIC: &[u8] = b"tribune history 1\n";
 
 /// Length and checksum in front of each record.
@@ -20,19 +21,19 @@ const HEADER_BYTES: usize = 8;
 pub(crate) struct RecordFile {
     path: PathBuf,
     file: File,
-    /// Up to where it is whole.
+    /// The length of the valid prefix.
     length: u64,
 }
 
 impl RecordFile {
-    /// Creates a file, in place of one that is there.
+    /// Creates a file, replacing any existing one.
     pub(crate) fn create(path: PathBuf) -> io::Result<Self> {
         let mut file = File::create(&path)?;
         file.write_all(MAGIC)?;
         Ok(Self { path, file, length: MAGIC.len() as u64 })
     }
 
-    /// Goes on behind the last whole record.
+    /// Reopens a file for appending after its last complete record.
     pub(crate) fn reopen(path: PathBuf, length: u64) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).open(&path)?;
         file.set_len(length)?;
@@ -50,7 +51,7 @@ impl RecordFile {
     /// Appends encoded records, all or none.
     pub(crate) fn append(&mut self, encoded: &[u8]) -> io::Result<()> {
         if let Err(error) = self.file.write_all(encoded) {
-            // If that fails too, whoever reads the file stops at the record that is cut off.
+            // If this fails too, readers stop at the truncated record.
             let _ = self.file.set_len(self.length);
             return Err(error);
         }
@@ -59,7 +60,7 @@ impl RecordFile {
     }
 }
 
-/// Encodes a record behind its header.
+/// Appends a record with its header to `out`.
 pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::Result<()> {
     let start = out.len();
     out.extend([0; HEADER_BYTES]);
@@ -75,8 +76,8 @@ pub(crate) fn encode_record<T: Serialize>(record: &T, out: &mut Vec<u8>) -> io::
     Ok(())
 }
 
-/// The whole records of a file, and the length up to which it holds them. A file of another version has none.
-/// Whatever cannot be read is logged.
+/// Returns a file's complete records and the length that they occupy. A file of another version has none. Unreadable
+/// data is logged.
 pub(crate) fn read_records<T: DeserializeOwned>(path: &Path) -> io::Result<(Vec<T>, u64)> {
     let bytes = fs::read(path)?;
     let mut records = Vec::new();
@@ -105,7 +106,7 @@ fn split_record<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     Some((rmp_serde::from_slice(content).ok()?, rest))
 }
 
-/// Writes a file with one record, in one piece or not at all.
+/// Atomically writes a file that contains one record.
 pub(crate) fn write_whole<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     encode_record(record, &mut bytes)?;
@@ -114,7 +115,7 @@ pub(crate) fn write_whole<T: Serialize>(path: &Path, record: &T) -> io::Result<(
     fs::rename(unfinished, path)
 }
 
-/// Reads such a file; `None` when there is none, or none that is whole.
+/// Reads a single-record file, or returns `None` if it is missing or damaged.
 pub(crate) fn read_whole<T: DeserializeOwned>(path: &Path) -> Option<T> {
     read_records(path).ok()?.0.pop()
 }

@@ -1,6 +1,6 @@
-//! Hashes of names that are written to files: every version must compute the same.
+//! Name hashes that are persisted and must be identical in every version.
 
-/// FNV-1a with 64 bits, its bits mixed at the end. `of` keeps names of different things apart.
+/// Returns the 64-bit FNV-1a hash with a final mixing step. `of` is a tag that separates kinds of names.
 pub(crate) fn stable_hash(of: u8, name: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let hash = name.bytes().fold(step(0xcbf2_9ce4_8422_2325, of), step);

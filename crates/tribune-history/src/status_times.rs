@@ -1,4 +1,4 @@
-//! Since when each check has its status. That outlives the changes that tell it.
+//! The time at which each check entered its current status, retained longer than the changes themselves.
 
 use serde::{Deserialize, Serialize};
 use tribune_core::{Authority, Change, Check, HealthStatus, InstanceId, NodeName, RecordChange, State, Timestamp};
@@ -8,17 +8,17 @@ use crate::stable_hash::stable_hash;
 /// Hashes of node, instance and check: the names would take ten times the memory.
 type CheckHash = (u64, u64, u64);
 
-/// Since when a check has its status.
+/// The time at which a check entered its current status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatusSince {
-    /// It turned to it then.
+    /// The exact time of the transition.
     At(Timestamp),
-    /// It had it then already; this server does not know more.
+    /// An upper bound: the transition happened no later than this.
     Before(Timestamp),
 }
 
 impl StatusSince {
-    /// When it turned to it, if that is known.
+    /// Returns the time of the transition, if known exactly.
     pub fn exact(self) -> Option<Timestamp> {
         match self {
             Self::At(time) => Some(time),
@@ -26,7 +26,7 @@ impl StatusSince {
         }
     }
 
-    /// The time, whatever it means.
+    /// Returns the exact time or the upper bound.
     pub fn time(self) -> Timestamp {
         match self {
             Self::At(time) | Self::Before(time) => time,
@@ -38,7 +38,7 @@ impl StatusSince {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct StatusTimes {
     times: imbl::OrdMap<CheckHash, (Timestamp, HealthStatus)>,
-    /// From when on no change was missed.
+    /// The time since which no change has been missed.
     known_since: Timestamp,
 }
 
@@ -59,7 +59,7 @@ impl StatusTimes {
         self.times.len()
     }
 
-    /// Takes a change into account.
+    /// Applies a change.
     pub(crate) fn follow(&mut self, change: &Change, time: Timestamp) {
         match change {
             Change::Check { node, check, owner, to, .. } => {
@@ -94,7 +94,7 @@ impl StatusTimes {
         }
     }
 
-    /// Forgets what cannot be true any more after changes were missed.
+    /// After a gap, drops the entries that no longer match `state`.
     pub(crate) fn forget_all_but(&mut self, state: &State, time: Timestamp) {
         let authority = Authority::unrestricted();
         let checks = state.view(&authority).checks();
@@ -106,7 +106,7 @@ impl StatusTimes {
         *self = Self { times: kept.collect(), known_since: time };
     }
 
-    /// Since when this check of a node has its status.
+    /// Returns when a check entered its current status.
     pub(crate) fn since(&self, node: &NodeName, check: &Check) -> StatusSince {
         match self.times.get(&check_hash(node, check)) {
             Some((time, status)) if *status == check.status => StatusSince::At(*time),

@@ -1,4 +1,4 @@
-//! The history as its readers see it: an immutable value, published anew after each batch.
+//! The readers' view of the history: an immutable value, republished after each batch.
 
 use std::sync::Arc;
 
@@ -6,22 +6,22 @@ use crate::cursor::HistoryCursor;
 use crate::segment::{ClosedSegment, SegmentRecords};
 use crate::status_times::StatusTimes;
 
-/// Everything that is kept at one moment. A clone costs nothing.
+/// A snapshot of the retained history. Cloning is O(1).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timeline {
     /// All segments but the newest, oldest first.
     pub(crate) closed: imbl::Vector<Arc<ClosedSegment>>,
     /// The records of the newest segment.
     pub(crate) newest: SegmentRecords,
-    /// The position behind all that has happened.
+    /// The position after the newest change.
     pub(crate) end: HistoryCursor,
-    /// From here on everything is known.
+    /// The oldest position from which the history is complete.
     pub(crate) floor: HistoryCursor,
     pub(crate) status_times: StatusTimes,
 }
 
 impl Timeline {
-    /// The place of the first of the newest records that ends behind this position.
+    /// Returns the index of the first record in the newest segment that ends after this position.
     pub(crate) fn newest_after(&self, after: HistoryCursor) -> usize {
         let (mut low, mut high) = (0, self.newest.len());
         while low < high {

@@ -1,4 +1,4 @@
-//! The history through restarts, damage, gaps and limits.
+//! Tests of the history across restarts, file damage, gaps and limits.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;

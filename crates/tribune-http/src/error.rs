@@ -1,4 +1,4 @@
-//! Every error that a handler may return, and the one place where it becomes a response.
+//! The error type of all handlers, and its single conversion into a response.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -12,29 +12,29 @@ use tribune_core::acl::PermissionDenied;
 use crate::agent_operations::OperationError;
 use crate::forwarding::forwarded_response;
 
-/// Why a request failed.
+/// The reason a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// Already in Consul's form.
     #[error(transparent)]
     Api(#[from] ApiError),
-    /// The body could not be read.
+    /// The body could not be decoded.
     #[error("{}", .0.path)]
     Decode(DecodeError),
-    /// The replica did not execute a read or a write.
+    /// The replica failed to execute a read or write.
     #[error(transparent)]
     Replica(#[from] tribune_raft::Error),
-    /// The replica did not execute an administrative operation.
+    /// The replica failed to execute an administrative operation.
     #[error(transparent)]
     Admin(#[from] tribune_raft::ClusterAdminError),
-    /// The local agent did not execute it.
+    /// The local agent failed to execute the operation.
     #[error(transparent)]
     Agent(#[from] tribune_local::Error),
-    /// The agent's process, or the server, did not execute it.
+    /// An operation on the agent process or the server failed.
     #[error(transparent)]
     Operation(#[from] OperationError),
-    /// Another server has answered the request, with success or not.
-    #[error("another server has answered with {}", .0.status())]
+    /// The request was forwarded and another server has responded, successfully or not.
+    #[error("another server responded with {}", .0.status())]
     Answered(Box<Response<Bytes>>),
 }
 
@@ -67,7 +67,8 @@ impl From<Error> for ApiError {
     }
 }
 
-/// Keeps a write that may have happened apart from one that did not, so that nothing is resent blindly.
+/// Maps a replica error. Distinguishes a write with an unknown outcome from a failed one, so that clients do not retry
+/// blindly.
 fn from_replica(error: tribune_raft::Error) -> ApiError {
     use tribune_raft::Error::{
         Busy, Denied, Deposed, DiskFull, Lags, NoLeader, NotUnderstood, Stopped, TokenDeleted, TooLong, Unknown,
@@ -105,13 +106,13 @@ fn from_agent(error: tribune_local::Error) -> ApiError {
     }
 }
 
-/// An extension of error responses that are due to a missing leader, or to a server that has not caught up with it:
-/// nothing was done, and another server may succeed.
+/// A response extension for errors caused by a missing leader or by a server that has not caught up with it. The
+/// request had no effect, and another server may succeed.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaderlessResponse;
 
 impl IntoResponse for Error {
-    /// The response carries the error as an extension, for the log.
+    /// Attaches the error to the response as an extension, for the log.
     fn into_response(self) -> Response {
         let error = match self {
             Self::Answered(answer) => return forwarded_response(*answer),
@@ -123,7 +124,7 @@ impl IntoResponse for Error {
     }
 }
 
-/// The response to a failed request: the message is its whole body.
+/// Builds the response to a failed request. The message is the whole body.
 pub(crate) fn error_response(error: ApiError) -> Response {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let is_leaderless = [NO_CLUSTER_LEADER, NOT_READY].contains(&error.message.as_str());

@@ -1,5 +1,4 @@
-//! What handlers take from a request, beside axum's own extractors: what they share with the caller's authority over
-//! it, the query parameters, the end of the path.
+//! Custom axum extractors: shared state with the caller's authority, query parameters, and the path tail.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use crate::error::Error;
 use crate::http_service::HttpService;
 use crate::read::rendering_pool::RenderingClient;
 
-/// The state of a router. Handlers get it as [`Authorized`] only, so that none can forget whose request it answers.
+/// Router state. Handlers can access it only as [`Authorized`], so none can use it without the caller's authority.
 pub(crate) struct Guarded<T: ?Sized>(Arc<T>);
 
 impl<T: ?Sized> Guarded<T> {
@@ -28,15 +27,15 @@ impl<T: ?Sized> Clone for Guarded<T> {
     }
 }
 
-/// What handlers share, with the caller on whose behalf they use it, who was admitted in front of them.
+/// Shared handler state together with the already authorized caller.
 pub(crate) struct Authorized<T: ?Sized> {
     state: Arc<T>,
-    /// Who asks. All reads and writes of a request are made on this authority.
+    /// The caller's authority, under which all reads and writes of the request run.
     pub(crate) authority: Authority,
     /// The agent at which the request entered. Handlers have no other node name, because this server may only be
-    /// answering for that agent.
+    /// handling the request on that agent's behalf.
     pub(crate) origin: Arc<OriginAgent>,
-    /// In whose turn large answers are rendered.
+    /// The client identity under which large responses are queued for rendering.
     pub(crate) client: RenderingClient,
 }
 
@@ -55,7 +54,7 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
         let service = HttpService::of(&parts.extensions);
         let client = service.rendering_client(&parts.extensions);
         let origin = Arc::clone(service.origin_of(&parts.extensions));
-        let nobody = || ApiError::server_error("a request was not authorized before it was handled");
+        let nobody = || ApiError::server_error("internal error: the request reached its handler without authorization");
         let authority = parts.extensions.get().cloned().ok_or_else(nobody)?;
         Ok(Self { state: Arc::clone(state), authority, origin, client })
     }
@@ -65,12 +64,12 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
 #[derive(Debug, Clone)]
 pub(crate) struct Query {
     parameters: QueryParameters,
-    /// How JSON is laid out for this request.
+    /// The JSON layout for this request.
     pub(crate) layout: Layout,
 }
 
 impl Query {
-    /// Under which addresses nodes and instances are shown.
+    /// Returns the requested address translation.
     pub(crate) fn addresses(&self) -> AddressTranslation {
         AddressTranslation::from_query(&self.parameters)
     }
@@ -96,13 +95,13 @@ impl<S: Sync> FromRequestParts<S> for Query {
     }
 }
 
-/// What `{*rest}` at the end of a route stands for, decoded. Unlike axum's, it may be empty: the service doubles a
-/// slash at the end of a path, and the second one is taken away here.
+/// The decoded `{*rest}` at the end of a route. Unlike axum's wildcard it may be empty: the service doubles a trailing
+/// slash, and this extractor removes the second one.
 #[derive(Debug, Clone)]
 pub(crate) struct PathTail(pub(crate) String);
 
 impl PathTail {
-    /// The text, or 400 with this message when it is empty.
+    /// Returns the tail, or a 400 error with the message `missing` if it is empty.
     pub(crate) fn require(&self, missing: &str) -> Result<&str, ApiError> {
         if self.0.is_empty() {
             return Err(ApiError::bad_request(missing));

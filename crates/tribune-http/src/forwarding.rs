@@ -1,4 +1,4 @@
-//! Forwarding a request to another server: to the leader, or to the datacenter that its body names.
+//! Request forwarding to the leader or to the datacenter named in the request body.
 
 use std::sync::Arc;
 
@@ -18,28 +18,28 @@ use crate::extract::{Authorized, Query};
 use crate::http_service::HttpService;
 use crate::server_context::ServerContext;
 
-/// Marks a request that was forwarded to the leader, so that two servers which take each other for the leader do not
-/// forward it back and forth.
+/// Marks a request that was forwarded to the leader. Prevents a loop between two servers that each consider the other
+/// the leader.
 const FOR_LEADER: &str = "x-tribune-for-leader";
 
-/// Marks a request that was forwarded to the primary datacenter, so that two datacenters which take each other for the
-/// primary do not forward it back and forth. It is a parameter because gateways remove internal headers.
+/// Marks a request that was forwarded to the primary datacenter. Prevents a loop between two datacenters that each
+/// consider the other the primary. It is a query parameter because gateways strip internal headers.
 const FOR_PRIMARY: &str = "for-primary";
 
-/// Has a server tell what it knows itself, and ask no other.
+/// Makes a server respond from its own data without querying other servers.
 const LOCAL_ONLY: &str = "local-only";
 
-/// Names the datacenters that a request has come through.
+/// Lists the datacenters that a request has passed through.
 const VIA: &str = "x-tribune-via";
 
 /// The request headers that are forwarded.
 const FORWARDED_HEADERS: [&str; 6] =
     ["x-consul-token", "authorization", "content-type", headers::FORWARDED_FOR, FOR_LEADER, VIA];
 
-/// What errors of forwarded calls begin with.
+/// Prefix of errors from forwarded calls.
 const CALL_FAILED: &str = "rpc error making call: ";
 
-/// Response headers that describe one connection or the server that answered, and are not forwarded.
+/// Response headers that describe one connection or the responding server, and are not forwarded.
 const OMITTED_HEADERS: [&str; 8] = [
     "connection",
     "content-length",
@@ -54,15 +54,15 @@ const OMITTED_HEADERS: [&str; 8] = [
 /// An API request that is forwarded to another server.
 #[derive(Debug, Clone)]
 pub struct ForwardedCall {
-    /// Its method.
+    /// The HTTP method.
     pub method: Method,
-    /// Its path from `/v1/` on, with the query string.
+    /// The path, starting at `/v1/`, and the query string.
     pub path_and_query: String,
-    /// Its headers.
+    /// The request headers.
     pub headers: HeaderMap,
-    /// Its whole body.
+    /// The complete body.
     pub body: Bytes,
-    /// The agent at which it entered.
+    /// The agent at which the request entered.
     pub origin: Arc<OriginAgent>,
     /// The query of the request as it arrived.
     pub(crate) received_query: QueryParameters,
@@ -71,8 +71,8 @@ pub struct ForwardedCall {
 impl<S: Send + Sync> FromRequest<S> for ForwardedCall {
     type Rejection = BytesRejection;
 
-    /// The whole request without its query string. The headers are copies: those of the request keep its whole buffer
-    /// in memory.
+    /// Extracts the request without its query string. Headers are copied because the originals keep the whole request
+    /// buffer in memory.
     async fn from_request(request: Request, state: &S) -> Result<Self, BytesRejection> {
         let headers = FORWARDED_HEADERS.iter().filter_map(|&name| {
             let value = HeaderValue::from_bytes(request.headers().get(name)?.as_bytes()).ok()?;
@@ -94,7 +94,7 @@ impl ForwardedCall {
         self.path_and_query.push_str(name);
     }
 
-    /// Has it show the token of its caller, which may have come as a parameter: those are not forwarded.
+    /// Puts the caller's token in a header. It may have arrived as a query parameter, and those are not forwarded.
     pub(crate) fn show_token(&mut self, authority: &Authority) {
         if let Some(token) = authority.secret().map(TokenSecret::expose_secret)
             && let Ok(mut token) = HeaderValue::from_str(token)
@@ -114,8 +114,8 @@ impl Authorized<ServerContext> {
             let from =
                 String::from_utf8_lossy(call.headers.get(VIA).map_or(b"another datacenter", HeaderValue::as_bytes));
             let text = format!(
-                "{CALL_FAILED}{from} forwarded this to {own}, where it belongs to {primary}: primary_datacenter must be \
-                 the same everywhere"
+                "{CALL_FAILED}{from} forwarded this request to {own}, whose primary datacenter is {primary}: \
+                 primary_datacenter must be the same everywhere"
             );
             return Err(ApiError::server_error(text).into());
         }
@@ -124,8 +124,8 @@ impl Authorized<ServerContext> {
         self.forward_unless_local(primary.as_str(), call).await
     }
 
-    /// Has each other server of this datacenter answer the same from what it knows itself. With the name of each comes
-    /// what it tells, or why it does not.
+    /// Sends the request to every other server in this datacenter, each of which responds from its own data. Returns
+    /// each server's name with its decoded response or an error.
     pub(crate) async fn ask_other_servers<T: DeserializeOwned>(
         &self,
         query: &Query,
@@ -138,7 +138,7 @@ impl Authorized<ServerContext> {
         call.show_token(&self.authority);
         let read = |answer: Response<Bytes>| {
             // Older servers may have no such route.
-            serde_json::from_slice(answer.body()).map_err(|_| format!("it answers {}", answer.status()))
+            serde_json::from_slice(answer.body()).map_err(|_| format!("server responded with {}", answer.status()))
         };
         let answers = self.server.ask_other_servers(call).await.into_iter();
         answers.map(|(server, answer)| (server, answer.map_err(|error| error.to_string()).and_then(read))).collect()
@@ -146,8 +146,8 @@ impl Authorized<ServerContext> {
 }
 
 impl ServerContext {
-    /// Forwards a write to the datacenter that it belongs to, unless that is this one or none is named. The answer from
-    /// there ends the request as [`Error::Answered`].
+    /// Forwards a write to the named datacenter, unless that is this one or the name is empty. The remote response ends
+    /// the request as [`Error::Answered`].
     pub(crate) async fn forward_unless_local(&self, named: &str, mut call: ForwardedCall) -> Result<(), Error> {
         if named.is_empty() || named.eq_ignore_ascii_case(self.dc.name()) {
             return Ok(());
@@ -161,8 +161,8 @@ impl ServerContext {
         Err(Error::Answered(Box::new(name_forwarded_error(answer))))
     }
 
-    /// Forwards a call to the leader, unless this server is the leader and has to handle it. The leader's answer ends
-    /// the request as [`Error::Answered`].
+    /// Forwards a call to the leader, unless this server is the leader. The leader's response ends the request as
+    /// [`Error::Answered`].
     pub(crate) async fn forward_unless_leader(&self, query: &Query, mut call: ForwardedCall) -> Result<(), Error> {
         if self.server.is_leader() {
             return Ok(());
@@ -178,7 +178,7 @@ impl ServerContext {
     }
 }
 
-/// Says of an error that it comes from another datacenter.
+/// Prefixes an error to show that it comes from another datacenter.
 fn name_forwarded_error(answer: Response<Bytes>) -> Response<Bytes> {
     let is_error = answer.status().is_client_error() || answer.status().is_server_error();
     if !is_error || answer.body().starts_with(CALL_FAILED.as_bytes()) {
@@ -187,7 +187,7 @@ fn name_forwarded_error(answer: Response<Bytes>) -> Response<Bytes> {
     answer.map(|body| [CALL_FAILED.as_bytes(), &body].concat().into())
 }
 
-/// What the client gets when another server has answered.
+/// Converts another server's response into the response for the client.
 pub(crate) fn forwarded_response(mut answer: Response<Bytes>) -> Response<Body> {
     for name in OMITTED_HEADERS {
         answer.headers_mut().remove(name);

@@ -1,9 +1,10 @@
-//! The routes as one service: Consul's rules for paths and methods in front of them, the format of responses behind.
+//! The HTTP service around the routes: applies Consul's path and method rules before routing, and the response format
+//! after it.
 //!
 //! ```text
 //!   request ─▶ clean path? ─▶ axum's router ─▶ handler ─▶ 405 with all methods ─▶ gzip, common headers ─▶ response
 //!      │          └─ no: 301                └─ no route: 301 to the path with a slash, or 404      │
-//!      ╰─ the same read as before: its plan ───────────────────────────────────────────────────────╯
+//!      ╰─ a repeated read: its cached plan ────────────────────────────────────────────────────────╯
 //! ```
 
 use std::net::Ipv4Addr;
@@ -30,32 +31,32 @@ use crate::read::plan_cache::PlanCache;
 use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
 
-/// What holds for requests that no rule is about.
+/// Response header with the default ACL policy.
 const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static(headers::DEFAULT_ACL_POLICY);
 
-/// Marks all responses of an agent that translates addresses.
+/// Set on all responses of an agent that translates addresses.
 const TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static(headers::TRANSLATE_ADDRESSES);
 
-/// The routes, with the rules that hold for every request around them. Each request carries it as an extension.
+/// The routes together with the rules that apply to every request. Each request carries the service as an extension.
 ///
-/// A request that another node has forwarded has its origin as an `Arc<OriginAgent>` extension. Any other request
-/// entered at this agent.
+/// A request forwarded by another node has its origin as an `Arc<OriginAgent>` extension. Any other request entered at
+/// this agent.
 pub struct HttpService {
     routes: Router,
     /// This agent, as the origin of the requests that enter here.
     own: Arc<OriginAgent>,
     /// Added to the responses to requests that enter here (`http_config.response_headers`).
     response_headers: Vec<(HeaderName, HeaderValue)>,
-    /// Who may do what.
+    /// Resolves the tokens of requests.
     authorizer: Arc<dyn Authorizer>,
-    /// The same for what concerns this agent only.
+    /// Resolves the tokens of requests to this agent's own endpoints.
     agent_authorizer: Arc<dyn Authorizer>,
     pool: Arc<RenderingPool>,
     plans: PlanCache,
 }
 
 impl HttpService {
-    /// The service of these routes on the agent `own`.
+    /// Creates the service for these routes on the agent `own`.
     pub fn new(routes: Router, own: Arc<OriginAgent>, response_headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let (authorizer, routes) = (Arc::new(NoAccessControl), routes.fallback(answer_unknown_path));
         let agent_authorizer = authorizer.clone();
@@ -63,7 +64,7 @@ impl HttpService {
         Self { routes, own, response_headers, authorizer, agent_authorizer, pool, plans }
     }
 
-    /// Enables access control. The agent's own endpoints use `agent_authorizer`, and all others use `authorizer`.
+    /// Enables ACLs. The agent's own endpoints use `agent_authorizer`, and all others use `authorizer`.
     #[must_use]
     pub fn with_access_control(self, authorizer: Arc<dyn Authorizer>, agent_authorizer: Arc<dyn Authorizer>) -> Self {
         Self { authorizer, agent_authorizer, ..self }
@@ -79,17 +80,17 @@ impl HttpService {
         self.own.node.as_str()
     }
 
-    /// What authorizes the clients who ask for this path.
+    /// Returns the authorizer for requests to `path`.
     pub(crate) fn authorizer_for(&self, path: &str) -> &dyn Authorizer {
         if path.starts_with("/v1/agent/") { &*self.agent_authorizer } else { &*self.authorizer }
     }
 
-    /// Whether requests are authorized at all.
+    /// Returns whether ACLs are enabled.
     pub(crate) fn has_access_control(&self) -> bool {
         self.authorizer.default_policy().is_some()
     }
 
-    /// Answers a request, and may leave an empty one in its place.
+    /// Handles a request. May take it and leave an empty one in its place.
     pub async fn answer(self: &Arc<Self>, request: &mut Request) -> Response {
         let entered_here = has_entered_here(request);
         let gzip_for = takes_gzip(request.headers()).then(|| self.rendering_client(request.extensions()));
@@ -115,8 +116,8 @@ impl HttpService {
         response
     }
 
-    /// Answers a request by passing it to `forward`, with its origin attached. The body limits and response headers
-    /// apply as they do in [`HttpService::answer`].
+    /// Handles a request by passing it to `forward` with its origin attached. Body limits and response headers apply as
+    /// in [`HttpService::answer`].
     pub async fn answer_by_forwarding<F>(&self, mut request: Request, forward: impl FnOnce(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
@@ -137,7 +138,8 @@ impl HttpService {
         response
     }
 
-    /// Inserts the headers of every response. The configured ones are left to the agent at which the request entered.
+    /// Inserts the headers common to all responses. Only the agent at which the request entered adds the configured
+    /// ones.
     fn insert_common_headers(&self, headers: &mut HeaderMap, entered_here: bool) {
         headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
         if let Some(policy) = self.authorizer.default_policy() {
@@ -168,19 +170,19 @@ impl HttpService {
         }
     }
 
-    /// The service that a request came through.
+    /// Returns the service that received a request.
     pub(crate) fn of(request: &Extensions) -> Arc<Self> {
         Arc::clone(request.get().expect("the service adds itself to every request before routing it"))
     }
 
-    /// The client of a request, or the node that forwarded it. Large answers are rendered fairly between clients; all
-    /// requests without an address count as one client's.
+    /// Identifies the client of a request, or the node that forwarded it, for fair rendering of large responses. All
+    /// requests without an address count as one client.
     pub(crate) fn rendering_client(&self, request: &Extensions) -> RenderingClient {
         let address = request.get::<ClientAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
         RenderingClient::new(address, Arc::clone(&self.pool))
     }
 
-    /// Writes path and method as axum's router finds them, or redirects to the path that should have been asked for.
+    /// Rewrites the path and method for axum's router, or returns a redirect to the normalized path.
     fn prepare_request(self: &Arc<Self>, request: &mut Request) -> Result<Option<Response>, ApiError> {
         let uri = request.uri();
         match normalize_path(uri.path())? {
@@ -191,7 +193,7 @@ impl HttpService {
             NormalizedPath::Clean(path) => *request.uri_mut() = routed_uri(&path, uri.query())?,
         }
         if request.method() == Method::HEAD {
-            // axum has the handlers for GET answer HEAD, which Consul refuses. Nothing here handles TRACE.
+            // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
         }
         request.extensions_mut().insert(Arc::clone(self));
@@ -203,8 +205,8 @@ fn has_entered_here(request: &Request) -> bool {
     request.extensions().get::<Arc<OriginAgent>>().is_none()
 }
 
-/// The URI by which axum finds the route of a path. Its `{*rest}` takes no empty rest, so a slash at the end is
-/// doubled, which no clean path has.
+/// Returns the URI that axum routes for a path. Its `{*rest}` does not match an empty tail, so a trailing slash is
+/// doubled. This is unambiguous because no normalized path contains a double slash.
 fn routed_uri(path: &str, query: Option<&str>) -> Result<Uri, ApiError> {
     let slash = if path.len() > 1 && path.ends_with('/') { "/" } else { "" };
     let (mark, query) = query.map_or(("", ""), |query| ("?", query));
@@ -212,8 +214,8 @@ fn routed_uri(path: &str, query: Option<&str>) -> Result<Uri, ApiError> {
     uri.parse().map_err(|_| ApiError::bad_request(""))
 }
 
-/// The response to a method that its path has no handler for, by axum's list of those that it has. `OPTIONS` asks for
-/// just that list.
+/// Builds the response to a method without a handler from axum's list of handled methods. `OPTIONS` gets just that
+/// list.
 fn method_response(method: &Method, handled: &HeaderValue) -> Response {
     let mut response = match *method {
         Method::OPTIONS => ().into_response(),
@@ -226,7 +228,7 @@ fn method_response(method: &Method, handled: &HeaderValue) -> Response {
     response
 }
 
-/// Redirects to the path that a slash at the end makes a route, or says that there is none.
+/// Redirects to the path with a trailing slash if that is a route, and otherwise responds with 404.
 async fn answer_unknown_path(
     Extension(service): Extension<Arc<HttpService>>,
     mut request: Request,
@@ -238,7 +240,7 @@ async fn answer_unknown_path(
         let mut probe = Request::new(Body::empty());
         *probe.method_mut() = Method::OPTIONS;
         *probe.uri_mut() = routed_uri(&with_slash, None)?;
-        // A service without access control, because the probe has no token.
+        // Use a service without ACLs, because the probe has no token.
         probe.extensions_mut().insert(Arc::new(HttpService::new(Router::new(), Arc::clone(&service.own), Vec::new())));
         let Ok(response) = service.routes.clone().call(probe).await;
         if response.headers().contains_key(ALLOW) {
@@ -252,7 +254,7 @@ async fn answer_unknown_path(
     })))
 }
 
-/// 301 with the body of Go's router.
+/// Builds a 301 response with the same body as Go's router.
 fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result<Response, ApiError> {
     let target = match query {
         Some(query) => format!("{path}?{query}"),
@@ -268,19 +270,19 @@ fn redirect_response(method: &Method, path: &str, query: Option<&str>) -> Result
     Ok((StatusCode::MOVED_PERMANENTLY, [(CONTENT_TYPE, html), (LOCATION, location)], body).into_response())
 }
 
-/// Logs the error that a response tells of, if it does.
+/// Logs the error attached to a response, if any.
 fn log_error(response: &Response, method: &Method, uri: &Uri) {
     let Some(error) = response.extensions().get::<ApiError>() else { return };
     let path = uri.path();
     let (status, message) = (error.status, error.message.as_str());
     let detail = error.detail.as_deref().unwrap_or_default();
     match status {
-        500.. => warn!(%method, path, status, message, detail, "a request failed"),
-        _ => debug!(%method, path, status, message, detail, "a request was refused"),
+        500.. => warn!(%method, path, status, message, detail, "HTTP request failed"),
+        _ => debug!(%method, path, status, message, detail, "HTTP request rejected"),
     }
 }
 
-/// Whether a response is long enough for gzip, and neither a stream nor compressed already.
+/// Returns whether a response is long enough for gzip, and is neither a stream nor already compressed.
 fn is_worth_compressing(response: &Response) -> bool {
     let headers = response.headers();
     let is_compressed =
@@ -290,11 +292,11 @@ fn is_worth_compressing(response: &Response) -> bool {
 
 async fn compress_response(response: Response, client: &RenderingClient) -> Response {
     let (mut head, body) = response.into_parts();
-    // A body of known length is in memory, so that this neither waits nor fails.
+    // A body of known length is already in memory, so this cannot block or fail.
     let plain = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let compressed = if plain.len() > GZIP_INLINE_BYTES_MAX {
         let plain = plain.clone();
-        // A client with too many large answers under way gets it uncompressed.
+        // A client with too many large responses in progress gets this one uncompressed.
         client.run_in_pool(move || compress_gzip(&plain)).await.ok().flatten()
     } else {
         compress_gzip(&plain)

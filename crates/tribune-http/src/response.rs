@@ -1,4 +1,4 @@
-//! Bodies of responses: JSON, and gzip.
+//! JSON response bodies and gzip compression.
 
 use std::io::Write;
 
@@ -14,17 +14,17 @@ use crate::limits::GZIP_BYTES_MIN;
 
 pub(crate) const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
-/// The content type of snapshots, which are compressed by themselves.
+/// The content type of snapshots, which are already compressed.
 pub(crate) const ARCHIVE: HeaderValue = HeaderValue::from_static("application/x-gzip");
 
-/// How many headers the response to a read has, roughly.
+/// Approximate number of headers in a read response.
 const HEADERS: usize = 8;
 
-/// JSON as the body of a response.
+/// A JSON response body.
 #[derive(Debug, Clone)]
 pub(crate) struct JsonBody {
     pub(crate) bytes: Bytes,
-    /// Whether it is compressed already, for a client that takes it so.
+    /// Whether the bytes are already compressed, for a client that accepts gzip.
     pub(crate) is_gzip: bool,
 }
 
@@ -43,7 +43,7 @@ impl From<Vec<u8>> for JsonBody {
 impl IntoResponse for JsonBody {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::from(self.bytes));
-        // For those of a read, and what every response has.
+        // Reserve room for the read headers and the common headers.
         response.headers_mut().reserve(HEADERS);
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if self.is_gzip {
@@ -53,20 +53,20 @@ impl IntoResponse for JsonBody {
     }
 }
 
-/// The bytes in gzip, at a level that suits an answer rendered once and sent often; `None` when compression is not
-/// worth it.
+/// Compresses with gzip at a level that suits a response rendered once and sent often. Returns `None` if compression is
+/// not worthwhile.
 pub(crate) fn compress_gzip(bytes: &[u8]) -> Option<Bytes> {
     if bytes.len() < GZIP_BYTES_MIN {
         return None;
     }
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
-    // Writing to memory does not fail.
+    // Writing to a `Vec` cannot fail.
     let mut packed = encoder.write_all(bytes).and_then(|()| encoder.finish()).ok()?;
     packed.shrink_to_fit();
     Some(packed.into())
 }
 
-/// Whether a client accepts gzip. A quality of zero refuses it.
+/// Returns whether a client accepts gzip. A quality of zero rejects it.
 pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
     let refused = |parameters: &str| {
         let quality = parameters.split(';').find_map(|part| part.trim().strip_prefix("q="));

@@ -1,4 +1,4 @@
-//! What the handlers of a server share: its datacenter, and its way to the other servers. Writes go through here, with
+//! State shared by a server's handlers: its datacenter and its access to other servers. All writes go through here with
 //! the caller's authority.
 
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use crate::read::blocking::DatacenterContext;
 use crate::response::JsonBody;
 use crate::routes::operator::ServerOperations;
 
-/// The state of all routes that concern the datacenter.
+/// The state of all datacenter routes.
 pub(crate) struct ServerContext {
     pub(crate) dc: Arc<DatacenterContext>,
     pub(crate) server: Arc<dyn ServerOperations>,
 }
 
 impl Authorized<ServerContext> {
-    /// Whether the caller may see secrets that are valid in other datacenters too. In a secondary datacenter only a global
-    /// token may: a local one would otherwise open all the others. A token that is no longer found may not.
+    /// Returns whether the caller may see secrets that are also valid in other datacenters. In a secondary datacenter
+    /// this requires a global token, because a local token would otherwise gain access to all the others. A token that
+    /// no longer exists does not qualify.
     pub(crate) fn may_see_shared_secrets(&self) -> bool {
         let config = &self.dc.config;
         match &self.authority {
@@ -33,18 +34,18 @@ impl Authorized<ServerContext> {
         }
     }
 
-    /// Proposes a command and waits until it is applied or refused.
+    /// Proposes a command and waits until it is applied or rejected.
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
         Ok(self.dc.replica.propose(&self.authority, command).await?)
     }
 
-    /// Returns the state from which to render a write that is committed. This cannot fail, because a client agent would send
-    /// the write again after an error that says there is no leader.
+    /// Returns the state from which to render a committed write. Never fails, because a client agent would retry the
+    /// write after a no-leader error.
     pub(crate) async fn state_after_write(&self) -> Arc<State> {
         self.dc.replica.confirmed_state().await.unwrap_or_else(|_| self.dc.replica.state())
     }
 
-    /// Proposes a command, and returns an error if it is refused.
+    /// Proposes a command, and returns an error if it is rejected.
     pub(crate) async fn apply(&self, command: Command) -> Result<(), Error> {
         match self.propose(command).await? {
             CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => Ok(()),
@@ -52,19 +53,19 @@ impl Authorized<ServerContext> {
         }
     }
 
-    /// The same, with the response `true`.
+    /// Applies a command and responds with `true`.
     pub(crate) async fn apply_and_confirm(&self, command: Command, layout: Layout) -> Result<JsonBody, Error> {
         self.apply(command).await?;
         Ok(json::to_vec(&true, layout)?.into())
     }
 
-    /// Has the datacenter follow the newer rule for nodes that register with another id, if a registration depends on
-    /// it and all servers know it. Otherwise the registration is refused by the older one.
+    /// Raises the feature level to enable the newer rule for nodes that register under a different ID, if this
+    /// registration needs it and all servers support it. Otherwise the older rule rejects the registration.
     pub(crate) async fn allow_new_node_id(&self, command: &Command) {
         let Command::Register(registration) = command else { return };
         let state = self.dc.replica.state();
         if state.feature_level() < FeatureLevel::MESH_ROLES && state.validate_node_name(registration).is_err() {
-            // Whether that was done shows when the registration is proposed.
+            // The result is ignored: a failure surfaces when the registration is proposed.
             let raise = Command::RaiseFeatureLevel(FeatureLevel::MESH_ROLES);
             let _ = self.dc.replica.propose(&Authority::Unrestricted, raise).await;
         }

@@ -1,4 +1,4 @@
-//! The handle of the agent, to register, renew, read and wait; and the owner of its tasks.
+//! The local agent's public handle (registration, TTL updates, reads and watches) and the owner of its tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use crate::store::{RegistrationStore, StoreWriter};
 use crate::sync_authorizer::{OwnAuthority, SyncAuthorizer};
 use crate::{check_runner, sync};
 
-/// This node's agent. Cheap to clone; all clones are the same agent.
+/// A handle to this node's agent. Cheap to clone; all clones share the same state.
 #[derive(Clone)]
 pub struct LocalAgent {
     state: Arc<AgentState>,
-    /// Who registers.
+    /// The origin and token of registrations made through this handle.
     registrar: Registrar,
 }
 
-/// Owns the tasks of an agent. Dropping it ends them at once; [`LocalAgentTasks::stop`] ends them in order.
-#[must_use = "the agent runs for as long as this is kept"]
+/// Owns an agent's background tasks. Dropping it aborts them; [`LocalAgentTasks::stop`] shuts them down gracefully.
+#[must_use = "the agent stops when this is dropped"]
 pub struct LocalAgentTasks {
     state: Arc<AgentState>,
     tasks: JoinSet<()>,
@@ -41,15 +41,15 @@ pub struct LocalAgentTasks {
     writer: Option<StoreWriter>,
 }
 
-/// Pauses the sync with the catalog until it is dropped, so that several changes are sent together.
-#[must_use = "the sync goes on as soon as this is dropped"]
+/// A guard that pauses the catalog sync until dropped, so that several changes are sent together.
+#[must_use = "the sync resumes when this is dropped"]
 pub struct SyncPause {
     state: Arc<AgentState>,
 }
 
 impl LocalAgent {
-    /// Loads the saved registrations, adds those of the configuration files, and starts probing and syncing.
-    /// `node_count` says how many nodes the datacenter has, as far as known here: in a large one it is compared less often.
+    /// Loads persisted registrations, adds those from configuration files, and starts probing and syncing. `node_count`
+    /// returns the known size of the datacenter; full syncs are less frequent in large datacenters.
     pub async fn start(
         config: Config,
         catalog: Arc<dyn Catalog>,
@@ -59,7 +59,7 @@ impl LocalAgent {
         Self::start_with_authorizer(config, (catalog, Arc::new(OwnAuthority)), node_count, definitions).await
     }
 
-    /// The same where the catalog asks for tokens, which the authorizer knows.
+    /// Like `start`, for a catalog that requires ACL tokens. The authorizer supplies them.
     pub async fn start_with_authorizer(
         config: Config,
         (catalog, authorizer): (Arc<dyn Catalog>, Arc<dyn SyncAuthorizer>),
@@ -79,15 +79,16 @@ impl LocalAgent {
         Ok((Self { state, registrar: Registrar::client(None) }, running))
     }
 
-    /// The same agent for the bearer of a token: what they register is written to the catalog with it.
+    /// Returns a handle whose registrations are written to the catalog with `token`.
     #[must_use]
     pub fn with_token(&self, token: Option<TokenSecret>) -> Self {
         Self { state: self.state.clone(), registrar: Registrar::client(token) }
     }
 
-    /// Registers a service with its checks, or replaces the one of the same id. Returns when it is on disk and was
-    /// sent to the catalog; if that fails, the sync retries it later. Repeating a registration does nothing. Checks
-    /// that exist keep their status; those that are not named stay unless `replace_existing_checks`.
+    /// Registers a service and its checks, replacing any service with the same ID. Returns once the registration is on
+    /// disk and has been sent to the catalog; a failed catalog write is retried by the sync. Repeating a registration
+    /// is a no-op. Existing checks keep their status, and unlisted ones are retained unless `replace_existing_checks`
+    /// is set.
     pub async fn register_service(
         &self,
         mut instance: ServiceInstance,
@@ -111,7 +112,7 @@ impl LocalAgent {
         self.state.remove_service(id).await
     }
 
-    /// Registers a check of the node, or of one of its services.
+    /// Registers a node check or a service check.
     pub async fn register_check(&self, spec: CheckSpec) -> Result<(), Error> {
         let kind = self.state.validate_check(&spec, RegistrationOrigin::Api)?;
         let permit = self.state.reserve_for_addition().await?;
@@ -140,7 +141,7 @@ impl LocalAgent {
         self.state.save_and_sync(RegistryKey::Check(key), true, saving).await
     }
 
-    /// Renews a TTL check. A new status is on disk when this returns; a mere renewal is saved later, before it matters.
+    /// Renews a TTL check. A status change is on disk when this returns; a plain renewal is persisted lazily.
     pub async fn update_ttl(&self, id: &CheckId, status: HealthStatus, output: &str) -> Result<(), Error> {
         let key = id.folded();
         let changed = self.state.update_registry(|registry, now| {
@@ -161,12 +162,12 @@ impl LocalAgent {
         saving.wait().await
     }
 
-    /// Has a check probed at once, whatever its interval. `false` when there is none that is probed.
+    /// Probes a check immediately, regardless of its interval. Returns `false` if no probed check has this ID.
     pub fn probe_now(&self, id: &CheckId) -> bool {
         self.state.update_registry(|registry, now| registry.probe_now(&id.folded(), now))
     }
 
-    /// Puts a service, or the whole node, into maintenance, which keeps clients away from it, or ends that.
+    /// Enables or disables maintenance mode for a service or the whole node. Maintenance excludes it from discovery.
     pub async fn set_maintenance(&self, service: Option<&InstanceId>, enable: bool, reason: &str) -> Result<(), Error> {
         let snapshot = self.snapshot();
         if let Some(id) = service.filter(|id| snapshot.service(id.as_str()).is_none()) {
@@ -179,7 +180,7 @@ impl LocalAgent {
                 (check, "Service Maintenance Mode", "service")
             }
             None => {
-                let check = CheckId::new(NODE_MAINTENANCE).unwrap_or_else(|_| unreachable!("it is a valid id"));
+                let check = CheckId::new(NODE_MAINTENANCE).unwrap_or_else(|_| unreachable!("the ID is valid"));
                 (check, "Node Maintenance Mode", "node")
             }
         };
@@ -201,13 +202,13 @@ impl LocalAgent {
         self.register_check(spec).await
     }
 
-    /// The current services and checks, which are consistent with each other.
+    /// Returns a consistent snapshot of the current services and checks.
     pub fn snapshot(&self) -> Arc<AgentSnapshot> {
         self.state.snapshot()
     }
 
-    /// Waits until a service differs from `seen`, appears or is removed, at most until `until`. Returns it as it is
-    /// then. Changes of its checks do not count.
+    /// Waits until a service differs from `seen`, appears or is removed, or until the deadline `until`. Returns the
+    /// current service. Changes to its checks are ignored.
     pub async fn wait_for_service_change(
         &self,
         id: &InstanceId,
@@ -228,20 +229,20 @@ impl LocalAgent {
         }
     }
 
-    /// Applies the new definitions of the configuration files. Checks keep their status; what the files no longer
-    /// define is removed, what was registered through the API stays.
+    /// Applies reloaded definitions from the configuration files. Checks keep their status. Definitions that are no
+    /// longer in the files are removed; API registrations are retained.
     pub async fn reload(&self, definitions: FileDefinitions) -> Result<(), Error> {
         let _pause = self.pause_sync();
         self.state.load_definitions(definitions, Vec::new()).await
     }
 
-    /// Replaces the node's own record, for instance when its metadata was changed.
+    /// Replaces the node's own record, for example after a metadata change.
     pub async fn update_node(&self, node: Node) -> Result<(), CallError> {
         self.state.node.store(Arc::new(node));
         self.sync_now().await
     }
 
-    /// Compares all registrations with the catalog now, and corrects the catalog.
+    /// Runs a full sync now: compares all registrations with the catalog and corrects the catalog.
     pub async fn sync_now(&self) -> Result<(), CallError> {
         self.state.sync_all().await
     }
@@ -252,17 +253,18 @@ impl LocalAgent {
         SyncPause { state: self.state.clone() }
     }
 
-    /// What access control keeps out of the catalog at the moment, each with the reason.
+    /// Returns the registrations that ACLs currently keep out of the catalog, each with the reason.
     pub fn denied_registrations(&self) -> BTreeMap<String, String> {
         self.state.denied.list()
     }
 
-    /// Checks of the configuration files that are left out because their service is not there, each with the reason.
+    /// Returns the checks from configuration files that were skipped because their service does not exist, each with
+    /// the reason.
     pub fn orphaned_checks(&self) -> BTreeMap<String, String> {
         BTreeMap::clone(&self.state.orphaned_checks.load())
     }
 
-    /// Figures for operators.
+    /// Returns the agent's statistics.
     pub fn stats(&self) -> AgentStats {
         let snapshot = self.snapshot();
         let count = |wanted: &dyn Fn(CheckKind) -> bool| snapshot.checks().filter(|check| wanted(check.kind)).count();
@@ -303,13 +305,13 @@ impl LocalAgentTasks {
         Self { state, tasks, stop, writer: Some(writer) }
     }
 
-    /// Becomes ready when a task of the agent ends by itself, which happens only by a fault.
+    /// Completes when one of the agent's tasks exits on its own, which always indicates a fault.
     pub async fn wait_for_failure(&mut self) -> Option<String> {
         let ended: Option<Result<(), tokio::task::JoinError>> = self.tasks.join_next().await;
-        ended.map(|ended| ended.err().map_or_else(|| "a task of the agent ended".into(), |e| e.to_string()))
+        ended.map(|ended| ended.err().map_or_else(|| "an agent task exited unexpectedly".into(), |e| e.to_string()))
     }
 
-    /// Stops probing and syncing, saves what is left, and closes the database.
+    /// Stops probing and syncing, flushes pending writes, and closes the database.
     pub async fn stop(mut self) {
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}

@@ -1,5 +1,4 @@
-//! The state that all parts of the agent share: the registry behind its lock, and the effects of its changes (snapshot,
-//! disk, alerts, sync).
+//! Shared agent state: the locked registry and the side effects of changing it (snapshot, disk, alerts, sync).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,10 +23,10 @@ use crate::snapshot::{AgentSnapshot, RegisteredCheck, Registrar, RegistrationOri
 use crate::store::{PendingWrite, RegistrationStore, SavedRegistrations, StoreOperation, StorePermit};
 use crate::sync_authorizer::SyncAuthorizer;
 
-/// How many changes may be unsaved because of disk errors before new registrations are refused.
+/// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
 const UNSAVED_MAX: usize = 16_384;
 
-/// Says how many nodes the datacenter has.
+/// Returns the number of nodes in the datacenter.
 type NodeCount = Box<dyn Fn() -> usize + Send + Sync>;
 
 /// The state that all handles and tasks of one agent share.
@@ -42,12 +41,12 @@ pub(crate) struct AgentState {
     pub(crate) timers_changed: Notify,
     pub(crate) sync_wanted: Notify,
     pub(crate) pause_count: AtomicUsize,
-    /// Set when the catalog could not be changed, so that the sync schedules a retry.
+    /// Set when a catalog write fails, so that the sync schedules a retry.
     pub(crate) sync_failed: AtomicBool,
     pub(crate) syncs: AtomicU64,
     pub(crate) syncs_failed: AtomicU64,
     pub(crate) denied: DeniedRegistrations,
-    /// Checks of files that belong to no service of this agent, with the reason why they are not there.
+    /// Checks from configuration files that were skipped because their service does not exist, with the reason.
     pub(crate) orphaned_checks: ArcSwap<BTreeMap<String, String>>,
     pub(crate) services_changed: watch::Sender<u64>,
     alerts: AlertQueue,
@@ -55,24 +54,24 @@ pub(crate) struct AgentState {
     published: ArcSwap<AgentSnapshot>,
 }
 
-/// Counts for operators.
+/// Agent statistics for operators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AgentStats {
-    /// Services of this node.
+    /// Number of services on this node.
     pub services: usize,
-    /// Checks of this node.
+    /// Number of checks on this node.
     pub checks: usize,
-    /// TTL checks among them.
+    /// Number of TTL checks.
     pub check_ttls: usize,
-    /// Probed checks among them.
+    /// Number of probed checks.
     pub check_monitors: usize,
-    /// Changes that the catalog accepted.
+    /// Number of changes that the catalog accepted.
     pub syncs: u64,
-    /// Changes that failed at the first attempt.
+    /// Number of changes that failed on the first attempt.
     pub syncs_failed: u64,
 }
 
-/// Checks that are valid, each with its kind.
+/// Validated checks, each with its kind.
 type ValidatedChecks = Vec<(CheckSpec, CheckKind)>;
 
 /// A service with its checks.
@@ -118,14 +117,14 @@ impl AgentState {
         self.pause_count.load(Ordering::Acquire) > 0
     }
 
-    /// Makes one change under the lock, and carries out its effects.
+    /// Applies one change under the lock, then performs its side effects.
     pub(crate) fn update_registry<T>(&self, act: impl FnOnce(&mut LocalRegistry, Timestamp) -> T) -> T {
         let now = self.clock.now();
         let mut registry = self.registry.lock();
         let result = act(&mut registry, now);
         let effects = registry.take_effects();
         if effects.publish {
-            // Still under the lock, so that a later snapshot is never replaced by an earlier one.
+            // Publish under the lock, so that an older snapshot never replaces a newer one.
             self.published.store(Arc::new(registry.view().clone()));
         }
         drop(registry);
@@ -162,13 +161,13 @@ impl AgentState {
         self.load_definitions(definitions, list.checks).await?;
         self.update_registry(|registry, now| {
             registry.restore_ttl_states(list.states, now);
-            // The first comparison with the catalog finds whatever differs.
+            // The first full sync finds all differences.
             registry.take_dirty();
         });
         Ok(())
     }
 
-    /// Applies new definitions from files, removes what the files no longer define, and restores `saved` checks.
+    /// Applies definitions from files, removes those that the files no longer contain, and restores `saved` checks.
     pub(crate) async fn load_definitions(
         &self,
         definitions: FileDefinitions,
@@ -206,8 +205,8 @@ impl AgentState {
         saving.wait().await
     }
 
-    /// Restores saved checks. A check is dropped if a file defines the same one, or if its service is gone; one that is
-    /// no longer allowed is not run, and critical.
+    /// Restores saved checks. A check is dropped if a file redefines it or its service is gone. A check that is no
+    /// longer permitted is marked critical and not run.
     fn restore_checks(
         &self,
         registry: &mut LocalRegistry,
@@ -224,12 +223,12 @@ impl AgentState {
                     registry.put_check(spec, kind, &Registrar::client(token), now, &mut PutResult::default());
                 }
                 Ok(_) => put.ops.push(StoreOperation::RemoveCheck(key)),
-                Err(error) => tracing::warn!(check = %id, %error, "a saved check is not run"),
+                Err(error) => tracing::warn!(check = %id, %error, "skipping invalid saved check"),
             }
         }
     }
 
-    /// The checks whose service is defined too or registered already; the others are left out with a warning.
+    /// Returns the checks whose service is also defined or already registered. Skips the others with a warning.
     fn with_known_services(&self, checks: ValidatedChecks, services: &[ValidatedService]) -> ValidatedChecks {
         let snapshot = self.snapshot();
         let is_known = |id: &InstanceId| {
@@ -241,15 +240,15 @@ impl AgentState {
         let mut reasons = BTreeMap::new();
         for (spec, _) in orphans {
             let service = spec.service_id.as_ref().map_or("", |id| id.as_str());
-            tracing::warn!(check = %spec.id, service, "a check is left out: its service_id is no service of this agent");
-            let why = format!("its service_id {service:?} is no service of this agent");
+            tracing::warn!(check = %spec.id, service, "skipping check: service_id does not match a service on this agent");
+            let why = format!("service_id {service:?} does not match a service on this agent");
             reasons.insert(format!("check {}", spec.id), why);
         }
         self.orphaned_checks.store(Arc::new(reasons));
         known
     }
 
-    /// The kinds of these checks, if all of them are valid and allowed here.
+    /// Pairs each check with its kind. Fails if any check is invalid or not permitted on this agent.
     pub(crate) fn validate_checks(
         &self,
         checks: Vec<CheckSpec>,
@@ -261,22 +260,22 @@ impl AgentState {
     pub(crate) fn validate_check(&self, spec: &CheckSpec, origin: RegistrationOrigin) -> Result<CheckKind, Error> {
         let kind = spec.kind().map_err(|reason| Error::InvalidCheck { id: spec.id.clone(), reason })?;
         match self.config.checks.scripts.refusal(kind, origin) {
-            // One check of a file that may not run does not keep the agent from starting: it is shown as critical.
+            // A forbidden check in a file does not prevent startup; it is reported as critical.
             Some(refusal) if origin == RegistrationOrigin::Api => Err(refusal),
             _ => Ok(kind),
         }
     }
 
-    /// A permit to save a new registration, unless too many changes are unsaved already.
+    /// Reserves a permit to save a new registration. Fails if too many changes are already unsaved.
     pub(crate) async fn reserve_for_addition(&self) -> Result<StorePermit, Error> {
         let unsaved = self.update_registry(|registry, _| registry.unsaved.len());
         if unsaved >= UNSAVED_MAX {
-            return Err(Error::Store(format!("{unsaved} earlier changes are not saved yet")));
+            return Err(Error::Store(format!("{unsaved} earlier changes are still unsaved")));
         }
         self.store.reserve().await
     }
 
-    /// Removes a service, and the proxy that was registered with it.
+    /// Removes a service and the sidecar proxy registered with it.
     pub(crate) async fn remove_service(&self, id: &InstanceId) -> Result<(), Error> {
         let permit = self.store.reserve().await?;
         let key = id.folded();
@@ -294,8 +293,8 @@ impl AgentState {
         self.save_and_sync(RegistryKey::Service(key), true, saving).await
     }
 
-    /// Waits for the disk and for the catalog at the same time. Only the disk can make it fail; then the change is
-    /// saved again later, or when the same registration is repeated.
+    /// Waits for the disk write and the catalog write concurrently. Only a disk error is returned; the write is then
+    /// retried later, or when the registration is repeated.
     pub(crate) async fn save_and_sync(
         &self,
         key: RegistryKey,
@@ -315,7 +314,7 @@ impl AgentState {
         saved
     }
 
-    /// Saves again what could not be saved.
+    /// Retries failed disk writes.
     pub(crate) async fn retry_unsaved(&self) {
         let Ok(permit) = self.store.reserve().await else { return };
         let (keys, saving) = self.update_registry(|registry, _| {
@@ -329,7 +328,7 @@ impl AgentState {
     }
 }
 
-/// Tells operators of a check's status, with the reason. That one passes is news only after it did not.
+/// Logs a check's status and output. A check that is passing from the start is logged only at debug level.
 fn log_status(check: &RegisteredCheck, before: Option<HealthStatus>) {
     let (id, service) = (&check.spec.id, check.spec.service_id.as_ref().map(|id| id.as_str()));
     let output = check.output.trim();
@@ -343,7 +342,7 @@ fn log_status(check: &RegisteredCheck, before: Option<HealthStatus>) {
     }
 }
 
-/// Removes what files defined and no longer do. `unusable` services are defined still, though wrongly.
+/// Removes registrations that the files no longer define. Keeps `unusable` services, which are defined but invalid.
 fn remove_stale_definitions(
     registry: &mut LocalRegistry,
     (services, checks, unusable): (&[ValidatedService], &[(CheckSpec, CheckKind)], &BTreeSet<FoldedName>),

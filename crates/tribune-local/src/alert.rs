@@ -11,20 +11,20 @@ use tribune_core::{HealthStatus, Timestamp};
 
 use crate::snapshot::RegisteredCheck;
 
-/// How many alerts wait for the receiver. A host that dies takes all its checks with it: enough for a thousand
-/// of them; beyond that a receiver that does not keep up loses alerts rather than memory being lost.
+/// Maximum number of queued alerts. A host failure fails all its checks at once, so this allows for about a thousand.
+/// Further alerts are dropped to bound memory when the receiver is slow.
 const ALERT_QUEUE_MAX: usize = 1024;
 
-/// How long a receiver may take. Alerts are sent one at a time and never again, so a dead receiver costs one
-/// connection attempt per this time.
+/// Timeout for one webhook request. Alerts are sent sequentially and never retried, so a dead receiver costs one
+/// connection attempt per timeout.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where alerts are sent.
+/// Alert destinations.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AlertConfig {
-    /// Gets one POST with a JSON object per transition. The URL is a secret: it is all that one needs to post there.
+    /// URL that receives one JSON POST per transition. It is a secret, because anyone who knows it can post to it.
     pub webhook: Option<String>,
-    /// Writes one line to the log per transition.
+    /// Whether to log one line per transition.
     pub log: bool,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Debug for AlertConfig {
 #[derive(Debug, Clone)]
 pub(crate) struct AlertQueue {
     log: bool,
-    /// Each is a JSON object, as the webhook gets it.
+    /// JSON payloads for the webhook.
     queue: Option<mpsc::Sender<Value>>,
 }
 
@@ -60,7 +60,7 @@ impl AlertQueue {
         (Self { log: config.log, queue }, alert_sender)
     }
 
-    /// Reports a transition; only those to critical and back are alerts.
+    /// Reports a status transition. Only transitions to and from critical raise an alert.
     pub(crate) fn report_transition(&self, node: &str, check: &RegisteredCheck, from: HealthStatus, now: Timestamp) {
         if (from == HealthStatus::Critical) == (check.status == HealthStatus::Critical) {
             return;
@@ -83,7 +83,7 @@ impl AlertQueue {
         });
         if queue.try_send(alert).is_err() {
             metrics::counter!("agent.alerts.dropped").increment(1);
-            warn!(check = %check.spec.id, "the webhook does not keep up, an alert is lost");
+            warn!(check = %check.spec.id, "dropped alert: webhook queue is full");
         }
     }
 }
@@ -100,7 +100,7 @@ impl AlertSender {
         if let Err(error) = sent.and_then(reqwest::Response::error_for_status) {
             metrics::counter!("agent.alerts.failed").increment(1);
             let error = error.without_url();
-            warn!(check = alert["check_id"].as_str(), %error, "the webhook did not take an alert");
+            warn!(check = alert["check_id"].as_str(), %error, "failed to send alert to webhook");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the checks: one loop over one heap of deadlines. Probes are tasks beside it that return their results to it.
+//! The check scheduler: one loop over a heap of deadlines. Probes run as separate tasks and return their results to the
+//! loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +15,20 @@ use crate::agent_state::AgentState;
 use crate::probe::Prober;
 use crate::registry::DueAction;
 
-/// How often renewals are saved. They matter only after a restart: a crash loses those of one second, and the saved
-/// ones are still valid for at least half a TTL.
+/// Interval between saves of TTL renewals. They matter only after a restart: a crash loses at most one second of
+/// renewals, and the saved ones remain valid for at least half a TTL.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the counts of checks are reported.
+/// Interval between updates of the check count gauges.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the loop sleeps without any check; a new one wakes it.
+/// Sleep duration when no check is scheduled. A new check wakes the loop.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
-/// What a task beside the loop has done: a probe of the check with this key and generation, or something else.
+/// The result of a spawned task: a probe's check key, generation and observation, or `None` for other work.
 type FinishedWork = Option<(FoldedName, u64, ProbeObservation)>;
 
-/// Runs the checks until it is stopped, and then aborts running probes.
+/// Runs the checks until stopped, then aborts running probes.
 pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop: CancellationToken) {
     let mut work: JoinSet<FinishedWork> = JoinSet::new();
     let mut saving = interval(SAVE_INTERVAL);
@@ -51,7 +52,7 @@ pub(crate) async fn run_checks(state: Arc<AgentState>, prober: Arc<Prober>, stop
                 }
                 Ok(None) => {}
                 Err(ended) if ended.is_cancelled() => {}
-                Err(ended) => error!(%ended, "a probe panicked"),
+                Err(ended) => error!(%ended, "probe task panicked"),
             },
             _ = saving.tick() => save_renewals(&state).await,
             _ = reporting.tick() => {
@@ -86,7 +87,7 @@ async fn deregister_critical_service(state: &AgentState, service: &FoldedName, c
     let Ok(id) = InstanceId::new(service.as_str()) else { return };
     match state.remove_service(&id).await {
         Ok(()) => info!(%service, %check, "Deregistered service that was critical for too long"),
-        Err(error) => warn!(%service, %check, %error, "a critical service was not removed"),
+        Err(error) => warn!(%service, %check, %error, "failed to deregister critical service"),
     }
 }
 

@@ -1,12 +1,12 @@
-//! The agent's clock: monotonic, in milliseconds that start at the time of the wall clock.
+//! The agent's monotonic millisecond clock, anchored to the wall clock at startup.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use tribune_core::Timestamp;
 
-/// A clock that starts at the time of the wall clock, so that stored times survive a restart, and then follows the
-/// monotonic clock, so that setting the wall clock makes no TTL expire.
+/// A clock that starts at the wall-clock time, so that stored timestamps survive a restart, and then advances
+/// monotonically, so that wall-clock adjustments do not expire TTLs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MonotonicClock {
     start: Instant,
@@ -23,7 +23,7 @@ impl MonotonicClock {
         Timestamp(self.start_ms).saturating_add(self.start.elapsed())
     }
 
-    /// The first instant at which [`Self::now`] is `at`.
+    /// Returns the first instant at which [`Self::now`] equals `at`.
     pub(crate) fn instant_of(&self, at: Timestamp) -> Instant {
         self.start + Duration::from_millis(at.0.saturating_sub(self.start_ms))
     }

@@ -13,23 +13,23 @@ use crate::error::Error;
 use crate::probe::ProbeCredentials;
 use crate::snapshot::RegistrationOrigin;
 
-/// How this node's agent behaves.
+/// Configuration of this node's agent.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node's record as the catalog is to show it.
+    /// The node record to publish in the catalog.
     pub node: Node,
-    /// Where its registrations are saved.
+    /// Storage location for registrations.
     pub store: StoreLocation,
-    /// How checks are run and synchronised.
+    /// Check execution and sync settings.
     pub checks: CheckSettings,
-    /// Where alerts are sent when a check turns critical and when it recovers; nowhere by default.
+    /// Destinations for alerts when a check turns critical or recovers. None by default.
     pub alerts: AlertConfig,
-    /// Whom probes trust, and what they show to services that ask for a certificate.
+    /// Trusted CAs and the client certificate for probes.
     pub probe_credentials: ProbeCredentials,
 }
 
 impl Config {
-    /// The defaults for this node.
+    /// Returns the default configuration for this node.
     pub fn new(node: Node, store: StoreLocation) -> Self {
         Self {
             node,
@@ -41,18 +41,18 @@ impl Config {
     }
 }
 
-/// How checks are run and synchronised.
+/// Check execution and sync settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckSettings {
-    /// Who may define checks that run programs.
+    /// The sources that may define script checks.
     pub scripts: ScriptPolicy,
-    /// How long the sync of a new output without a new status is deferred; zero sends each at once.
+    /// Delay before syncing an output change that has no status change. Zero syncs every change immediately.
     pub update_interval: Duration,
-    /// Interval of the anti-entropy comparison with the catalog, in a small datacenter.
+    /// Interval between anti-entropy full syncs, before scaling for datacenter size.
     pub ae_interval: Duration,
-    /// How many bytes of a check's output are kept.
+    /// Maximum number of bytes of check output to retain.
     pub output_bytes_max: usize,
-    /// Keeps outputs out of the catalog and of all listings.
+    /// Whether to omit check output from the catalog and all listings.
     pub discard_output: bool,
 }
 
@@ -68,28 +68,28 @@ impl Default for CheckSettings {
     }
 }
 
-/// Where an agent saves its registrations.
+/// Storage location for an agent's registrations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreLocation {
-    /// In memory only: they are lost with the process.
+    /// In memory only; registrations are lost when the process exits.
     Memory,
-    /// In the file `local.redb` of this directory, which exists.
+    /// In `local.redb` in this directory, which must exist.
     Directory(PathBuf),
 }
 
-/// Who may define checks that run programs. Such a check is code execution, so the default is nobody.
+/// The sources that may define script checks. Script checks execute arbitrary code, so they are disabled by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptPolicy {
-    /// No one.
+    /// Script checks are disabled.
     Nobody,
-    /// The configuration files.
+    /// Configuration files only.
     Files,
-    /// The configuration files and whoever reaches the API.
+    /// Configuration files and any API client.
     Anyone,
 }
 
 impl ScriptPolicy {
-    /// Why a check may not run its program, if it has one and may not. A program in a container counts as well.
+    /// Returns the error if the policy forbids this check. Docker checks count as script checks.
     pub(crate) fn refusal(self, kind: CheckKind, origin: RegistrationOrigin) -> Option<Error> {
         let runs_program = matches!(kind, CheckKind::Script | CheckKind::Docker);
         match (self, origin) {
@@ -101,17 +101,17 @@ impl ScriptPolicy {
     }
 }
 
-/// Services and checks from configuration files. They are not saved, since the files are read at each start.
+/// Services and checks from configuration files. They are not persisted, because the files are read at every start.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FileDefinitions {
     /// Services, each with its checks.
     pub services: Vec<(ServiceInstance, Vec<CheckSpec>)>,
-    /// Checks of the node, or of services by their id.
+    /// Node checks, and service checks that reference their service by ID.
     pub checks: Vec<CheckSpec>,
-    /// Ids of services whose definitions are wrong: none of them is registered, and one that is already stays as it is.
+    /// IDs of services with invalid definitions. They are not registered, and existing registrations stay unchanged.
     pub unusable_services: Vec<InstanceId>,
-    /// The tokens that services are written to the catalog with; without one it is that for what files define.
+    /// Per-service tokens for catalog writes. Services without one use the token for configuration file registrations.
     pub service_tokens: BTreeMap<InstanceId, TokenSecret>,
-    /// The same for checks.
+    /// Per-check tokens for catalog writes, with the same fallback.
     pub check_tokens: BTreeMap<CheckId, TokenSecret>,
 }

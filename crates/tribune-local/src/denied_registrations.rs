@@ -1,27 +1,28 @@
-//! What access control keeps out of the catalog at the moment, and why: operators look for it in the agent, not in its log.
+//! Tracks registrations that ACLs keep out of the catalog, and why, so that operators can query the agent instead of
+//! searching its log.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tribune_core::{AgentCommand, AgentDeregistrationTarget, CallError};
 
-/// What is denied, until it is written or was no longer wanted when everything was compared. There is at most one entry
-/// for each registration.
+/// The currently denied registrations, at most one entry each. An entry is removed when the write succeeds or a full
+/// sync no longer needs it.
 #[derive(Debug, Default)]
 pub(crate) struct DeniedRegistrations(Mutex<DenialTable>);
 
 #[derive(Debug, Default)]
 struct DenialTable {
     comparisons: u64,
-    /// By what was denied: the number of the last comparison before it, and the reason.
+    /// Maps each denied subject to the number of the last full sync before the denial, and the reason.
     denied: BTreeMap<String, (u64, String)>,
 }
 
 impl DeniedRegistrations {
-    /// Notes how a command has ended.
+    /// Records the outcome of a command.
     pub(crate) fn note(&self, command: &AgentCommand, denied: Option<&CallError>) {
         let mut table = self.0.lock();
-        // Nearly always nothing is denied, and each registration comes by here.
+        // Fast path: every registration passes through here, and denials are rare.
         if denied.is_none() && table.denied.is_empty() {
             return;
         }
@@ -34,25 +35,25 @@ impl DeniedRegistrations {
         }
     }
 
-    /// Everything is compared from now on, and what is still wanted is tried again.
+    /// Marks the start of a full sync, which retries every write that is still needed. Returns its number.
     pub(crate) fn begin_comparison(&self) -> u64 {
         let mut table = self.0.lock();
         table.comparisons += 1;
         table.comparisons
     }
 
-    /// Forgets what this comparison has not tried again.
+    /// Removes the entries that this full sync did not retry.
     pub(crate) fn end_comparison(&self, number: u64) {
         self.0.lock().denied.retain(|_, (at, _)| *at >= number);
     }
 
-    /// What is denied, with the reasons.
+    /// Returns the denied subjects with their reasons.
     pub(crate) fn list(&self) -> BTreeMap<String, String> {
         self.0.lock().denied.iter().map(|(subject, (_, reason))| (subject.clone(), reason.clone())).collect()
     }
 }
 
-/// What a command is about, in words.
+/// Returns human-readable names for the subjects of a command.
 fn subjects_of(command: &AgentCommand) -> Vec<String> {
     match command {
         AgentCommand::Register(put) => match (&put.service, put.checks.as_slice()) {

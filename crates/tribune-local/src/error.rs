@@ -1,10 +1,10 @@
-//! The errors of the agent's operations.
+//! The error type for agent operations.
 
 use std::path::PathBuf;
 
 use tribune_core::{CheckId, InstanceId, InvalidCheck};
 
-/// Why an operation of the agent failed.
+/// An error from an agent operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No such service on this node.
@@ -14,53 +14,54 @@ pub enum Error {
     #[error("unknown check id {0}; use the id of a check registered with this agent")]
     UnknownCheck(CheckId),
     /// The check has no TTL, so clients cannot update it.
-    #[error("check {0} has no ttl and cannot be updated by hand; register it with a ttl")]
+    #[error("check {0} is not a ttl check and cannot be updated manually; register it with a ttl")]
     NotTtl(CheckId),
     /// The check cannot be run as defined.
-    #[error("check {id} is not usable: {reason}")]
+    #[error("check {id} is invalid: {reason}")]
     InvalidCheck {
-        /// Which check.
+        /// The check's ID.
         id: CheckId,
-        /// What is wrong with it.
+        /// The validation error.
         reason: InvalidCheck,
     },
-    /// Checks that run programs may not be defined through the API.
-    #[error("checks that run programs are off for the api; set enable_script_checks to allow them")]
+    /// Script checks may not be defined through the API.
+    #[error("script checks are disabled for the api; set enable_script_checks to allow them")]
     RemoteScriptsDisabled,
-    /// Checks that run programs may not be defined at all.
-    #[error("checks that run programs are off; set enable_local_script_checks to allow them in files")]
+    /// Script checks are disabled entirely.
+    #[error("script checks are disabled; set enable_local_script_checks to allow them in configuration files")]
     ScriptsDisabled,
     /// A registration was changed in memory but could not be saved to disk.
     #[error(
-        "could not save the agent's registrations to disk: {0}; free space or repair the disk, then register again"
+        "failed to save the agent's registrations to disk: {0}; free space or repair the disk, then register again"
     )]
     Store(String),
-    /// The file with the agent's registrations cannot be read.
+    /// The registration database is corrupt.
     #[error(
-        "the registrations in {} are damaged: {reason}; move the directory of this file aside, start again and register the services again",
+        "the registrations in {} are damaged: {reason}; move the file's directory aside, restart, and register the \
+         services again",
         .path.display()
     )]
     DamagedStore {
-        /// The file.
+        /// Path of the database file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the damage.
         reason: String,
     },
-    /// The file with the agent's registrations cannot be opened.
+    /// The registration database cannot be opened.
     #[error(
         "cannot open the registrations in {}: {reason}; check that the directory is writable and no other agent uses it",
         .path.display()
     )]
     UnusableStore {
-        /// The file.
+        /// Path of the database file.
         path: PathBuf,
-        /// The error of the system.
+        /// The underlying error.
         reason: String,
     },
-    /// The HTTP client of the probes could not be made.
+    /// The HTTP client for probes could not be created.
     #[error("cannot set up the probes: {0}; check the configured certificates")]
     Probes(String),
     /// The agent is stopping.
-    #[error("the agent is stopping; ask again when it is back")]
+    #[error("the agent is stopping; retry after it restarts")]
     Stopped,
 }

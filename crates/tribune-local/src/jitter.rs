@@ -1,4 +1,4 @@
-//! Jitter that keeps nodes, and the checks of one node, from all acting at once.
+//! Jitter that spreads the work of different nodes, and of one node's checks, over time.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tribune_core::NodeName;
 
-/// Random parts of durations. The seed is the node's name, which is unique in its datacenter: so nodes differ, and each
-/// repeats its own sequence.
+/// A source of jitter. It is seeded with the node name, which is unique within a datacenter, so each node has a
+/// distinct, reproducible sequence.
 #[derive(Debug)]
 pub(crate) struct NodeJitter(StdRng);
 
@@ -19,7 +19,7 @@ impl NodeJitter {
         Self(StdRng::seed_from_u64(hasher.finish()))
     }
 
-    /// A random duration from zero to `span`.
+    /// Returns a random duration between zero and `span`.
     pub(crate) fn random_part(&mut self, span: Duration) -> Duration {
         span.mul_f64(self.0.random::<f64>())
     }

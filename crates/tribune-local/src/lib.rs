@@ -1,8 +1,8 @@
-//! The agent of one node: its registered services and checks, the probes, the anti-entropy sync with the catalog.
+//! The node-local agent: its registered services and checks, the probes, and the anti-entropy sync with the catalog.
 //!
-//! The node is the authority on its own services. They are kept in a small database of the agent (`store`), held as an
-//! immutable [`AgentSnapshot`] that readers take without a lock, changed only in `registry`, probed by `runner` and written
-//! to the catalog by `sync`, which sees it through [`tribune_core::Catalog`] alone.
+//! A node is authoritative for its own services. They are persisted in a small database (`store`) and published as an
+//! immutable [`AgentSnapshot`] for lock-free reads. Only `registry` modifies them. `check_runner` probes them, and
+//! `sync` writes them to the catalog, which it accesses only through [`tribune_core::Catalog`].
 //!
 //! ```text
 //!   register ─▶ registry ─▶ store (durable)              ┐ both awaited

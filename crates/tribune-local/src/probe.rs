@@ -1,4 +1,4 @@
-//! The probes of health checks: one file per kind of check, and here the limits that hold for all of them.
+//! Health check probes. Each check kind has its own module; this file holds the dispatch and the shared limits.
 
 pub(crate) mod alias;
 mod credentials;
@@ -28,20 +28,20 @@ use tls::ProbeTls;
 
 pub use credentials::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 
-/// How many probes have a connection open at once: each takes a file descriptor, and even if all of them hang for their
-/// ten seconds, a hundred probes a second are still made.
+/// Maximum number of concurrent network probes. Each uses a file descriptor. Even if all hang for the ten-second
+/// timeout, about a hundred probes per second still complete.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// How many programs run at once for checks, so that they do not become the main load of the host.
+/// Maximum number of concurrent check processes, so that checks do not dominate the host's load.
 const PROGRAMS_MAX: usize = 64;
 
-/// Time limit of a probe that names none.
+/// Default probe timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Time limit of a program that names none.
+/// Default timeout for checks that run a process.
 const PROGRAM_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// Room for the probe's own text around the output that it quotes.
+/// Extra bytes allowed for the probe's own text around the quoted output.
 const PROBE_TEXT_BYTES: usize = 512;
 
 pub(crate) struct ProbeResult {
@@ -49,7 +49,7 @@ pub(crate) struct ProbeResult {
     pub(crate) output: String,
 }
 
-/// Makes probes, within limits.
+/// Runs probes with concurrency limits and timeouts.
 pub(crate) struct Prober {
     http: http::HttpProbe,
     docker: docker::DockerProbe,
@@ -74,9 +74,9 @@ impl ProbeResult {
         Self { status: HealthStatus::Critical, output: output.into() }
     }
 
-    /// Nothing came in this time.
+    /// Returns the result for a probe that timed out.
     fn silent(time: Duration) -> Self {
-        Self::critical(format!("no answer within {time:?}"))
+        Self::critical(format!("no response within {time:?}"))
     }
 }
 
@@ -99,13 +99,13 @@ impl Prober {
         })
     }
 
-    /// A client for calls to the webhook.
+    /// Returns an HTTP client for webhook requests.
     pub(crate) fn webhook_client(&self) -> reqwest::Client {
         self.http.verifying.redirecting.clone()
     }
 
-    /// Probes once. Always returns: within the timeout of the check, or for aliases of other nodes a little after the
-    /// timeout of their watch.
+    /// Runs one probe. Returns within the check's timeout or, for aliases of other nodes, shortly after the watch
+    /// timeout.
     pub(crate) async fn probe(&self, check: &RegisteredCheck) -> ProbeObservation {
         let spec = &*check.spec;
         if check.kind == CheckKind::Alias {
@@ -122,7 +122,7 @@ impl Prober {
         let time = spec.definition.timeout.filter(|time| !time.is_zero()).unwrap_or(default);
         let start = Instant::now();
         let probing = self.run_probe(spec, check.kind, time);
-        // HTTP keeps the time itself: whoever has answered by then has passed, though more may follow.
+        // The HTTP probe enforces its own timeout: a status received in time counts even if the body is incomplete.
         let result = match check.kind {
             CheckKind::Http => Ok(probing.await),
             _ => timeout(time, probing).await,
@@ -149,7 +149,7 @@ impl Prober {
             CheckKind::OsService => os_service::probe(&definition.os_service).await,
             CheckKind::Host => match &spec.host {
                 Some(host) => host::probe(host).await,
-                None => ProbeResult::critical("the check names no resource of this host"),
+                None => ProbeResult::critical("the check specifies no host resource"),
             },
             CheckKind::Ttl | CheckKind::Alias | CheckKind::Maintenance | CheckKind::Invalid => {
                 ProbeResult::critical(format!("a check of kind {} cannot be probed", kind.as_str()))
@@ -164,7 +164,7 @@ impl Prober {
     }
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its sources on one line.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

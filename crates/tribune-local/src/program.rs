@@ -1,5 +1,5 @@
-//! Running a program of the configuration once, bounded: in a process group of its own, which is killed when the caller
-//! gives up, with what it prints cut to its end.
+//! Runs a configured command once, in its own process group. The group is killed on cancellation, and only the tail of
+//! the output is retained.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -12,11 +12,11 @@ use tokio::net::unix::pipe;
 use tokio::process::{ChildStdin, Command};
 use tokio::time::timeout;
 
-/// How long output is read after the program has exited: a process that it left behind may hold the pipe open.
+/// Maximum time to read output after the process exits. An orphaned child may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs a program until it exits; dropping the future before kills it and all that it started. It reads `input` from its
-/// standard input. Returned are its end and the last `output_bytes_max` bytes of what it printed.
+/// Runs a command to completion with `input` on its stdin. Returns the exit status and the last `output_bytes_max`
+/// bytes of output. Dropping the future kills the process and its children.
 pub async fn run_program(
     mut command: Command,
     input: &[u8],
@@ -26,7 +26,7 @@ pub async fn run_program(
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
     command.stdin(stdin).stdout(writer.try_clone()?).stderr(writer).process_group(0).kill_on_drop(true);
     let mut child = command.spawn()?;
-    // The pipe ends when nobody holds it for writing any more.
+    // Close our write ends, or the pipe never reaches EOF.
     drop(command);
     let output = pipe::Receiver::from_owned_fd(output.into())?;
     let mut group = ProcessGroup { leader: child.id().and_then(|id| i32::try_from(id).ok()) };
@@ -36,7 +36,7 @@ pub async fn run_program(
         let mut exchange = std::pin::pin!(async { tokio::join!(writing, read_output(output, &mut tail)) });
         tokio::select! {
             ended = child.wait() => {
-                // The status is known; what is left in the pipe is read, but not waited for.
+                // The status is known. Drain the pipe, but only briefly.
                 let _ = timeout(DRAIN_TIMEOUT, exchange).await;
                 ended
             }
@@ -47,14 +47,14 @@ pub async fn run_program(
     Ok((ended?, tail.into_text()))
 }
 
-/// Writes all input and closes it. A program that does not read it is within its rights.
+/// Writes the input and closes stdin. Errors are ignored, because the process need not read it.
 async fn write_input(stdin: Option<ChildStdin>, input: &[u8]) {
     if let Some(mut stdin) = stdin {
         let _ = stdin.write_all(input).await;
     }
 }
 
-/// The process group of a running program. Dropped before the program ended, it kills all of it.
+/// A guard that kills the whole process group if dropped before the leader exits.
 struct ProcessGroup {
     leader: Option<i32>,
 }
@@ -62,13 +62,13 @@ struct ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.leader {
-            // Fails if the group has just ended, which is as good.
+            // Fails if the group has already exited, which is fine.
             let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);
         }
     }
 }
 
-/// The last bytes of an output: that is where programs say what went wrong.
+/// A buffer for the last bytes of output, where errors are usually reported.
 pub(crate) struct OutputTail {
     bytes: Vec<u8>,
     total: usize,

@@ -1,8 +1,8 @@
-//! The agent's registrations and the state machines of its checks: every change to them is a method here, made under
-//! one short lock and without waiting for anything.
+//! The agent's registrations and check state machines. Every change is a non-blocking method here, called under one
+//! short lock.
 //!
-//! The effects of a change outside (publish, wake tasks, sync, alert) are collected and handed out by
-//! [`LocalRegistry::take_effects`]; what has to be saved is returned as operations.
+//! Side effects (publish, wake tasks, sync, alert) are collected and returned by [`LocalRegistry::take_effects`].
+//! Changes to persist are returned as store operations.
 
 mod aliases;
 mod checks;
@@ -26,12 +26,12 @@ pub(crate) use timers::DueAction;
 
 use timers::STALE_ENTRIES_MAX;
 
-/// The key of a registration, by which it is synced and saved.
+/// Identifies a registration for syncing and persistence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum RegistryKey {
     /// A service with its checks.
     Service(FoldedName),
-    /// A check alone.
+    /// A single check.
     Check(FoldedName),
 }
 
@@ -42,17 +42,17 @@ pub(crate) struct LocalRegistry {
     pub(crate) jitter: NodeJitter,
     machines: HashMap<FoldedName, ScheduledMachine>,
     timers: BinaryHeap<Reverse<(Timestamp, u64, FoldedName)>>,
-    /// Alias checks by the service of this node that they follow; those of the node itself under the empty id.
+    /// Alias checks by the local service they follow. Aliases of the node itself use the empty ID.
     aliases: HashMap<FoldedName, BTreeSet<FoldedName>>,
-    /// What has changed since it was last synced.
+    /// Registrations changed since the last sync.
     dirty: BTreeSet<RegistryKey>,
-    /// With which token that is removed from the catalog which is gone here.
+    /// Tokens for deregistering locally removed entries from the catalog.
     departed: BTreeMap<RegistryKey, SyncToken>,
-    /// Checks whose new output is synced later, and when.
+    /// Checks with a deferred output sync, ordered by due time.
     deferred_outputs: BTreeSet<(Timestamp, FoldedName)>,
     /// TTL checks whose renewal has to be saved.
     unsaved_states: BTreeSet<FoldedName>,
-    /// What could not be saved to disk.
+    /// Registrations whose disk write failed.
     pub(crate) unsaved: BTreeSet<RegistryKey>,
     generations: u64,
     pending: RegistryEffects,
@@ -65,14 +65,14 @@ struct ScheduledMachine {
     scheduled: Option<Timestamp>,
     probe: Option<AbortHandle>,
     output_due: Option<Timestamp>,
-    /// Whether an alert was sent because it is critical, so that its recovery needs another.
+    /// Whether a critical alert was sent, so that recovery needs an alert too.
     alerted: bool,
-    /// The status that the log told last; `None` before the first result.
+    /// The last logged status, or `None` before the first result.
     logged: Option<HealthStatus>,
     saved_until: Timestamp,
 }
 
-/// The effects of changes, which are carried out after them.
+/// Side effects to perform after a change.
 #[derive(Default)]
 pub(crate) struct RegistryEffects {
     /// Whether the registrations or the state of a check differ from the last snapshot.
@@ -80,26 +80,26 @@ pub(crate) struct RegistryEffects {
     pub(crate) services: bool,
     pub(crate) timers: bool,
     pub(crate) sync: bool,
-    /// Checks that turned critical or recovered, and the status before.
+    /// Checks that turned critical or recovered, with their previous status.
     pub(crate) transitions: Vec<(Arc<RegisteredCheck>, HealthStatus)>,
-    /// Checks whose status the log tells, and what it told before.
+    /// Checks whose status must be logged, with the previously logged status.
     pub(crate) status_news: Vec<(RegisteredCheck, Option<HealthStatus>)>,
 }
 
-/// The result of putting a service or a check.
+/// The result of inserting or replacing a service or check.
 #[derive(Debug, Default)]
 pub(crate) struct PutResult {
     pub(crate) changed: bool,
     pub(crate) ops: Vec<StoreOperation>,
 }
 
-/// What happens to existing checks of a service that its new definition does not name.
+/// Policy for a service's existing checks that its new definition omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExistingChecks {
     Keep,
     /// Removes all but the maintenance check.
     Remove,
-    /// Removes those that files defined.
+    /// Removes checks defined in configuration files.
     RemoveFromFiles,
 }
 
@@ -131,7 +131,7 @@ impl LocalRegistry {
         std::mem::take(&mut self.pending)
     }
 
-    /// Puts a service with its checks. Existing checks keep their status.
+    /// Inserts or replaces a service and its checks. Existing checks keep their status.
     pub(crate) fn put_service(
         &mut self,
         instance: &ServiceInstance,
@@ -198,7 +198,7 @@ impl LocalRegistry {
         }
     }
 
-    /// Removes a service with its checks. `false` when there is none.
+    /// Removes a service and its checks. Returns `false` if it does not exist.
     pub(crate) fn remove_service(&mut self, key: &FoldedName, ops: &mut Vec<StoreOperation>, now: Timestamp) -> bool {
         let Some(service) = self.view.services.remove(key) else { return false };
         if service.registrar.origin == RegistrationOrigin::Api {
@@ -241,20 +241,20 @@ impl LocalRegistry {
     /// Marks registrations as changed without waking the sync, which retries them in its next round.
     pub(crate) fn mark_dirty_without_wake(&mut self, keys: impl IntoIterator<Item = RegistryKey>) {
         self.dirty.extend(keys);
-        // There are so many only while the catalog is unavailable. The comparison that follows then finds what the
-        // catalog has too much.
+        // The set grows this large only while the catalog is unavailable. The next full sync finds the stale catalog
+        // entries.
         let view = &self.view;
         if self.dirty.len() > STALE_ENTRIES_MAX + 2 * (view.services.len() + view.checks.len()) {
             self.dirty.retain(|key| match key {
                 RegistryKey::Service(key) => view.services.contains_key(key),
                 RegistryKey::Check(key) => view.checks.contains_key(key),
             });
-            // The agent's own token may remove whatever is on its node.
+            // The agent token may deregister anything on its node.
             self.departed.clear();
         }
     }
 
-    /// The token to write a registration with, or to remove with what is gone.
+    /// Returns the token for writing a registration, or for deregistering a removed one.
     pub(crate) fn sync_token(&self, key: &RegistryKey) -> SyncToken {
         let registrar = match key {
             RegistryKey::Service(key) => self.view.services.get(key).map(|service| &service.registrar),
@@ -264,19 +264,19 @@ impl LocalRegistry {
         registrar.map_or_else(departed, Registrar::sync_token)
     }
 
-    /// Forgets the tokens of what the catalog has removed.
+    /// Drops the tokens of entries that the catalog has removed.
     pub(crate) fn forget_departed<'a>(&mut self, keys: impl IntoIterator<Item = &'a RegistryKey>) {
         for key in keys {
             self.departed.remove(key);
         }
     }
 
-    /// Takes what has changed since it was last synced.
+    /// Takes the keys changed since the last sync.
     pub(crate) fn take_dirty(&mut self) -> BTreeSet<RegistryKey> {
         std::mem::take(&mut self.dirty)
     }
 
-    /// The checks whose new output is synced later.
+    /// Returns the checks with a deferred output sync.
     pub(crate) fn deferred_output_checks(&self) -> BTreeSet<FoldedName> {
         self.deferred_outputs.iter().map(|(_, check)| check.clone()).collect()
     }
@@ -295,7 +295,7 @@ impl LocalRegistry {
         }
     }
 
-    /// The operations that save the current state of a registration, or remove it from disk if it is gone.
+    /// Returns the operations that persist a registration's current state, or delete it from disk if it was removed.
     pub(crate) fn operations_to_save(&self, key: &RegistryKey) -> Vec<StoreOperation> {
         let check_form = |key: &FoldedName| match self.view.checks.get(key) {
             Some(check) if check.registrar.origin == RegistrationOrigin::Api => {
@@ -318,8 +318,8 @@ impl LocalRegistry {
         }
     }
 
-    /// Records a change of status for alerts: when a check turns critical, and when it recovers. The critical status
-    /// in which checks begin is no reason for an alert, and neither is its end.
+    /// Records a transition to or from critical for alerting. A check's initial critical status raises no alert, nor
+    /// does leaving it.
     fn record_transition(&mut self, key: &FoldedName, check: Arc<RegisteredCheck>, from: HealthStatus) {
         let Some(machine) = self.machines.get_mut(key) else { return };
         let critical = check.status == HealthStatus::Critical;
@@ -329,8 +329,7 @@ impl LocalRegistry {
         }
     }
 
-    /// Has the log tell the status of a check: after its first result, and whenever it is another. `output` is the
-    /// reason.
+    /// Queues a log line for a check's first result and for each status change. `output` is the reason.
     fn log_status(&mut self, key: &FoldedName, status: HealthStatus, output: &Arc<str>) {
         let (Some(machine), Some(check)) = (self.machines.get_mut(key), self.view.checks.get(key)) else { return };
         let before = machine.logged.replace(status);
@@ -340,12 +339,12 @@ impl LocalRegistry {
         }
     }
 
-    /// When the next deferred output is to be synced.
+    /// Returns the time when the next deferred output is due.
     pub(crate) fn next_output_due(&self) -> Option<Timestamp> {
         self.deferred_outputs.first().map(|(due, _)| *due)
     }
 
-    /// Marks the deferred outputs as changed whose time has come.
+    /// Marks checks as dirty if their deferred output is due.
     pub(crate) fn release_outputs(&mut self, now: Timestamp) {
         while self.deferred_outputs.first().is_some_and(|(due, _)| *due <= now) {
             let Some((_, key)) = self.deferred_outputs.pop_first() else { return };

@@ -1,4 +1,4 @@
-//! The agent's services and checks at one moment: immutable, cheap to hold, and published anew at each change.
+//! Immutable snapshots of the agent's services and checks. They are cheap to hold and republished on every change.
 
 use std::sync::Arc;
 
@@ -9,15 +9,15 @@ use tribune_core::{Check, CheckKind, CheckSpec, FoldedName, HealthStatus, Servic
 
 use crate::sync_authorizer::SyncToken;
 
-/// The owner id of the node's own checks: no service has an empty id.
+/// The owner ID of node checks. No service has an empty ID.
 pub(crate) const NODE_OWNER: &str = "";
 
-/// Services and checks of this node at one moment.
+/// A point-in-time view of this node's services and checks.
 #[derive(Debug, Clone, Default)]
 pub struct AgentSnapshot {
     pub(crate) services: OrdMap<FoldedName, Arc<RegisteredService>>,
     pub(crate) checks: OrdMap<FoldedName, Arc<RegisteredCheck>>,
-    /// Which checks belong to which service, or to the node.
+    /// An index of `(owner, check)` pairs, where the owner is a service or the node.
     pub(crate) owned: OrdSet<(FoldedName, FoldedName)>,
 }
 
@@ -28,45 +28,45 @@ pub struct RegisteredService {
     pub instance: ServiceInstance,
     /// The tags it was registered with, if they were overridden in the catalog.
     pub registered_tags: Option<Box<[SmolStr]>>,
-    /// Who defined it.
+    /// The origin and token of the registration.
     pub(crate) registrar: Registrar,
 }
 
 /// A check of this node with its current state.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegisteredCheck {
-    /// As it was registered.
+    /// The definition as registered.
     pub spec: Arc<CheckSpec>,
-    /// What kind of check that is.
+    /// The check's kind.
     pub kind: CheckKind,
-    /// Who defined it.
+    /// The origin and token of the registration.
     pub(crate) registrar: Registrar,
     /// Current status.
     pub status: HealthStatus,
-    /// The output of the last result that counted.
+    /// The output of the last applied result.
     pub output: Arc<str>,
 }
 
-/// Who registers something.
+/// The origin and token of a registration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Registrar {
     pub(crate) origin: RegistrationOrigin,
-    /// The token that they showed.
+    /// The token supplied with the registration.
     pub(crate) token: Option<TokenSecret>,
 }
 
 impl Registrar {
-    /// The configuration files, which may name a token.
+    /// Returns a registrar for a configuration file, which may specify a token.
     pub(crate) fn file(token: Option<TokenSecret>) -> Self {
         Self { origin: RegistrationOrigin::File, token }
     }
 
-    /// A client of the API.
+    /// Returns a registrar for an API client.
     pub(crate) fn client(token: Option<TokenSecret>) -> Self {
         Self { origin: RegistrationOrigin::Api, token }
     }
 
-    /// What the registration is written to the catalog with.
+    /// Returns the token for writing the registration to the catalog.
     pub(crate) fn sync_token(&self) -> SyncToken {
         match (self.origin, &self.token) {
             (RegistrationOrigin::File, None) => SyncToken::File,
@@ -75,7 +75,7 @@ impl Registrar {
     }
 }
 
-/// Who defined a service or check, and so where it is saved.
+/// The source of a service or check definition, which determines whether it is persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegistrationOrigin {
     /// A client of the API; saved on disk until it is deregistered.
@@ -85,40 +85,40 @@ pub enum RegistrationOrigin {
 }
 
 impl RegisteredService {
-    /// The token that it is written to the catalog with.
+    /// Returns the token for writing this service to the catalog.
     pub fn sync_token(&self) -> SyncToken {
         self.registrar.sync_token()
     }
 }
 
 impl AgentSnapshot {
-    /// All services by the folded form of their id.
+    /// Returns all services, ordered by case-folded ID.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<RegisteredService>> {
         self.services.values()
     }
 
-    /// All checks by the folded form of their id.
+    /// Returns all checks, ordered by case-folded ID.
     pub fn checks(&self) -> impl ExactSizeIterator<Item = &Arc<RegisteredCheck>> {
         self.checks.values()
     }
 
-    /// One service by id, in any letter case.
+    /// Looks up a service by ID, case-insensitively.
     pub fn service(&self, id: &str) -> Option<&Arc<RegisteredService>> {
         self.services.get(&FoldedName::new(id))
     }
 
-    /// One check by id, in any letter case.
+    /// Looks up a check by ID, case-insensitively.
     pub fn check(&self, id: &str) -> Option<&Arc<RegisteredCheck>> {
         self.checks.get(&FoldedName::new(id))
     }
 
-    /// The checks of one service, not those of the node.
+    /// Returns a service's checks, excluding node checks.
     pub fn checks_of(&self, service_id: &str) -> impl Iterator<Item = &Arc<RegisteredCheck>> {
         let owner = FoldedName::new(service_id);
         self.check_keys_of(owner).filter_map(|key| self.checks.get(key))
     }
 
-    /// The checks that belong to no service.
+    /// Returns the checks that belong to no service.
     pub fn node_checks(&self) -> impl Iterator<Item = &Arc<RegisteredCheck>> {
         self.check_keys_of(FoldedName::new(NODE_OWNER)).filter_map(|key| self.checks.get(key))
     }
@@ -130,7 +130,7 @@ impl AgentSnapshot {
 }
 
 impl RegisteredService {
-    /// As it was registered.
+    /// Returns the definition as registered, without tag overrides from the catalog.
     pub fn as_registered(&self) -> ServiceInstance {
         let tags = self.registered_tags.as_ref().unwrap_or(&self.instance.tags);
         ServiceInstance { tags: tags.clone(), ..self.instance.clone() }
@@ -138,7 +138,7 @@ impl RegisteredService {
 }
 
 impl RegisteredCheck {
-    /// The check as the catalog shows it.
+    /// Returns the check's catalog representation.
     pub fn to_check(&self) -> Check {
         self.spec.to_check(self.kind, self.status, self.output.clone())
     }

@@ -1,9 +1,8 @@
-//! The agent's registrations on disk: `local.redb`, written by one thread.
+//! Persistence of the agent's registrations in `local.redb`, written by a single thread.
 //!
-//! Everything that waits in the queue goes into one transaction (group commit), so 64 registrations at once cost a few
-//! flushes.
-//! Each value carries a version and a checksum. A file that cannot be read in full stops the start of the agent:
-//! starting empty would take its services out of the catalog.
+//! All queued writes go into one transaction (group commit), so 64 concurrent registrations cost only a few fsyncs.
+//! Each value carries a version and a checksum. The agent fails to start if the file is not fully readable, because
+//! starting empty would remove its services from the catalog.
 
 mod commit_witness;
 mod file;
@@ -19,31 +18,31 @@ use crate::config::StoreLocation;
 use crate::error::Error;
 use file::StoreFile;
 
-/// How many writes may wait for the disk before further callers have to wait for a permit.
+/// Maximum number of queued writes. Further callers wait for a permit.
 const WRITE_QUEUE_MAX: usize = 1024;
 
-/// How many writes go into one transaction.
+/// Maximum number of writes per transaction.
 const GROUP_COMMIT_MAX: usize = 1024;
 
-/// The registrations that were loaded at start.
+/// The registrations loaded at startup.
 #[derive(Debug, Default)]
 pub(crate) struct SavedRegistrations {
-    /// Each with the token that it was registered with.
+    /// Services, each with its registration token.
     pub(crate) services: Vec<(ServiceInstance, Option<TokenSecret>)>,
     pub(crate) checks: Vec<(CheckSpec, Option<TokenSecret>)>,
     pub(crate) states: Vec<(FoldedName, SavedTtlState)>,
 }
 
-/// The last status of a TTL check, by which it survives a restart.
+/// The last status of a TTL check, persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SavedTtlState {
     pub(crate) status: HealthStatus,
     pub(crate) output: String,
-    /// When it expires, by the wall clock.
+    /// Wall-clock expiry time.
     pub(crate) expires: Timestamp,
 }
 
-/// One change of the saved registrations.
+/// A change to the persisted registrations.
 #[derive(Debug)]
 pub(crate) enum StoreOperation {
     PutService(ServiceInstance, Option<TokenSecret>),
@@ -53,20 +52,20 @@ pub(crate) enum StoreOperation {
     PutState(FoldedName, SavedTtlState),
 }
 
-/// The handle of the database. Without a queue nothing is saved.
+/// A handle to the database. Without a queue, nothing is persisted.
 #[derive(Debug, Clone)]
 pub(crate) struct RegistrationStore {
     queue: Option<mpsc::Sender<WriterMessage>>,
 }
 
-/// A reserved place in the queue. It is acquired before a lock is taken, so that nothing waits while that is held.
+/// A reserved queue slot. It is acquired before locking, so that nothing waits while the lock is held.
 pub(crate) struct StorePermit(Option<mpsc::OwnedPermit<WriterMessage>>);
 
-/// Becomes ready when what was submitted is on disk.
+/// A submitted write, which completes once it is on disk.
 #[must_use]
 pub(crate) struct PendingWrite(Option<oneshot::Receiver<Result<(), String>>>);
 
-/// The thread that writes, if anything is saved.
+/// The writer thread, if persistence is enabled.
 pub(crate) struct StoreWriter(Option<JoinHandle<()>>);
 
 #[derive(Debug)]
@@ -76,7 +75,7 @@ enum WriterMessage {
 }
 
 impl RegistrationStore {
-    /// Opens the database, or creates it if there is none. Blocks on the disk.
+    /// Opens or creates the database. Performs blocking I/O.
     pub(crate) fn open(at: &StoreLocation) -> Result<(Self, StoreWriter, SavedRegistrations), Error> {
         let StoreLocation::Directory(directory) = at else {
             return Ok((Self { queue: None }, StoreWriter(None), SavedRegistrations::default()));
@@ -94,7 +93,7 @@ impl RegistrationStore {
         Ok(StorePermit(Some(permit)))
     }
 
-    /// Writes what was submitted before, then ends the thread.
+    /// Flushes submitted writes, then stops the writer thread.
     pub(crate) async fn close(&self, writer: StoreWriter) {
         if let Some(queue) = &self.queue {
             let _ = queue.send(WriterMessage::Close).await;
@@ -106,7 +105,7 @@ impl RegistrationStore {
 }
 
 impl StorePermit {
-    /// Submits changes; they are written in the order of these calls. Without changes it waits for those before it.
+    /// Submits changes, which are written in call order. An empty submission completes after all earlier ones.
     pub(crate) fn submit(self, ops: Vec<StoreOperation>) -> PendingWrite {
         PendingWrite(self.0.map(|permit| {
             let (done, saved) = oneshot::channel();
@@ -147,7 +146,7 @@ fn run_writer(mut file: StoreFile, mut messages: mpsc::Receiver<WriterMessage>) 
         }
         let result = if ops.is_empty() { Ok(()) } else { file.write(&ops) };
         if let Err(error) = &result {
-            tracing::error!(%error, "could not save the agent's registrations");
+            tracing::error!(%error, "failed to save the agent's registrations");
         }
         for done in waiting {
             let _ = done.send(result.clone());

@@ -1,9 +1,10 @@
 //! Anti-entropy: keeps the catalog in sync with the agent's registrations.
 //!
-//! A change is sent at once, without reading the catalog. A comparison of all registrations with the catalog, at the
-//! start and every minute or so, finds whatever else differs; it yields the same kind of keys, so all commands are sent
-//! by [`AgentState::push_changes`]. That compares again when a command is applied: what was changed or removed meanwhile is sent
-//! again, whichever of two commands the catalog applied last.
+//! A change is sent immediately, without reading the catalog. A full sync, at startup and about once a minute, compares
+//! all registrations with the catalog to find any other differences. It yields the same kind of keys, so
+//! [`AgentState::push_changes`] sends all commands. That method compares again after a command is applied and resends
+//! anything changed or removed in the meantime, so the order in which the catalog applies concurrent commands does not
+//! matter.
 
 mod failing_checks;
 
@@ -27,19 +28,19 @@ use crate::registry::RegistryKey;
 use crate::snapshot::AgentSnapshot;
 use crate::sync_authorizer::SyncToken;
 
-/// How many commands are in flight at once: enough to fill the log's group commit, no more than a server can handle
+/// Maximum number of commands in flight: enough to fill the log's group commit, but no more than a server can handle
 /// from each of a thousand agents.
 const PROPOSALS_MAX: usize = 32;
 
-/// The first and the longest delay of the retry backoff (the latter times the scale of the datacenter).
+/// Initial and maximum retry backoff. The maximum is scaled by datacenter size.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// Datacenters up to this size compare once per interval; each doubling makes the interval longer by one.
+/// Datacenters up to this size run one full sync per interval. Each doubling in size adds one interval.
 const NODES_PER_SCALE: usize = 128;
 
-/// Keys that are being synced. Those that are left when it is dropped, because the caller was cancelled or the catalog
-/// could not be changed, are marked as changed again.
+/// A guard for keys being synced. Keys that remain on drop, after cancellation or a failed catalog write, are marked
+/// dirty again.
 struct UnsyncedKeys<'a> {
     state: &'a AgentState,
     keys: BTreeSet<RegistryKey>,
@@ -71,7 +72,7 @@ impl AgentState {
         }
         let node = self.node.load_full();
         let mut failed = None;
-        // A check that is written with another token than its service is written after it.
+        // A check with a different token than its service is written after the service.
         let commands = self.build_commands(&node, &unsynced.keys);
         let (checks, others): (Vec<_>, Vec<_>) = commands.into_iter().partition(|sync| sync.has_only_checks());
         for commands in [others, checks] {
@@ -89,7 +90,7 @@ impl AgentState {
                         unsynced.keys.retain(|key| !keys.contains(key));
                         self.handle_outcome(&command, &keys, &node, outcome);
                     }
-                    // The token will not be better at once: it counts as in sync until everything is compared again.
+                    // An immediate retry would be denied again, so treat it as synced until the next full sync.
                     Err(error) if error.is_denied() => {
                         unsynced.keys.retain(|key| !keys.contains(key));
                         self.update_registry(|registry, _| registry.forget_departed(&keys));
@@ -100,7 +101,7 @@ impl AgentState {
                 }
             }
         }
-        // What failed is tried again after a pause, not at once.
+        // Retry failures after a backoff, not immediately.
         unsynced.wake = failed.is_none();
         match failed {
             Some(error) => {
@@ -139,7 +140,7 @@ impl AgentState {
         self.catalog.propose(command.clone(), &authority).await
     }
 
-    /// `keys` are those of what the command has changed.
+    /// Handles a command's outcome. `keys` identifies the registrations that it changed.
     fn handle_outcome(
         &self,
         command: &AgentCommand,
@@ -167,8 +168,9 @@ impl AgentState {
     }
 
     fn handle_refusal(&self, command: &AgentCommand, refusal: &CommandRefusal) {
-        // The catalog lost a service whose check changed, or has yet to get it. Services are sent with their checks, so
-        // that command cannot be refused for the same reason. Any other refusal would only be repeated by a retry.
+        // The catalog has lost, or not yet received, the service of a changed check. Services are sent with their
+        // checks, so that command cannot be rejected for the same reason. Retrying any other rejection would only
+        // repeat it.
         if let (CommandRefusal::MissingInstance { instance, .. }, AgentCommand::Register(put)) = (refusal, command)
             && put.service.is_none()
         {
@@ -177,23 +179,23 @@ impl AgentState {
                 None => RegistryKey::Check(check.id.folded()),
             });
             self.update_registry(|registry, _| registry.mark_dirty(owners));
-            info!(service = %instance, "the catalog does not have the service of a check yet: both are sent again");
+            info!(service = %instance, "service of check not in catalog yet, resending both");
             return;
         }
-        warn!(?refusal, "the catalog refused a registration of this node");
+        warn!(?refusal, "catalog rejected a registration from this node");
     }
 
-    /// Compares all registrations with the catalog and sends what differs.
+    /// Runs a full sync: compares all registrations with the catalog and sends the differences.
     pub(crate) async fn sync_all(&self) -> Result<(), CallError> {
         let comparison = self.denied.begin_comparison();
-        // The catalog first, then the snapshot: what was registered in between is in the snapshot, whether the catalog
-        // has it or not, and so is never removed as superfluous.
+        // Read the catalog before the snapshot. Anything registered in between is then in the snapshot and is never
+        // removed as stale.
         let topic = Topic::Node(self.node.load().name.folded());
         let reader = self.authorizer.reader();
         let state = match self.catalog.read(&topic, ReadConsistency::Default, &reader).await {
-            // Services have tokens of their own, which may be good.
+            // Continue, because services have their own tokens, which may be valid.
             Err(error) if error.is_denied() => {
-                warn!(error = error.reason(), "the agent's own token is not known: what the catalog has is not seen");
+                warn!(error = error.reason(), "failed to read the catalog for full sync: agent token not accepted");
                 Arc::default()
             }
             read => read?,
@@ -223,8 +225,8 @@ impl AgentState {
             }
             match self.propose(&command, &SyncToken::Agent).await {
                 Ok(CommandOutcome::Refused(refusal)) => {
-                    warn!(?refusal, "the catalog refused this node's own record");
-                    // The leader frees the name once it knows that the former holder is gone.
+                    warn!(?refusal, "catalog rejected this node's record");
+                    // The leader releases the name once it knows that the previous holder is gone.
                     self.sync_failed.store(true, Ordering::Release);
                     self.sync_wanted.notify_one();
                 }
@@ -241,7 +243,7 @@ impl AgentState {
         Ok(())
     }
 
-    /// The checks that a registration of their service leaves out, because other tokens write them.
+    /// Returns the checks omitted from their service's registration because they use other tokens.
     fn checks_with_other_tokens(&self, snapshot: &AgentSnapshot, command: &AgentCommand) -> Vec<RegistryKey> {
         let AgentCommand::Register(put) = command else { return Vec::new() };
         let Some(service) = put.service.as_ref().and_then(|service| snapshot.service(service.id.as_str())) else {
@@ -252,7 +254,7 @@ impl AgentState {
         others.map(|check| RegistryKey::Check(check.spec.id.folded())).collect()
     }
 
-    /// The commands that bring the catalog in sync for these keys.
+    /// Builds the commands that sync these keys to the catalog.
     fn build_commands(&self, node: &Node, keys: &BTreeSet<RegistryKey>) -> Vec<SyncCommand> {
         let tokens = self.update_registry(|registry, _| {
             keys.iter().map(|key| (key.clone(), registry.sync_token(key))).collect::<BTreeMap<_, _>>()
@@ -270,7 +272,7 @@ impl AgentState {
         DesiredNode { node, services, checks: checks.collect() }
     }
 
-    /// The interval scaled to the size of the datacenter, so that its servers are not overloaded by comparisons.
+    /// Scales an interval by datacenter size, so that full syncs do not overload the servers.
     fn scale_interval(&self, span: Duration) -> Duration {
         let doublings = (self.node_count)().div_ceil(NODES_PER_SCALE).max(1).next_power_of_two().ilog2();
         span * (1 + doublings)
@@ -289,7 +291,7 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             () = sleep_until(next) => {}
         }
         if state.sync_failed.swap(false, Ordering::AcqRel) {
-            // The catalog could not be changed just now: everything is compared again, after a backoff.
+            // A catalog write just failed. Schedule a full sync after a backoff.
             full_at = full_at.min(Instant::now() + add_jitter(state, retry));
             retry = (retry * 2).min(state.scale_interval(RETRY_MAX));
             continue;
@@ -315,13 +317,13 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
     }
 }
 
-/// When the next round is due without a change: for the comparison, or for a deferred output.
+/// Returns when the next full sync or deferred output is due.
 fn next_round(state: &AgentState, full_at: Instant) -> Instant {
     let output_due = state.update_registry(|registry, _| registry.next_output_due());
     output_due.map_or(full_at, |due| state.clock.instant_of(due).min(full_at))
 }
 
-/// One round: a comparison of everything when it is due, otherwise only the changes. `true` when it was everything.
+/// Runs a full sync if `everything` is set, otherwise syncs only changes. Returns `true` after a full sync.
 async fn run_round(state: &AgentState, everything: bool) -> Result<bool, CallError> {
     let dirty = state.update_registry(|registry, now| {
         registry.release_outputs(now);
@@ -338,12 +340,12 @@ async fn run_round(state: &AgentState, everything: bool) -> Result<bool, CallErr
     Ok(true)
 }
 
-/// The duration with up to 100 % jitter, so that the agents of a datacenter do not all send at once.
+/// Adds up to 100% jitter, so that the agents of a datacenter do not all sync at once.
 fn add_jitter(state: &AgentState, span: Duration) -> Duration {
     span + state.update_registry(|registry, _| registry.jitter.random_part(span))
 }
 
-/// A command, and which token it is written with.
+/// A command and the token to write it with.
 struct SyncCommand {
     command: AgentCommand,
     token: SyncToken,
@@ -355,7 +357,7 @@ impl SyncCommand {
     }
 }
 
-/// The commands that bring the catalog in sync for these keys, each with its token.
+/// Builds the commands that sync these keys to the catalog, each with its token.
 fn build_commands(snapshot: &AgentSnapshot, node: &Node, keys: &BTreeMap<RegistryKey, SyncToken>) -> Vec<SyncCommand> {
     let mut commands = Vec::new();
     let mut checks: BTreeMap<&SyncToken, Vec<Check>> = BTreeMap::new();
@@ -401,7 +403,7 @@ fn service_command(snapshot: &AgentSnapshot, node: &Node, id: &FoldedName) -> Op
         let id = InstanceId::new(id.as_str()).ok()?;
         return Some(deregister_command(node, AgentDeregistrationTarget::Instance(id)));
     };
-    // What was registered with another token must not profit from this one.
+    // Checks registered with another token must not gain this token's permissions.
     let own = snapshot.checks_of(id.as_str()).filter(|check| check.registrar == service.registrar);
     let checks = own.map(|check| check.to_check()).collect();
     Some(reconcile::registration_command(node, true, Some(service.instance.clone()), checks))
@@ -411,7 +413,7 @@ fn deregister_command(node: &Node, target: AgentDeregistrationTarget) -> AgentCo
     AgentCommand::Deregister { node: node.name.clone(), target }
 }
 
-/// The keys of what a command changes.
+/// Returns the keys of the registrations that a command changes.
 fn keys_of(command: &AgentCommand) -> BTreeSet<RegistryKey> {
     match command {
         AgentCommand::Register(put) => match &put.service {
@@ -426,8 +428,7 @@ fn keys_of(command: &AgentCommand) -> BTreeSet<RegistryKey> {
     }
 }
 
-/// Tells operators what access control has kept out of the catalog, in Consul's words. No token is named: the error does
-/// so by its public name.
+/// Logs and counts an ACL denial, using Consul's messages. Only the error identifies the token, by its public name.
 fn report_denial(command: &AgentCommand, error: &CallError) {
     let error = error.reason();
     match command {
@@ -457,7 +458,7 @@ fn report_denial(command: &AgentCommand, error: &CallError) {
     }
 }
 
-/// Logs the lines of Consul that operators look for.
+/// Logs a synced command, using the Consul messages that operators search for.
 fn log_command(command: &AgentCommand) {
     match command {
         AgentCommand::Register(put) => match &put.service {

@@ -1,31 +1,31 @@
-//! On whose authority an agent writes to the catalog: each registration is written with the token that it came with.
+//! Authorization of the agent's catalog writes. Each registration is written with the token that registered it.
 
 use async_trait::async_trait;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError};
 
-/// Which token something is written to the catalog with.
+/// The token used for a catalog write.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SyncToken {
-    /// The agent's own: for its node, and for what nobody has registered who could be asked for a token.
+    /// The agent's own token, for its node and for entries that have no registration token.
     Agent,
-    /// That for what configuration files define.
+    /// The token for registrations from configuration files.
     File,
-    /// The one that a client registered it with; without one, the default of all clients.
+    /// The token that the client registered with. `None` selects the default token.
     Client(Option<TokenSecret>),
 }
 
-/// Knows the tokens of this agent, and what they are worth.
+/// Resolves this agent's tokens to authorities.
 #[async_trait]
 pub trait SyncAuthorizer: Send + Sync + 'static {
-    /// The authority on which the agent reads the catalog.
+    /// Returns the authority for the agent's catalog reads.
     fn reader(&self) -> Authority;
 
-    /// The authority that a token gives.
+    /// Resolves a token to its authority.
     async fn writer(&self, token: &SyncToken) -> Result<Authority, AuthorizeError>;
 }
 
-/// For a datacenter without access control: the agent writes on its own behalf.
+/// An authorizer for datacenters without ACLs. All access is unrestricted.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OwnAuthority;
 

@@ -1,4 +1,4 @@
-//! The accept loop: admission, the handshake, limits on what a connection may do, and the graceful end.
+//! The accept loop: admission control, TLS handshakes, per-connection limits, and graceful shutdown.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,19 +34,19 @@ use crate::tls::handshake::{self, AcceptorTls, HandshakeError};
 use crate::tls::identity::{PeerIdentity, PeerRole};
 use crate::tls::verifier::ClientAuth;
 
-/// How long no connection is accepted when the system has no more file descriptors.
+/// Backoff after a failed accept, typically because file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The client of a connection that could not be accepted.
+/// Placeholder client address for a failed accept.
 const UNKNOWN_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// A connection after its handshake.
+/// A connection that has completed its TLS handshake.
 pub type SecuredStream = TlsStream<AcceptedStream>;
 
-/// Serves connections that do not speak HTTP, each to its end. It is given the address of the client.
+/// Serves a non-HTTP connection until it closes. Receives the stream and the client's address.
 pub type StreamHandler = Arc<dyn Fn(SecuredStream, IpAddr) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Takes connections from one bound socket and answers their requests.
+/// Accepts connections on one bound socket and serves their requests.
 pub struct Acceptor {
     listener: Listener,
     limiter: ConnectionLimiter,
@@ -61,7 +61,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// An acceptor on a socket that is listening already.
+    /// Creates an acceptor for a socket that is already listening.
     pub fn new(listener: impl Into<Listener>, limits: AcceptorLimits) -> Self {
         let admission = ConnectionLimiter::new(&limits);
         Self {
@@ -78,58 +78,58 @@ impl Acceptor {
         }
     }
 
-    /// The same acceptor, whose connections count together with those of others that were given this limiter.
+    /// Shares a connection limiter with other acceptors.
     #[must_use]
     pub fn with_limiter(self, admission: &ConnectionLimiter) -> Self {
         Self { limiter: admission.clone(), ..self }
     }
 
-    /// The same acceptor, which closes connections from addresses that are not admitted before it reads anything.
+    /// Closes connections from addresses that `admits` rejects, before reading from them.
     #[must_use]
     pub fn with_client_filter(self, admits: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
         Self { admits_client: Box::new(admits), ..self }
     }
 
-    /// The same acceptor, which counts its connections.
+    /// Counts accepted connections.
     #[must_use]
     pub fn with_counter(self, accepted: Counter) -> Self {
         Self { accepted, ..self }
     }
 
-    /// The same acceptor, which keeps no buffers for an HTTP/1 connection while such a request waits for its answer.
+    /// Releases the buffers of an HTTP/1 connection while a request that matches `is_long_poll` is pending.
     #[must_use]
     pub fn with_long_polls(self, is_long_poll: LongPollPredicate) -> Self {
         Self { is_long_poll, ..self }
     }
 
-    /// The same acceptor with TLS. Handshakes are performed beside the accept loop, in a bounded time;
-    /// requests over a connection whose other end showed a valid certificate of a node carry a [`PeerIdentity`].
-    /// Fails when there is no certificate to show, or no CA to judge others by where they are asked for theirs.
+    /// Enables TLS. Handshakes run outside the accept loop, with a timeout. Requests from a peer that presented a valid
+    /// node certificate carry a [`PeerIdentity`]. Fails if there is no certificate to present, or if client
+    /// certificates are requested and there is no CA to verify them.
     pub fn with_tls(self, tls: TlsCredentials, auth: ClientAuth) -> Result<Self, TlsError> {
         let tls = AcceptorTls::new(tls, auth, self.limits.handshake_timeout)?;
         Ok(Self { tls: Some(tls), ..self })
     }
 
-    /// The same acceptor, which serves those who speak no TLS too. Their requests carry [`ClearText`].
+    /// Also serves plaintext clients. Their requests carry [`ClearText`].
     #[must_use]
     pub fn with_optional_tls(self) -> Self {
         Self { is_tls_optional: true, ..self }
     }
 
-    /// The same acceptor, which also takes reverse tunnels and hands them to this transport. They need TLS and a
-    /// certificate that names its holder.
+    /// Also accepts reverse tunnels and registers them with this transport. They require TLS and a certificate that
+    /// identifies the node.
     #[must_use]
     pub fn with_reverse(self, transport: TwoWayTransport) -> Self {
         Self { reverse_transport: Some(transport), ..self }
     }
 
-    /// The address of the socket; an error for a Unix socket.
+    /// Returns the socket's local address. Fails for a Unix socket.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves connections that speak another protocol than HTTP over TLS, which has this name in handshakes (ALPN).
-    /// They have the same limits, and are closed when `stop` resolves.
+    /// Serves a non-HTTP protocol over TLS, negotiated with the ALPN name `protocol`. Connections have the same limits
+    /// and are closed when `stop` resolves.
     pub async fn serve_streams(
         mut self,
         protocol: &'static [u8],
@@ -140,20 +140,20 @@ impl Acceptor {
             tls.speak_only(protocol);
         }
         self.stream_handler = Some(handler);
-        // No connection gets as far as a request.
+        // This service is never called.
         let no_requests = tower::service_fn(|_: http::Request<RequestBody>| async {
             Ok::<_, Infallible>(http::Response::new(http_body_util::Empty::<Bytes>::new()))
         });
         self.serve(no_requests, stop).await;
     }
 
-    /// Serves until `stop` resolves; then accepts nothing more, lets requests in flight end within the grace
-    /// time, and returns when every connection is closed.
+    /// Serves until `stop` resolves. Then stops accepting, gives in-flight requests the grace period to finish, and
+    /// returns once all connections are closed.
     pub async fn serve(self, handler: impl RequestHandler, stop: impl Future<Output = ()> + Send) {
         self.serve_shared(SharedHandler::new(handler), Box::pin(stop)).await;
     }
 
-    /// Boxed here, and not where it is awaited, so that it is compiled in this crate.
+    /// Boxes the future here rather than at the call site, so that it is compiled in this crate.
     fn serve_shared(self, handler: SharedHandler, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
         Box::pin(self.accept_until(handler, stop))
     }
@@ -185,7 +185,7 @@ impl Acceptor {
             tokio::select! {
                 () = &mut stop => break,
                 Some(_) = tasks.join_next(), if !tasks.is_empty() => {}
-                // Nothing is awaited between two of these: whoever could hold up the loop would shut out everybody.
+                // Never await between accepts: a client that could stall this loop would block all others.
                 (stream, client) = arrivals.accept_next() => {
                     self.accepted.increment(1);
                     if (self.admits_client)(client) {
@@ -203,7 +203,7 @@ impl Acceptor {
     }
 }
 
-/// Accepts connections, of which some are served and some refused; all are waited for in the end.
+/// The accept loop's state. Each connection is served or rejected in a task that is awaited at shutdown.
 struct AcceptLoop {
     listener: Listener,
     limiter: ConnectionLimiter,
@@ -213,7 +213,7 @@ struct AcceptLoop {
 }
 
 impl AcceptLoop {
-    /// The next connection. When the process has no descriptors left, an idle connection gives up its own.
+    /// Accepts the next connection. If file descriptors are exhausted, evicts an idle connection to free one.
     async fn accept_next(&self) -> (AcceptedStream, IpAddr) {
         use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
         loop {
@@ -221,12 +221,14 @@ impl AcceptLoop {
                 Ok(accepted) => return accepted,
                 Err(error) => error,
             };
-            // Clients that went away before they were accepted are no reason to pause.
+            // A client that disconnected before the accept needs no backoff.
             if matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted) {
                 continue;
             }
-            self.failure_log
-                .log_refusal(UNKNOWN_CLIENT, format!("{error}; if descriptors ran out, raise the limit of open files"));
+            self.failure_log.log_refusal(
+                UNKNOWN_CLIENT,
+                format!("{error}; if file descriptors are exhausted, raise the open file limit"),
+            );
             self.limiter.evict_idle();
             tokio::time::sleep(ACCEPT_PAUSE).await;
         }
@@ -249,7 +251,7 @@ impl AcceptLoop {
         };
         metrics::counter!("tribune.http.connections_refused").increment(1);
         self.refusal_log.log_refusal(client, exceeded);
-        // Before a handshake nothing can be said in HTTP, and without a permit no refusal is sent.
+        // An HTTP rejection needs a permit, and cannot be sent before a TLS handshake.
         let place = Arc::clone(&self.refusal_permits).try_acquire_owned().ok().filter(|_| server.tls.is_none());
         if let Some(place) = place {
             let text = server.limits.limit_exceeded_text;
@@ -261,27 +263,27 @@ impl AcceptLoop {
     }
 }
 
-/// What all connections of one acceptor share.
+/// State shared by all connections of one acceptor.
 struct ConnectionServer {
     http: HttpServer,
     limits: AcceptorLimits,
     tls: Option<Arc<AcceptorTls>>,
-    /// Whether those who speak no TLS are served too.
+    /// Whether plaintext clients are also served.
     is_tls_optional: bool,
     reverse_transport: Option<TwoWayTransport>,
     stream_handler: Option<StreamHandler>,
     stopped: watch::Receiver<bool>,
-    /// Clients whose handshake was refused.
+    /// Log of rejected handshakes.
     handshake_log: RefusalLog,
 }
 
-/// Who is at the other end of a connection, and what ends it early.
+/// A connection's peer, and the signals that close the connection early.
 struct ConnectedClient {
     address: IpAddr,
     identity: Option<PeerIdentity>,
-    /// Whether it speaks no TLS where others do.
+    /// Set if the client uses plaintext on a TLS listener.
     clear_text: Option<ClearText>,
-    /// Changes when the certificates that the connection was made with are not those in force any more.
+    /// Signals that the certificates used for this connection have been replaced.
     certificate_changes: Option<watch::Receiver<u64>>,
 }
 
@@ -290,8 +292,8 @@ impl ConnectedClient {
         Self { address, identity: None, clear_text, certificate_changes: None }
     }
 
-    /// Resolves when the connection must be made anew: certificates were loaded, or that of the other end is over. Without
-    /// certificates it never does, and takes no memory.
+    /// Resolves when the connection must be reestablished, because certificates were reloaded or the peer's has
+    /// expired. Without certificates, it never resolves and allocates nothing.
     fn wait_until_outdated(
         changes: Option<watch::Receiver<u64>>,
         identity: Option<PeerIdentity>,
@@ -316,13 +318,13 @@ impl ConnectedClient {
     }
 }
 
-/// Why a connection is over.
+/// The reason a connection closed.
 enum ConnectionEnd {
     Finished(std::io::Result<()>),
     TimedOut(ConnectionTimeout),
     /// It was evicted to make room for another client.
     Evicted,
-    /// Its client did not take its answer in time.
+    /// The client did not read its response in time.
     Stalled,
 }
 
@@ -330,25 +332,26 @@ impl ConnectionEnd {
     fn log(self, client: IpAddr) {
         match self {
             Self::Finished(Ok(())) | Self::TimedOut(ConnectionTimeout::Idle) => {}
-            Self::Finished(Err(error)) => debug!(%client, %error, "a connection ended badly"),
+            Self::Finished(Err(error)) => debug!(%client, %error, "connection closed with an error"),
             Self::TimedOut(ConnectionTimeout::SlowHeader) => {
                 metrics::counter!("tribune.http.slow_headers").increment(1);
-                debug!(%client, "closed a connection whose request header did not come in time");
+                debug!(%client, "closed connection: timed out reading request headers");
             }
             Self::Evicted => {
                 metrics::counter!("tribune.http.connections_given_up").increment(1);
-                debug!(%client, "evicted a connection of the client with most, to make room for others");
+                debug!(%client, "evicted connection of the client with the most connections");
             }
             Self::Stalled => {
                 metrics::counter!("tribune.http.answers_not_taken").increment(1);
-                debug!(%client, "closed a connection whose client did not take its answer in time");
+                debug!(%client, "closed connection: client did not read the response in time");
             }
         }
     }
 }
 
 impl ConnectionServer {
-    /// A connection from its first packet on. Each kind has a future of its own, so that none takes memory for another.
+    /// Serves an accepted connection. Plaintext and TLS use separate futures, so that neither pays for the other's
+    /// size.
     fn serve_client(
         self: Arc<Self>,
         stream: AcceptedStream,
@@ -364,7 +367,7 @@ impl ConnectionServer {
         }
     }
 
-    /// The handshake, if the client does not do without, and then its requests.
+    /// Performs the TLS handshake, unless the client uses plaintext and that is allowed, then serves requests.
     async fn serve_over_tls(
         self: Arc<Self>,
         tls: Arc<AcceptorTls>,
@@ -413,7 +416,7 @@ impl ConnectionServer {
         Box::pin(Arc::clone(&self).serve_requests(secured.stream, caller, handler, permit)).await
     }
 
-    /// A reverse tunnel: requests go to the side that opened it.
+    /// Runs a reverse tunnel, on which requests flow to the side that opened it.
     async fn serve_reverse(
         &self,
         stream: TlsStream<AcceptedStream>,
@@ -422,20 +425,18 @@ impl ConnectionServer {
     ) {
         let ConnectedClient { address: client, identity, certificate_changes: changes, .. } = caller;
         let (Some(identity), Some(transport)) = (identity, &self.reverse_transport) else {
-            return self
-                .handshake_log
-                .log_refusal(client, "its certificate does not name the node that its reverse tunnel leads to");
+            return self.handshake_log.log_refusal(client, "the reverse tunnel's certificate does not identify a node");
         };
-        // The other side sends no requests on it, but it is in use.
+        // Mark the connection as active, although the peer sends no requests on it.
         let _in_use = permit.activity.start_request();
         let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
         let asked = run_reverse_connection(stream, (identity.clone(), client), transport, enough);
         if let Err(error) = Box::pin(asked).await {
-            debug!(%client, %error, "a reverse tunnel failed");
+            debug!(%client, %error, "reverse tunnel failed");
         }
     }
 
-    /// Resolves when a connection without requests of its own must end.
+    /// Resolves when a raw stream or reverse tunnel must close.
     async fn wait_until_over(
         &self,
         certificate_changes: Option<watch::Receiver<u64>>,
@@ -459,7 +460,7 @@ impl ConnectionServer {
     ) {
         let ConnectedClient { address: client, identity, clear_text, certificate_changes: changes } = caller;
         let (limits, activity) = (&self.limits, &permit.activity);
-        // Servers are never evicted and have memory of their own: without them there is no datacenter.
+        // Servers are never evicted and have their own memory budget, because the datacenter depends on them.
         let memory = match identity.as_ref().map(|it| it.role) {
             Some(PeerRole::Server) => {
                 activity.protect_from_eviction();
@@ -479,13 +480,13 @@ impl ConnectionServer {
             upload_interval: limits.upload_interval,
         };
         let closing = CancellationToken::new();
-        // It is polled when one of the signals wakes it, and not each time the connection has something to do. In a box,
-        // because a set of futures has room for one more than are in it.
+        // `FuturesUnordered` polls this only when a signal wakes it, not on every connection event. It is boxed because
+        // the set allocates room for one extra future.
         let mut signals = FuturesUnordered::new();
         signals.push(Box::pin(self.watch_signals(activity, outdated, &closing)));
         let serving = with_stall_detection(async {
             tokio::select! {
-                // First, so that what it sends is seen by the last.
+                // Poll the connection first, so that the stall detector sees its writes.
                 biased;
                 ended = self.http.serve(&mut stream, &service, &closing) => ConnectionEnd::Finished(ended),
                 Some(end) = signals.next() => end,
@@ -495,8 +496,8 @@ impl ConnectionServer {
         serving.await.log(client);
     }
 
-    /// Resolves when the connection has to end at once. When the server stops or the connection is `outdated`, it is
-    /// `closing`, and ends after its requests.
+    /// Resolves when the connection must close immediately. If the server stops or the connection is `outdated`,
+    /// cancels `closing`, so that it closes after its in-flight requests.
     async fn watch_signals(
         &self,
         activity: &ConnectionActivity,
@@ -521,12 +522,12 @@ impl ConnectionServer {
         }
     }
 
-    /// Refusals are logged as warnings: otherwise nobody learns why a node cannot join.
+    /// Logs a failed handshake. Rejections are warnings, so that operators can see why a node cannot join.
     fn log_failed_handshake(&self, error: &HandshakeError, client: IpAddr) {
         metrics::counter!("tribune.net.handshakes_failed").increment(1);
         match error {
             HandshakeError::TimedOut | HandshakeError::Failed(_) => {
-                debug!(%client, %error, "closed a connection whose TLS handshake failed")
+                debug!(%client, %error, "closed connection: TLS handshake failed")
             }
             _ => self.handshake_log.log_refusal(client, error),
         }

@@ -1,13 +1,13 @@
-//! Calling another node: everything between a request and its answer, or what is known when there is none
-//! ([`CallError`](tribune_core::CallError)).
+//! Requests to other nodes: load balancing, transport and connection pooling. A [`CallError`](tribune_core::CallError)
+//! describes what is known about a request that got no response.
 //!
 //! ```text
-//!  one of several nodes   Balancer ─── who is there: EndpointDiscovery; who answers: EndpointHealth
+//!  one of several nodes   Balancer ─── membership: EndpointDiscovery; health: EndpointHealth
 //!                            │         retries, hedged requests, pings
 //!  one node               NodeTransport ─── TwoWayTransport: through a reverse tunnel, or directly
 //!                            │
-//!                         NodeClient ─── ConnectionPool: HTTP/2 for all requests at once, and HTTP/1.1 for
-//!                                        those that follow one another
+//!                         NodeClient ─── ConnectionPool: HTTP/2 for concurrent requests, and HTTP/1.1 for
+//!                                        sequential requests
 //! ```
 
 mod discovery;

@@ -1,5 +1,5 @@
-//! The bytes of a client that speaks HTTP, as the HTTP library gets them: noted as activity, with escaped request lines.
-//! They can be read ahead and put back, so that a connection needs no buffer while it waits.
+//! The client byte stream passed to hyper. It records activity and escapes request lines. Bytes can be read ahead and
+//! put back, so that a waiting connection needs no buffer.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,13 +16,13 @@ use crate::call::IoStream;
 use crate::connection_activity::ConnectionActivity;
 use crate::request_line::RequestLineEscaper;
 
-/// What a client that speaks HTTP/2 sends first.
+/// The HTTP/2 client connection preface.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Longer than the headers of most requests.
 const READ_AHEAD_BYTES: usize = 4096;
 
-/// What is read for one of the 128 units of the budget that the runtime gives a task: it is spent after 32 kB.
+/// Bytes read per unit of Tokio's 128-unit task budget, which is therefore exhausted after 32 kB.
 const BUDGET_UNIT_BYTES: usize = 256;
 
 /// The stream of a client, with or without TLS.
@@ -30,7 +30,7 @@ pub(crate) struct ClientStream {
     stream: Box<dyn IoStream>,
     activity: Arc<ConnectionActivity>,
     escaper: RequestLineEscaper,
-    /// What is escaped already and waits for its reader.
+    /// Bytes that are already escaped but not yet consumed.
     unread: Bytes,
 }
 
@@ -39,7 +39,7 @@ impl ClientStream {
         Self { stream, activity, escaper: RequestLineEscaper::default(), unread: Bytes::new() }
     }
 
-    /// Whether the client speaks HTTP/2, by what it sends first. Who reads on gets that too.
+    /// Returns whether the client sent the HTTP/2 preface. The inspected bytes remain readable.
     pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
         while self.unread.len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(&self.unread) {
             if poll_fn(|cx| self.poll_read_ahead(cx)).await? == 0 {
@@ -54,12 +54,12 @@ impl ClientStream {
         !self.unread.is_empty()
     }
 
-    /// Waits until there is something to read; `false` when the client has gone instead.
+    /// Waits until data is available. Returns `false` if the client disconnected.
     pub(crate) async fn has_more(&mut self) -> bool {
         self.has_unread() || matches!(poll_fn(|cx| self.poll_read_ahead(cx)).await, Ok(1..))
     }
 
-    /// Has these bytes read next, as they are.
+    /// Prepends bytes to the stream without escaping them.
     pub(crate) fn put_back(&mut self, bytes: &[u8]) {
         self.unread = [bytes, &self.unread].concat().into();
     }
@@ -72,7 +72,7 @@ impl ClientStream {
         Poll::Ready(Ok(buffer.filled().len()))
     }
 
-    /// Reads from the client, and gives what has to stand in place of that if it needs escaping.
+    /// Reads from the client. Returns replacement bytes if the data needs escaping.
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
@@ -130,10 +130,10 @@ impl AsyncWrite for ClientStream {
     }
 }
 
-/// Makes a task that reads much yield to others early. The runtime counts reads only, and a task that may read
-/// megabytes at a time keeps all others waiting for milliseconds.
+/// Charges the task's budget by bytes read, so that it yields early. Tokio counts only read calls, so a task that reads
+/// megabytes at a time would block others for milliseconds.
 fn spend_task_budget(bytes: usize) {
-    // When the budget is spent the next read finds that out, and wakes the task.
+    // If the budget is exhausted, the next read notices and wakes the task.
     let mut cx = Context::from_waker(Waker::noop());
     for _ in 0..bytes / BUDGET_UNIT_BYTES {
         match coop::poll_proceed(&mut cx) {

@@ -1,4 +1,4 @@
-//! A whole body in one piece of memory, within a length and a time.
+//! Collects a body into contiguous memory, with a size limit and a timeout.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -8,22 +8,22 @@ use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-/// Why a body was not collected.
+/// An error collecting a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CollectError<E> {
-    /// It has more bytes than allowed: at least so many.
+    /// The body exceeds the limit. Holds a lower bound of its size in bytes.
     #[error("the body is too long: {0} bytes")]
     TooLong(u64),
-    /// It did not end in time.
+    /// The body did not complete in time.
     #[error("the body did not arrive in time")]
     TimedOut,
-    /// It broke off.
+    /// The body stream failed.
     #[error("{0}")]
     Broken(E),
 }
 
 impl<E> CollectError<E> {
-    /// What to answer to the sender.
+    /// Returns the HTTP status to respond with.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::TooLong(_) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -55,7 +55,7 @@ async fn collect_untimed<B: Body<Data = Bytes>>(body: B, bytes_max: usize) -> Re
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(CollectError::Broken)?.into_data() else { continue };
         within((first.len() + all.len() + data.len()) as u64)?;
-        // Nearly every body comes in one piece, which is then not copied.
+        // Most bodies arrive in a single frame, which needs no copy.
         if first.is_empty() && all.is_empty() {
             first = data;
         } else {

@@ -1,6 +1,6 @@
-//! Activity of one connection: when a request header began to arrive, whether a request is in flight, since when it
-//! is idle. The HTTP library's own header timer cannot tell a client that sends its header byte by byte
-//! from one that keeps an idle connection, so both are watched from here.
+//! Activity tracking for one connection: when a request header began to arrive, whether a request is in flight, and how
+//! long it has been idle. hyper's header timer cannot distinguish a client that trickles its header from an idle
+//! connection, so both timeouts are implemented here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -11,14 +11,13 @@ use tokio::time::Instant;
 
 use crate::request_counter::{CountedRequest, RequestCounter};
 
-/// Marks the absence of a time.
+/// Sentinel for an unset time.
 const NEVER: u64 = u64::MAX;
 
-/// A connection that had requests counts as idle after this time: until then its client may be about to ask again.
+/// Time after its last request before a connection counts as idle. Until then the client may be about to reuse it.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Shared by the byte stream, the service and the timeouts of one connection. Times are milliseconds since
-/// `born`.
+/// State shared by a connection's byte stream, service and timeouts. Times are milliseconds since `created_at`.
 #[derive(Debug)]
 pub(crate) struct ConnectionActivity {
     created_at: Instant,
@@ -32,7 +31,7 @@ pub(crate) struct ConnectionActivity {
     close_request: Notify,
 }
 
-/// Why a connection is closed by the server.
+/// The timeout that closed a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionTimeout {
     /// The header of a request did not arrive in time.
@@ -56,7 +55,7 @@ impl ConnectionActivity {
         })
     }
 
-    /// Whether the connection could be closed without harm: it never had a request, or not for a while.
+    /// Returns whether the connection is safe to close: it has had no request recently, or none at all.
     pub(crate) fn is_idle(&self) -> bool {
         let is_quiet = !self.has_served.load(Relaxed) || self.requests.idle_since().elapsed() >= IDLE_AFTER;
         !self.requests.is_busy() && is_quiet
@@ -72,7 +71,7 @@ impl ConnectionActivity {
         self.is_protected.load(Relaxed)
     }
 
-    /// Evicts the connection: another client needs its permit.
+    /// Evicts the connection, because another client needs its permit.
     pub(crate) fn request_close(&self) {
         self.close_request.notify_one();
     }
@@ -89,12 +88,12 @@ impl ConnectionActivity {
             if due <= Instant::now() {
                 return lapse;
             }
-            // An idle connection may at any time begin a header that it does not finish.
+            // An idle connection can start an incomplete header at any time, so check periodically.
             tokio::time::sleep_until(due.min(Instant::now() + header_timeout)).await;
         }
     }
 
-    /// When to look again, and what it means if nothing has happened by then.
+    /// Returns the next deadline and the timeout that applies if nothing happens by then.
     fn next_timeout(&self, header_timeout: Duration, idle_timeout: Duration) -> (Instant, ConnectionTimeout) {
         if self.requests.is_busy() {
             return (Instant::now() + header_timeout, ConnectionTimeout::Idle);
@@ -108,13 +107,13 @@ impl ConnectionActivity {
         }
     }
 
-    /// Notes that the client speaks HTTP/2, where bytes need not be the beginning of a header.
+    /// Records that the client uses HTTP/2, where incoming bytes need not start a header.
     pub(crate) fn note_http2(&self) {
         self.is_http2.store(true, Relaxed);
         self.header_since.store(NEVER, Relaxed);
     }
 
-    /// Notes that bytes have arrived.
+    /// Records that bytes have arrived.
     pub(crate) fn note_read(&self) {
         let waiting = !self.requests.is_busy() && self.header_since.load(Relaxed) == NEVER;
         if waiting && !self.is_http2.load(Relaxed) {
@@ -123,7 +122,7 @@ impl ConnectionActivity {
         }
     }
 
-    /// Notes that a whole header has arrived; the request counts as in flight until the guard is dropped.
+    /// Records a complete request header. The request is in flight until the guard is dropped.
     pub(crate) fn start_request(&self) -> CountedRequest {
         let request = self.requests.start_request();
         self.has_served.store(true, Relaxed);
@@ -132,23 +131,24 @@ impl ConnectionActivity {
         request
     }
 
-    /// Notes that the HTTP library has something to send.
+    /// Records that hyper has data to send.
     pub(crate) fn note_write(&self) {
         self.is_flushed.store(false, Relaxed);
     }
 
-    /// Notes that it has sent all that it had.
+    /// Records that hyper has flushed its buffer.
     pub(crate) fn note_flush(&self) {
         self.is_flushed.store(true, Relaxed);
         self.was_busy_at_flush.store(self.requests.is_busy(), Relaxed);
     }
 
-    /// Whether the library has flushed since it last wrote and since the last request began.
+    /// Returns whether hyper has flushed since its last write and since the last request began.
     pub(crate) fn is_flushed(&self) -> bool {
         self.is_flushed.load(Relaxed)
     }
 
-    /// Whether it has done so after the end of the last answer, which it may hold for a while without writing.
+    /// Returns whether hyper has flushed since the last response ended. It may buffer a response for a while without
+    /// writing.
     pub(crate) fn has_sent_all_answers(&self) -> bool {
         self.is_flushed() && !self.was_busy_at_flush.load(Relaxed)
     }

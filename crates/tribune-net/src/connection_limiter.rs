@@ -1,11 +1,11 @@
 //! Limits open connections, for each client and in total, and evicts one when the total is reached.
 //!
 //! ```text
-//!   new connection ─▶ has the client as many as it may have? ── yes ─▶ refused
+//!   new connection ─▶ client at its limit? ── yes ─▶ rejected
 //!                       │ no
-//!                     fewer than the total? ── yes ─▶ admitted
+//!                     below the total limit? ── yes ─▶ admitted
 //!                       │ no
-//!                     the client with most connections loses one: an idle one, or a busy one to a client with fewer
+//!                     evict from the largest client: an idle connection, or a busy one if the new client has fewer
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,36 +20,37 @@ use crate::connection_activity::ConnectionActivity;
 use crate::limits::AcceptorLimits;
 use crate::memory::MemoryShare;
 
-/// How many clients are searched, those with most connections first: connections of servers are never evicted.
+/// Maximum number of clients to search for eviction, largest first. Server connections are never evicted, so one client
+/// is not enough.
 const SEARCHED_CLIENTS_MAX: usize = 16;
 
-/// How many connections are searched for an idle one; the next search goes on behind them.
+/// Maximum number of connections to search for an idle one. The next search resumes after them.
 const SEARCHED_CONNECTIONS_MAX: usize = 64;
 
-/// Why a connection is not served.
+/// The limit that a new connection exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionLimitExceeded {
-    /// The client has as many connections as one client may have.
+    /// The client has reached the per-client limit.
     Client,
-    /// The server has as many connections as it can hold, and nobody else has more than this client.
+    /// The total limit is reached, and no other client has more connections than this one.
     Total,
 }
 
 impl fmt::Display for ConnectionLimitExceeded {
-    /// What whoever runs the server can do about it.
+    /// Describes the limit and its remedy for the operator.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Client => {
-                "it has as many connections as one client may have; let it reuse them, or raise \
+                "the client has reached its connection limit; reuse connections, or raise \
                  limits.http_max_conns_per_client (limits.rpc_max_conns_per_client for nodes)"
             }
-            Self::Total => "this port holds as many connections as the limit of open files leaves room for",
+            Self::Total => "this port has reached the connection limit derived from the open file limit",
         })
     }
 }
 
-/// Limits the connections of one or several listeners. Asked once per connection, never per request. Clones share
-/// the count.
+/// Limits the connections of one or more listeners. Consulted once per connection, never per request. Clones share the
+/// counts.
 #[derive(Clone)]
 pub struct ConnectionLimiter(Arc<LimiterState>);
 
@@ -71,14 +72,14 @@ struct OpenConnections {
 }
 
 struct ClientConnections {
-    /// In the order of their arrival.
+    /// Connections in arrival order.
     connections: BTreeMap<u64, Arc<ConnectionActivity>>,
     /// Where the next search for an idle one begins.
     next_search: u64,
     memory: Arc<MemoryShare>,
 }
 
-/// The right to one open connection; given back when dropped, however the connection ends.
+/// A permit for one open connection, released on drop.
 pub(crate) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     client: IpAddr,
@@ -88,7 +89,7 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionLimiter {
-    /// A limiter with these limits.
+    /// Creates a limiter with these limits.
     pub fn new(limits: &AcceptorLimits) -> Self {
         Self(Arc::new(LimiterState {
             total_max: limits.connections_max,
@@ -100,7 +101,7 @@ impl ConnectionLimiter {
         }))
     }
 
-    /// Counts one more connection of `client`, or says which limit it would break.
+    /// Acquires a permit for a new connection from `client`, or returns the exceeded limit.
     pub(crate) fn try_acquire(&self, client: IpAddr) -> Result<ConnectionPermit, ConnectionLimitExceeded> {
         let places = &self.0;
         let client = client_network(client);
@@ -113,7 +114,7 @@ impl ConnectionLimiter {
         if open.total >= places.total_max && !open.evict_one(Some(count)) {
             return Err(ConnectionLimitExceeded::Total);
         }
-        // The evicted connection may have been one of its own.
+        // Recount, because the evicted connection may have belonged to this client.
         let count = open.clients.get(&client).map_or(0, |it| it.connections.len());
         let (number, activity) = (open.next_number, ConnectionActivity::new());
         let new = || ClientConnections {
@@ -130,14 +131,15 @@ impl ConnectionLimiter {
         Ok(ConnectionPermit { limiter: self.clone(), client, number, activity, memory })
     }
 
-    /// Ends an idle connection of the client with most, because the process has no descriptors left.
+    /// Evicts an idle connection of the largest client, to free a file descriptor.
     pub(crate) fn evict_idle(&self) {
         self.0.open.lock().evict_one(None);
     }
 }
 
 impl OpenConnections {
-    /// Ends a connection of the client with most: an idle one, or any if the newcomer has fewer by more than one.
+    /// Evicts a connection of the largest client: an idle one, or any if that client has at least two more than the
+    /// newcomer.
     fn evict_one(&mut self, newcomer: Option<usize>) -> bool {
         let largest = self.by_count.iter().rev().take(SEARCHED_CLIENTS_MAX);
         let found = largest.copied().find_map(|(count, client)| {
@@ -170,7 +172,7 @@ impl OpenConnections {
 }
 
 impl ClientConnections {
-    /// The next idle connection in the order of arrival, beginning anew at the end; else perhaps the next one.
+    /// Returns the next idle connection in arrival order, wrapping around. With `takes_busy`, falls back to a busy one.
     fn find_evictable(&mut self, takes_busy: bool) -> Option<(u64, Arc<ConnectionActivity>)> {
         let (before, behind) = (..self.next_search, self.next_search..);
         let all = self.connections.range(behind).chain(self.connections.range(before));

@@ -1,5 +1,5 @@
-//! The HTTP service of one connection: marks each request with who sent it, and counts it while it is answered. A
-//! client that holds too much memory already is told so in place of an answer.
+//! The per-connection HTTP service: tags each request with its sender and tracks it while in flight. A client over its
+//! memory budget gets a 429 response.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -22,21 +22,21 @@ use crate::request_body::RequestBody;
 use crate::request_counter::CountedRequest;
 use crate::tls::identity::PeerIdentity;
 
-/// What a request that waits costs beside its header, roughly.
+/// Approximate memory cost of a pending request, excluding its headers.
 const REQUEST_BYTES: usize = 2048;
 
-const MEMORY_EXCEEDED: &str = "Your address has more requests and answers under way here than this server holds for \
-                               one client: read the answers, or wait for fewer changes at a time";
+const MEMORY_EXCEEDED: &str = "Your address has exceeded this server's per-client memory limit for requests and \
+                               responses: read pending responses, or run fewer concurrent blocking queries";
 
-/// Where a request came from; every request that is served carries it as an extension.
+/// The client's address, attached to every request as an extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddress(pub IpAddr);
 
-/// Marks requests that came without TLS to a port where others speak it.
+/// Marks requests that arrived in plaintext on a TLS port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClearText;
 
-/// What answers the requests of a listener: any `tower` service for them that can be cloned for each connection.
+/// A listener's request handler: any `tower` service that can be cloned per connection.
 pub trait RequestHandler:
     Service<
         Request<RequestBody>,
@@ -48,7 +48,7 @@ pub trait RequestHandler:
     + Sync
     + 'static
 {
-    /// The body of its answers.
+    /// The response body type.
     type Body: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Unpin + Send + 'static;
 }
 
@@ -63,12 +63,12 @@ where
 
 type AnswerRequest = dyn Fn(Request<RequestBody>) -> BoxFuture<'static, Response<AnswerBody>> + Send + Sync;
 
-/// A handler without its type. What speaks HTTP is compiled once with it, and not for every listener.
+/// A type-erased handler, so that the HTTP code is compiled once rather than per listener.
 #[derive(Clone)]
 pub(crate) struct SharedHandler(Arc<AnswerRequest>);
 
 impl SharedHandler {
-    /// The handler must be ready at any time, as axum's routers are: it is not asked.
+    /// Wraps a handler. It must always be ready, as axum's routers are, because `poll_ready` is never called.
     pub(crate) fn new(handler: impl RequestHandler) -> Self {
         Self(Arc::new(move |request| {
             let answer = handler.clone().call(request);
@@ -77,10 +77,10 @@ impl SharedHandler {
     }
 }
 
-/// An answer as the HTTP library takes it.
+/// A response as passed to hyper.
 pub(crate) type OutgoingResponse = Response<OutgoingBody<AnswerBody>>;
 
-/// One that is in the making.
+/// A pending response.
 pub(crate) type ResponseFuture = BoxFuture<'static, Result<OutgoingResponse, Infallible>>;
 
 /// The service of one connection.
@@ -101,7 +101,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let in_flight = self.activity.start_request();
-        // Over HTTP/1 the library leaves the body out by itself.
+        // For HTTP/1, hyper omits the body itself.
         let wants_header_only = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let bytes = REQUEST_BYTES + header_bytes(&request);
         let (memory, has_room) = (Arc::clone(&self.memory), self.memory.has_room(bytes));
@@ -129,7 +129,7 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-/// Only the header of an answer, which says how long its body would have been.
+/// Strips a response's body and retains its `Content-Length`.
 fn without_body<B: Body<Data = Bytes> + Unpin>(mut response: Response<OutgoingBody<B>>) -> Response<OutgoingBody<B>> {
     if let Some(bytes) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert(bytes.into());

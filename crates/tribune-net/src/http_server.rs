@@ -1,4 +1,4 @@
-//! HTTP on a connection that was admitted: which version its client speaks, and the library's settings for each.
+//! Serves HTTP on an admitted connection: version detection, and hyper's settings for each version.
 
 use std::io;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use crate::limits::AcceptorLimits;
 use crate::long_poll::{LongPollPredicate, LongPollService};
 use crate::outgoing_body::StreamExecutor;
 
-/// Speaks HTTP/1 and HTTP/2 on the connections of one acceptor.
+/// Serves HTTP/1 and HTTP/2 on the connections of one acceptor.
 pub(crate) struct HttpServer {
     http1: http1::Builder,
     http2: http2::Builder<StreamExecutor>,
@@ -33,7 +33,7 @@ impl HttpServer {
         Self { http1, http2, is_long_poll }
     }
 
-    /// Serves until the client goes, or until the requests are answered that are under way when the connection is `closing`.
+    /// Serves until the client disconnects, or until `closing` is cancelled and in-flight requests have completed.
     pub(crate) async fn serve(
         &self,
         stream: &mut ClientStream,
@@ -41,13 +41,13 @@ impl HttpServer {
         closing: &CancellationToken,
     ) -> io::Result<()> {
         let speaks_http2 = tokio::select! {
-            // First, so that a request that has arrived is answered though the server stops.
+            // Poll this first, so that a request that has already arrived is served during shutdown.
             biased;
             speaks_http2 = stream.speaks_http2() => speaks_http2?,
             () = closing.cancelled() => return Ok(()),
         };
         let served = match speaks_http2 {
-            // In a box, so that the connections of HTTP/1, one for each watcher, have no room for it.
+            // Box this future to keep HTTP/1 connections, one per watcher, small.
             true => Box::pin(self.serve_http2(stream, service, closing)).await,
             false => LongPollService::new(service, self.is_long_poll).serve(&self.http1, stream, closing).await,
         };
@@ -78,7 +78,7 @@ pub(crate) fn http2_builder<E>(executor: E, limits: &AcceptorLimits) -> http2::B
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.http2_streams_max)
         // A server that resumes after a pause reads many requests together with their cancellations. With the default
-        // of 20, h2 takes that for a rapid reset attack and closes the connection, which fails the writes on it.
+        // of 20, h2 treats that as a rapid reset attack and closes the connection, which fails the writes on it.
         .max_pending_accept_reset_streams(usize::try_from(limits.http2_streams_max).unwrap_or(usize::MAX))
         .initial_connection_window_size(limits.http2_window)
         .max_header_list_size(u32::try_from(limits.http2_header_bytes_max).unwrap_or(u32::MAX))

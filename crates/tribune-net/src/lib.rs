@@ -1,10 +1,10 @@
-//! How nodes speak: listeners that keep limits, mutual TLS, and one way to call another node.
+//! Networking between nodes: listeners with resource limits, mTLS, and the client for calling other nodes.
 //!
-//! An [`Acceptor`] takes connections from a bound socket, limits them by client, closes slow and idle ones and hands
-//! their requests to a service. A client beyond a limit gets an HTTP error. With [`TlsCredentials`] it performs the handshake
-//! first and every request says who sent it ([`PeerIdentity`]). A [`NodeClient`] calls one node, a [`Balancer`] one of
-//! several; both tell a request that was certainly not processed from one that may have been. Only this crate knows what
-//! a certificate is; [`ca`] makes them.
+//! An [`Acceptor`] accepts connections on a bound socket, limits them per client, closes slow and idle ones, and passes
+//! their requests to a service. A client over a limit gets an HTTP error. With [`TlsCredentials`] it performs the
+//! handshake first and tags requests with a [`PeerIdentity`]. A [`NodeClient`] calls one node and a [`Balancer`] one of
+//! several; both distinguish a request that was not processed from one that may have been. Certificate handling is
+//! confined to this crate; [`ca`] issues certificates.
 
 mod tls;
 

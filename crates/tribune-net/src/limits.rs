@@ -1,72 +1,73 @@
-//! What those who connect may do: constants with their reasons, and the set of them for each kind of listener.
+//! Resource limits for incoming connections, with the defaults for each kind of listener.
 
 use std::time::Duration;
 
-/// After this much silence the kernel asks whether a client is still there.
+/// Idle time before the kernel sends a TCP keep-alive probe.
 pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
-/// Connections of all clients: a hundred thousand watchers with one each, and room beside them.
+/// Maximum total connections: 100,000 watchers with one each, plus headroom.
 const CONNECTIONS_MAX: usize = 128 * 1024;
-/// Requests at a time on one HTTP/2 connection, as many as Go's servers allow.
+/// Maximum concurrent requests on one HTTP/2 connection, as in Go's servers.
 const HTTP2_STREAMS_MAX: u32 = 250;
-/// The same for another node, which asks for all its clients at once, each with watches of its own.
+/// Maximum concurrent requests from another node, which multiplexes all its clients and their watches.
 const NODE_STREAMS_MAX: u32 = 16 * 1024;
-/// Bytes that all requests of an HTTP/2 connection together may be ahead of their readers. For nodes it is many times
-/// what one request may be ahead, so that a large body nobody reads does not hold up the others.
+/// HTTP/2 connection flow-control window in bytes. For nodes it is many times the stream window, so that a large unread
+/// body does not block other requests.
 const HTTP2_WINDOW: u32 = 1 << 20;
 const NODE_WINDOW: u32 = 16 << 20;
-/// Bytes in the header of a request over HTTP/1, with room for long filters.
+/// Maximum HTTP/1 request header size in bytes, with room for long filters.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
-/// The same over HTTP/2, where one connection has many requests. Nodes pass on what clients have asked over HTTP/1.
+/// Maximum HTTP/2 request header size, lower because one connection carries many requests. Nodes use the HTTP/1 limit,
+/// because they forward HTTP/1 requests.
 const HTTP2_HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Memory that one client may make the server hold: the longest body, an archive of 256 MB, and room beside it.
+/// Memory budget per client: the largest body, a 256 MB archive, plus headroom.
 const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
-/// Memory that all clients together may.
+/// Memory budget for all clients together.
 const MEMORY_BYTES_MAX: usize = 640 << 20;
 
-/// What clients may do.
+/// Resource limits for an acceptor's clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcceptorLimits {
-    /// Open connections in total.
+    /// Maximum number of open connections.
     pub connections_max: usize,
-    /// Open connections from one address; `None` for any number.
+    /// Maximum number of open connections per address, or `None` for no limit.
     pub per_client_max: Option<usize>,
-    /// Whether the limit per client holds for this machine itself too.
+    /// Whether the per-client limit also applies to loopback clients.
     pub loopback_limited: bool,
-    /// What a client beyond its share is told, with status 429.
+    /// Body of the 429 response to a client over its connection limit.
     pub limit_exceeded_text: &'static str,
-    /// Within this time the whole header of a request must arrive.
+    /// Timeout for receiving a complete request header.
     pub header_timeout: Duration,
-    /// A connection on which nothing is asked for this long is closed.
+    /// Time without a request after which a connection is closed.
     pub idle_timeout: Duration,
-    /// Bytes in the header of one request over HTTP/1; at least 8192. More is answered with 431.
+    /// Maximum HTTP/1 request header size in bytes; at least 8192. Larger headers get a 431 response.
     pub header_bytes_max: usize,
-    /// The same over HTTP/2.
+    /// Maximum HTTP/2 request header size in bytes.
     pub http2_header_bytes_max: usize,
-    /// Number of header fields of one request. More is answered with 431.
+    /// Maximum number of header fields per request. More get a 431 response.
     pub header_fields_max: usize,
-    /// How long requests in flight may go on after the stop.
+    /// Grace period for in-flight requests at shutdown.
     pub stop_grace: Duration,
-    /// Concurrent requests on one HTTP/2 connection. As many more may be cancelled before the server has read them;
-    /// beyond that the connection is closed.
+    /// Maximum concurrent requests on one HTTP/2 connection. As many more may be cancelled before the server has read
+    /// them; beyond that the connection is closed.
     pub http2_streams_max: u32,
-    /// Bytes that all requests of an HTTP/2 connection together may be ahead of their readers.
+    /// HTTP/2 connection flow-control window, in bytes.
     pub http2_window: u32,
-    /// After so much silence the other side of an HTTP/2 connection is asked whether it is there.
+    /// Idle time before an HTTP/2 keep-alive ping is sent.
     pub keep_alive_interval: Duration,
-    /// Within this time a TLS handshake must end.
+    /// Timeout for the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Bytes that one client may make the server hold.
+    /// Memory budget per client, in bytes.
     pub memory_per_client_bytes_max: usize,
-    /// Bytes that all clients together may.
+    /// Memory budget for all clients together, in bytes.
     pub memory_bytes_max: usize,
-    /// In this time a client must take the next chunk (32 kB) of its answer.
+    /// Timeout for a client to read the next 32 kB chunk of its response.
     pub answer_stall_max: Duration,
-    /// In each such time a body that has not ended must have grown by [`UPLOAD_BYTES_MIN`](crate::UPLOAD_BYTES_MIN).
+    /// Interval in which an unfinished request body must grow by [`UPLOAD_BYTES_MIN`](crate::UPLOAD_BYTES_MIN).
     pub upload_interval: Duration,
 }
 
 impl AcceptorLimits {
-    /// Limits for a server that holds thousands of parked watchers, with Consul's share per client.
+    /// Returns limits for a server with thousands of parked watchers, using Consul's per-client limit.
     pub fn new(excess_text: &'static str) -> Self {
         Self {
             connections_max: CONNECTIONS_MAX,
@@ -90,8 +91,7 @@ impl AcceptorLimits {
         }
     }
 
-    /// Limits for traffic between nodes: thousands of them with a few connections each, which carry many requests at
-    /// once and are kept while the other side needs them.
+    /// Returns limits for node-to-node traffic: thousands of nodes, each with a few long-lived multiplexed connections.
     pub fn for_nodes() -> Self {
         Self {
             connections_max: 16_384,
@@ -101,9 +101,9 @@ impl AcceptorLimits {
             http2_streams_max: NODE_STREAMS_MAX,
             http2_window: NODE_WINDOW,
             keep_alive_interval: Duration::from_secs(10),
-            // Bodies share a connection, and a large one may hold up the others for a while.
+            // Bodies share a connection, and a large one may delay the others.
             upload_interval: Duration::from_secs(30),
-            ..Self::new("this node has as many connections from your address as it takes; use one for many requests")
+            ..Self::new("too many connections from your address; multiplex requests over one connection")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The sockets on which connections arrive: TCP ports, and Unix sockets for programs of this host.
+//! Listening sockets: TCP ports, and Unix sockets for local processes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,7 +11,7 @@ use tracing::debug;
 use crate::limits::TCP_KEEPALIVE;
 use crate::socket;
 
-/// How long a client may leave sent bytes unacknowledged, or its window closed, before it counts as gone.
+/// Maximum time that a client may leave data unacknowledged, or its window closed, before it is disconnected.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 
 /// A socket that is listening already.
@@ -19,15 +19,15 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
 pub enum Listener {
     /// A TCP port.
     Tcp(TcpListener),
-    /// A Unix socket. All its clients count as one, the loopback address of this host.
+    /// A Unix socket. All its clients count as a single client with the loopback address.
     Unix(UnixListener),
 }
 
-/// A connection that has arrived.
+/// An accepted connection.
 pub(crate) type AcceptedStream = Either<TcpStream, UnixStream>;
 
 impl Listener {
-    /// The address of a TCP port; an error for a Unix socket, which has none.
+    /// Returns the address of a TCP listener. Fails for a Unix socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
@@ -35,13 +35,13 @@ impl Listener {
         }
     }
 
-    /// The next connection and its client.
+    /// Accepts the next connection and returns it with the client's address.
     pub(crate) async fn accept(&self) -> io::Result<(AcceptedStream, IpAddr)> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, client) = listener.accept().await?;
                 if let Err(error) = socket::tune(&stream, TCP_KEEPALIVE, UNACKNOWLEDGED_MAX) {
-                    debug!(%client, %error, "the options of a socket could not be set");
+                    debug!(%client, %error, "failed to set socket options");
                 }
                 Ok((Either::Left(stream), client.ip()))
             }

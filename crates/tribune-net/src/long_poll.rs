@@ -1,12 +1,12 @@
 //! Long polls over HTTP/1: a connection is parked while its request waits for a change.
 //!
-//! The HTTP library keeps three buffers of 8 kB for a request that it has not answered, several times what all else of a
-//! watcher takes. So its part of the connection is dropped for that time, and made anew when there is an answer. It writes
-//! answers only to requests that it has read, and is given a stand-in to read.
+//! hyper holds three 8 kB buffers for a pending request, several times the rest of a watcher's memory. Its connection
+//! state is therefore dropped during the wait and recreated when the response is ready. hyper responds only to requests
+//! that it has read, so it is fed a stand-in request.
 //!
 //! ```text
-//!   served by the library ── a long poll ──▶ parked ── its answer ──▶ the library answers the stand-in
-//!             ▲                                                                       │ all is sent
+//!   served by hyper ──────── a long poll ──▶ parked ─── response ───▶ hyper responds to the stand-in
+//!             ▲                                                                       │ flushed
 //!             ╰──────────────── the client sends again ─── parked ◀───────────────────╯
 //! ```
 
@@ -28,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 use crate::client_stream::ClientStream;
 use crate::connection_service::{ConnectionService, OutgoingResponse, ResponseFuture};
 
-/// Whether a `GET` with this query string is likely to wait long. A wrong guess costs time or memory and changes no answer.
+/// Predicts whether a `GET` with this query string will block for long. A wrong guess costs time or memory but does not
+/// affect the response.
 pub type LongPollPredicate = fn(&str) -> bool;
 
 /// Serves an HTTP/1 connection, and parks it during long polls.
@@ -36,20 +37,20 @@ pub(crate) struct LongPollService<'a> {
     service: &'a ConnectionService,
     is_long_poll: LongPollPredicate,
     phase: Mutex<LongPollPhase>,
-    /// A client that has sent requests ahead of answers is not parked again: all that it has sent would be copied each time.
+    /// A pipelining client is not parked again, because all its pending input would be copied each time.
     is_pipelining: AtomicBool,
 }
 
-/// How far the last request of a connection is, if it is a long poll.
+/// The progress of a connection's last request, if it is a long poll.
 #[derive(Default)]
 enum LongPollPhase {
     #[default]
     None,
-    /// The library has read it, and may still be sending the answer before.
+    /// hyper has read the request and may still be sending the previous response.
     Received(LongPoll),
-    /// The library is about to read its stand-in.
+    /// hyper is about to read the stand-in request.
     Answered(Box<OutgoingResponse>),
-    /// The library has its answer.
+    /// hyper has the response.
     Sending,
 }
 
@@ -66,14 +67,14 @@ impl<'a> LongPollService<'a> {
         Self { service, is_long_poll, phase: Mutex::default(), is_pipelining: AtomicBool::new(false) }
     }
 
-    /// Serves until the client goes, or until the request is answered that is under way when the connection is `closing`.
+    /// Serves until the client disconnects, or until `closing` is cancelled and the in-flight request has completed.
     pub(crate) async fn serve(
         &self,
         library: &http1::Builder,
         stream: &mut ClientStream,
         closing: &CancellationToken,
     ) -> hyper::Result<()> {
-        // In a box, so that a parked connection has no room for it.
+        // Box this future to keep a parked connection small.
         while Box::pin(self.serve_until_parked(library, stream, closing)).await? {
             let phase = std::mem::take(&mut *self.phase.lock());
             let goes_on = match phase {
@@ -81,7 +82,7 @@ impl<'a> LongPollService<'a> {
                 _ => self.wait_for_request(stream, closing).await,
             };
             if !goes_on {
-                // A client that has gone needs no farewell.
+                // Best effort: the client may have disconnected.
                 let _ = stream.shutdown().now_or_never();
                 break;
             }
@@ -89,7 +90,7 @@ impl<'a> LongPollService<'a> {
         Ok(())
     }
 
-    /// `false` when the connection has ended instead.
+    /// Serves until the connection can be parked. Returns `false` if it closed instead.
     async fn serve_until_parked(
         &self,
         library: &http1::Builder,
@@ -118,7 +119,7 @@ impl<'a> LongPollService<'a> {
         .await
     }
 
-    /// Never while the library holds bytes that it has not sent: they would go with it.
+    /// Returns whether the connection can be parked. It cannot while hyper has unsent bytes, which would be lost.
     fn can_park(&self) -> bool {
         match *self.phase.lock() {
             LongPollPhase::None | LongPollPhase::Answered(_) => false,
@@ -127,7 +128,8 @@ impl<'a> LongPollService<'a> {
         }
     }
 
-    /// Leaves the answer and the stand-in for the library; `false` when the client has gone before.
+    /// Waits for the response, then queues it and the stand-in for hyper. Returns `false` if the client disconnected
+    /// first.
     async fn wait_for_answer(
         &self,
         LongPoll { response, version, keeps_alive }: LongPoll,
@@ -137,7 +139,7 @@ impl<'a> LongPollService<'a> {
         let Ok(response) = tokio::select! {
             biased;
             response = response => response,
-            // Of a client that sends its next request already, no more is read until it is the turn of that.
+            // If the client pipelines its next request, stop reading until that request's turn.
             false = stream.has_more() => return false,
         };
         self.is_pipelining.store(stream.has_unread(), Relaxed);
@@ -146,10 +148,10 @@ impl<'a> LongPollService<'a> {
         true
     }
 
-    /// `false` when none will come.
+    /// Waits for the next request. Returns `false` if none will arrive.
     async fn wait_for_request(&self, stream: &mut ClientStream, closing: &CancellationToken) -> bool {
         if stream.has_unread() {
-            // It began during the answer, and the time for its header begins now.
+            // The request began during the response, so its header timeout starts now.
             self.service.activity.note_read();
         }
         tokio::select! {
@@ -183,7 +185,7 @@ impl Service<Request<Incoming>> for LongPollService<'_> {
     }
 }
 
-/// The parts of a request point into the library's buffer, and whoever keeps one of them would keep all of it.
+/// Copies the URI and headers out of hyper's read buffer, which they would otherwise keep alive.
 fn copy_out_of_buffer(request: &mut Request<Incoming>) {
     if let Ok(uri) = Uri::try_from(request.uri().to_string().as_str()) {
         *request.uri_mut() = uri;
@@ -195,7 +197,7 @@ fn copy_out_of_buffer(request: &mut Request<Incoming>) {
     }
 }
 
-/// Whether the connection stays open behind the answer (RFC 9112, section 9.3).
+/// Returns whether the connection stays open after the response (RFC 9112, section 9.3).
 fn keeps_alive(request: &Request<Incoming>) -> bool {
     let has_option = |name: &str| {
         let values = request.headers().get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
@@ -204,7 +206,7 @@ fn keeps_alive(request: &Request<Incoming>) -> bool {
     !has_option("close") && (request.version() != Version::HTTP_10 || has_option("keep-alive"))
 }
 
-/// A request whose answer the library frames in the same way.
+/// Returns a request for which hyper frames the response in the same way.
 fn stand_in(version: Version, keeps_alive: bool) -> &'static [u8] {
     match (version, keeps_alive) {
         (Version::HTTP_10, true) => b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",

@@ -1,4 +1,4 @@
-//! Memory that clients make the server hold: requests that wait, bodies on their way in, answers that nobody reads.
+//! Accounting of memory held on behalf of clients: pending requests, incoming bodies, and unread responses.
 //!
 //! ```text
 //!   all clients ─┬─ a client ─┬─ a connection
@@ -6,8 +6,8 @@
 //!                ╰─ a client ─── a connection
 //! ```
 //!
-//! A whole that is used up still serves those who hold less than an equal part of it: whoever fills it shuts out only
-//! himself.
+//! An exhausted budget still admits children that hold less than an equal share of it, so a client that exhausts it
+//! blocks only itself.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Shorter answers are not counted: they are less than the request that they answer.
+/// Minimum size of a counted response. Smaller ones cost less than their request.
 const COUNTED_BYTES_MIN: usize = 2048;
-/// Answers from this length on are counted once, however many hold them: a list that thousands wait for is rendered
-/// once and shared.
+/// Responses of at least this size are counted once regardless of holders, because a list that thousands wait for is
+/// rendered once and shared.
 const SHARED_BYTES_MIN: usize = 16 * 1024;
 
-/// What one connection, one client or all of them hold.
+/// The memory usage of one connection, one client, or all clients.
 #[derive(Debug)]
 pub(crate) struct MemoryShare {
     whole: Option<Arc<Self>>,
-    /// For all parts of this share together.
+    /// The budget for all children of this share together.
     bytes_max: usize,
     parts: AtomicUsize,
     held: AtomicUsize,
-    /// Long answers by their place in memory.
+    /// Large responses by memory address.
     answers: Mutex<HashMap<usize, SharedAnswer>>,
 }
 
@@ -41,12 +41,12 @@ struct SharedAnswer {
 }
 
 impl MemoryShare {
-    /// A share of nothing larger.
+    /// Creates a root share.
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Self::within(None, bytes_max)
     }
 
-    /// A share of this one, whose own parts may hold so much.
+    /// Creates a child share whose own children may hold `bytes_max` in total.
     pub(crate) fn part(self: &Arc<Self>, bytes_max: usize) -> Arc<Self> {
         self.parts.fetch_add(1, Relaxed);
         Self::within(Some(Arc::clone(self)), bytes_max)
@@ -57,7 +57,8 @@ impl MemoryShare {
         Arc::new(Self { whole, bytes_max, parts, held, answers })
     }
 
-    /// Whether so much more may be held. What is longer than a whole is let in as long as that is not used up.
+    /// Returns whether `bytes` more may be held. An amount larger than the budget is admitted if the budget is not yet
+    /// exhausted.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let Some(whole) = &self.whole else { return true };
         let equal_part = whole.bytes_max / whole.parts.load(Relaxed).max(1);
@@ -65,13 +66,13 @@ impl MemoryShare {
         fits && whole.has_room(bytes)
     }
 
-    /// Counts so many bytes until the result is dropped.
+    /// Counts `bytes` until the reservation is dropped.
     pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
         self.add(bytes, None);
         MemoryReservation { share: Arc::clone(self), bytes: AtomicUsize::new(bytes), answer: None }
     }
 
-    /// Counts an answer until nobody holds any part of the result, the buffers of the HTTP library included.
+    /// Counts a response until all slices of the result are dropped, including those in hyper's buffers.
     pub(crate) fn reserve_answer(self: &Arc<Self>, answer: Bytes) -> Bytes {
         if answer.len() < COUNTED_BYTES_MIN {
             return answer;
@@ -124,7 +125,7 @@ impl Drop for MemoryShare {
     }
 }
 
-/// Bytes that are counted; given back when dropped.
+/// A reservation of counted bytes, released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryReservation {
     share: Arc<MemoryShare>,
@@ -133,7 +134,7 @@ pub(crate) struct MemoryReservation {
 }
 
 impl MemoryReservation {
-    /// Counts so many more, if there is room for them.
+    /// Reserves additional bytes if the budget allows.
     pub(crate) fn try_grow(&self, bytes: usize) -> bool {
         let has_room = self.share.has_room(bytes);
         if has_room {
@@ -150,7 +151,8 @@ impl Drop for MemoryReservation {
     }
 }
 
-/// The count goes first: once the answer is gone, another may have its place in memory.
+/// A response with its reservation. The reservation must drop first, because another response may reuse the freed
+/// address.
 struct HeldAnswer {
     _held: MemoryReservation,
     answer: Bytes,

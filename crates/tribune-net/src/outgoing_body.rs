@@ -1,8 +1,8 @@
-//! Response bodies: sent in chunks, and counted as memory of their client while they are held. One whose client does
-//! not take the next chunk in time is given up, however long the whole may take.
+//! Response bodies: sent in chunks and charged to the client's memory budget. A response is aborted if the client does
+//! not read the next chunk in time; the total duration is unlimited.
 //!
-//! The HTTP library asks for a chunk as soon as it has passed on the one before, and then waits for the client without
-//! asking again. So the time of the last chunk is kept beside the task that sends, and watched by that task.
+//! hyper polls for a chunk as soon as it has passed on the previous one, then waits for the client without polling
+//! again. The time of the last chunk is therefore stored in a task-local and watched by the sending task.
 
 use std::cell::Cell;
 use std::pin::{Pin, pin};
@@ -17,26 +17,27 @@ use tokio::time::{Instant, sleep};
 use crate::memory::MemoryShare;
 use crate::request_counter::CountedRequest;
 
-/// Longest chunk in bytes. Two of them fill the window that HTTP/2 gives a client who asks for no other, and one in
-/// [`AcceptorLimits::answer_stall_max`](crate::AcceptorLimits) is what the slowest modem takes.
+/// Maximum chunk size in bytes. Two chunks fill HTTP/2's default window, and the slowest modem can read one per
+/// [`AcceptorLimits::answer_stall_max`](crate::AcceptorLimits).
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 
 tokio::task_local! {
-    /// When the task that sends an answer was given its last chunk; nothing while there is none to take.
+    /// The time at which the sending task got its last chunk, or `None` if no chunk is outstanding.
     static CHUNK_SENT_AT: Cell<Option<Instant>>;
 }
 
 fn note_chunk(given: Option<Instant>) {
-    // Answers over reverse connections are not watched: the other side is a node.
+    // Responses over reverse tunnels are not monitored, because the peer is a node.
     let _unwatched = CHUNK_SENT_AT.try_with(|it| it.set(given));
 }
 
-/// Runs `sending` so that it can detect when its answers stall.
+/// Runs `sending` with the task-local that detects stalled responses.
 pub(crate) fn with_stall_detection<F: Future>(sending: F) -> impl Future<Output = F::Output> {
     CHUNK_SENT_AT.scope(Cell::new(None), sending)
 }
 
-/// Resolves when a chunk was not taken for so long. To be polled in a [`with_stall_detection`] task, after what sends.
+/// Resolves when a chunk has been outstanding for `stall_max`. Poll it inside [`with_stall_detection`], after the
+/// sending future.
 pub(crate) async fn wait_for_stall(stall_max: Duration) {
     let mut timer = pin!(sleep(stall_max));
     std::future::poll_fn(|cx| {
@@ -50,7 +51,7 @@ pub(crate) async fn wait_for_stall(stall_max: Duration) {
     .await;
 }
 
-/// Runs the requests of HTTP/2 connections, each until its answer was taken or has stalled.
+/// An executor that runs each HTTP/2 stream until its response completes or stalls.
 #[derive(Clone)]
 pub(crate) struct StreamExecutor {
     pub(crate) stall_max: Duration,
@@ -58,9 +59,9 @@ pub(crate) struct StreamExecutor {
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        // In a box, or the task would have room for it twice.
+        // Box the future, or the task would store it twice.
         let (stream, stall_max) = (Box::pin(stream), self.stall_max);
-        // It ends with its connection, which the HTTP library sees to.
+        // hyper ends the task when its connection closes.
         tokio::spawn(with_stall_detection(async move {
             tokio::select! {
                 biased;
@@ -71,11 +72,11 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Stream
     }
 }
 
-/// The body of an answer. It keeps its request in flight until the last chunk was given.
+/// A response body that keeps its request in flight until the last chunk has been yielded.
 pub(crate) struct OutgoingBody<B> {
-    /// `None` when a text is sent in place of what the service has answered.
+    /// `None` if a fixed text replaces the service's response.
     body: Option<B>,
-    /// What has come of the body and was not given yet.
+    /// Data read from the body but not yet yielded.
     unsent: Bytes,
     memory: Arc<MemoryShare>,
     _request: CountedRequest,
@@ -86,12 +87,12 @@ impl<B> OutgoingBody<B> {
         Self { body: Some(body), unsent: Bytes::new(), memory, _request: request }
     }
 
-    /// A text in place of an answer.
+    /// Creates a body from a fixed text.
     pub(crate) fn from_text(text: &'static str, memory: Arc<MemoryShare>, request: CountedRequest) -> Self {
         Self { body: None, unsent: Bytes::from_static(text.as_bytes()), memory, _request: request }
     }
 
-    /// The same without anything in it, for requests that want only the header (`HEAD`).
+    /// Discards the content, for `HEAD` requests.
     pub(crate) fn emptied(mut self) -> Self {
         (self.body, self.unsent) = (None, Bytes::new());
         self
@@ -111,7 +112,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for OutgoingBody<B> {
         if !self.unsent.is_empty() {
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
-        // While the service has nothing to give, the client cannot take it.
+        // Time spent waiting for the service does not count as a client stall.
         note_chunk(None);
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         match ready!(Pin::new(body).poll_frame(cx)).transpose()? {

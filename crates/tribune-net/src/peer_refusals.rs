@@ -1,5 +1,5 @@
-//! Nodes with which this one has no connection because one of the two refuses the other: why, for the log and for
-//! operators. Whoever is refused would otherwise only see that nobody answers.
+//! Records why connections to other nodes were rejected, by either side, for the log and for operators. Otherwise a
+//! rejected node would only see that no peer responds.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,16 +13,16 @@ use tribune_core::{CallError, LogThrottle};
 
 use crate::tls::error::REFUSED_BY_PEER;
 
-/// Most nodes remembered; a client agent calls a few servers, a server those of all datacenters.
+/// Maximum number of tracked peers. A client agent calls a few servers; a server calls those of all datacenters.
 const PEERS_MAX: usize = 256;
-/// In this time each node is logged once.
+/// Each peer is logged at most once per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// Most nodes that are logged in that time.
+/// Maximum number of peers logged per interval.
 const LOGGED_MAX: usize = 16;
-/// After this time without another attempt a refusal is history.
+/// Time without another attempt after which a rejection expires.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
 
-/// Which nodes refuse this one, or are refused by it. Clones share it.
+/// The peers that reject this node or are rejected by it. Clones share the same state.
 #[derive(Clone)]
 pub struct PeerRefusals(Arc<RecordedRefusals>);
 
@@ -39,7 +39,7 @@ impl Default for PeerRefusals {
 }
 
 impl PeerRefusals {
-    /// Notes how an attempt to connect has ended.
+    /// Records the outcome of a connection attempt.
     pub(crate) fn note(&self, address: SocketAddr, outcome: Result<(), &CallError>) {
         let now = Instant::now();
         let mut reasons = self.0.reasons.lock();
@@ -52,25 +52,25 @@ impl PeerRefusals {
                 }
                 drop(reasons);
                 if self.0.log.lock().admit(address, now).is_some() {
-                    warn!(%address, %why, "no connection to another node");
+                    warn!(%address, %why, "failed to connect to node: connection rejected");
                 }
             }
-            // It is only not there, which says nothing about the reason before.
+            // An unreachable peer does not invalidate the previous reason.
             Err(_) => {}
         }
     }
 
-    /// Forgets who did not accept our certificate: there is another one now.
+    /// Clears rejections of this node's certificate, after it has been replaced.
     pub fn forget_refused_certificate(&self) {
         self.0.reasons.lock().retain(|_, (why, _)| !why.contains(REFUSED_BY_PEER));
     }
 
-    /// Whether the node at this address does not accept our certificate.
+    /// Returns whether the node at this address rejects this node's certificate.
     pub fn is_refused_by(&self, address: SocketAddr) -> bool {
         self.current().get(&address).is_some_and(|why| why.contains(REFUSED_BY_PEER))
     }
 
-    /// The reasons that hold now, by the address of the other node.
+    /// Returns the current rejection reasons by peer address.
     pub fn current(&self) -> BTreeMap<SocketAddr, String> {
         let now = Instant::now();
         let reasons = self.0.reasons.lock();

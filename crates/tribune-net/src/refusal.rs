@@ -1,4 +1,4 @@
-//! The refusal for a client beyond a limit: a whole HTTP answer, as long as there are not too many such clients.
+//! Rejection of clients over a connection limit. They get a complete HTTP response unless there are too many of them.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use tokio::time::timeout;
 
 use crate::connection_limiter::ConnectionLimitExceeded;
 
-/// How many refusals are sent at a time. Beyond it connections are closed without an answer.
+/// Maximum number of concurrent rejection responses. Further connections are closed without a response.
 pub(crate) const REFUSALS_MAX: usize = 64;
 
-/// How long a client has to send something, and then to take its refusal.
+/// Timeout for the client to send a request, and again to read the rejection.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// After how many seconds a client beyond a limit may try again.
+/// The `Retry-After` value for a client over a limit, in seconds.
 const RETRY_AFTER_SECS: u32 = 1;
 
-/// Tells the client why it is not served, and closes.
+/// Sends a 429 response with the reason, then closes the connection.
 pub(crate) async fn send_refusal<T: AsyncRead + AsyncWrite + Unpin>(
     mut stream: T,
     exceeded: ConnectionLimitExceeded,
@@ -25,7 +25,7 @@ pub(crate) async fn send_refusal<T: AsyncRead + AsyncWrite + Unpin>(
     let text = match exceeded {
         ConnectionLimitExceeded::Client => text,
         ConnectionLimitExceeded::Total => {
-            "this server has as many connections as it may hold; try again shortly or another server"
+            "this server has reached its connection limit; retry shortly or use another server"
         }
     };
     let answer = format!(
@@ -34,15 +34,15 @@ pub(crate) async fn send_refusal<T: AsyncRead + AsyncWrite + Unpin>(
         text.len(),
     );
     let mut scratch = [0; 1024];
-    // Answering before anything was asked would look like an answer to nothing.
+    // Wait for the request first, or the response would look unsolicited.
     let _asked = timeout(CLIENT_TIMEOUT, stream.read(&mut scratch)).await;
     if let Ok(Ok(())) = timeout(CLIENT_TIMEOUT, stream.write_all(answer.as_bytes())).await {
         lingering_close(stream).await;
     }
 }
 
-/// Closes a connection whose client has yet to read the last bytes: closing while there is unread input would reset it,
-/// and those bytes could be lost.
+/// Closes a connection after draining its input. Closing with unread input would reset it, and the client could lose
+/// the last bytes sent.
 pub(crate) async fn lingering_close<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) {
     let mut scratch = [0; 1024];
     let parting = async {

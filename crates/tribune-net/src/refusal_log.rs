@@ -1,5 +1,5 @@
-//! Log lines about refused connections: a few per interval, however many clients come how often. There is one log for
-//! each kind of refusal, so that one kind does not hide another.
+//! Rate-limited logging of rejected connections. Each kind of rejection has its own limiter, so that one kind cannot
+//! hide another.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 use tribune_core::LogThrottle;
 
-/// In this time each client is logged once. One whose certificate is wrong comes back several times a second.
+/// Each client is logged at most once per interval. A client with a bad certificate retries several times per second.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Most clients that are logged in that time: about one line a second.
+/// Maximum number of clients logged per interval, about one line per second.
 const CLIENTS_MAX: usize = 32;
 
-/// Remembers which clients were logged lately.
+/// Tracks which clients were logged recently.
 #[derive(Debug)]
 pub(crate) struct RefusalLog(Mutex<LogThrottle<Instant, IpAddr>>);
 
@@ -26,12 +26,12 @@ impl Default for RefusalLog {
 }
 
 impl RefusalLog {
-    /// Logs why a connection of this client was refused: as a warning, or at debug level when the throttle holds.
+    /// Logs why a client's connection was rejected: as a warning, or at debug level when throttled.
     pub(crate) fn log_refusal(&self, client: IpAddr, why: impl fmt::Display) {
         let admitted = self.0.lock().admit(client, Instant::now());
         match admitted {
-            Some(left_out) => warn!(%client, %why, left_out, "refused a connection"),
-            None => debug!(%client, %why, "refused a connection"),
+            Some(left_out) => warn!(%client, %why, left_out, "rejected connection"),
+            None => debug!(%client, %why, "rejected connection"),
         }
     }
 }

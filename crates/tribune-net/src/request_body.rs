@@ -1,5 +1,5 @@
-//! The body of a request as it arrives: counted as memory of its client, and given up when it comes too slowly. So
-//! whoever collects it needs a limit for its length only.
+//! Incoming request bodies: charged to the client's memory budget and aborted if they arrive too slowly. Code that
+//! collects one therefore needs only a size limit.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -13,20 +13,20 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::memory::MemoryReservation;
 
-/// Least growth of a body in each [`AcceptorLimits::upload_interval`](crate::AcceptorLimits) that it takes: what the slowest
-/// links carry. A body that ends in that time may be shorter.
+/// Minimum number of bytes that a body must deliver per [`AcceptorLimits::upload_interval`](crate::AcceptorLimits),
+/// sized for the slowest links. A body that completes within the interval may be shorter.
 pub const UPLOAD_BYTES_MIN: usize = 64 * 1024;
 
-/// What a client sends. Its errors tell a client that is too slow ([`ErrorKind::TimedOut`]) from one that holds too
-/// much memory ([`ErrorKind::QuotaExceeded`]) and one that went away.
+/// A request body. Its errors distinguish a client that is too slow ([`ErrorKind::TimedOut`]), one over its memory
+/// budget ([`ErrorKind::QuotaExceeded`]), and one that disconnected.
 pub struct RequestBody {
     frames: Incoming,
-    /// Held until the request is answered.
+    /// Held until the response is ready.
     memory: Arc<MemoryReservation>,
     interval: Duration,
-    /// Set while the body is waited for.
+    /// Set while waiting for data.
     timer: Option<Pin<Box<Sleep>>>,
-    /// What has come in this interval.
+    /// Bytes received in the current interval.
     bytes: usize,
 }
 
@@ -41,14 +41,14 @@ impl RequestBody {
         let length = frame.data_ref().map_or(0, Bytes::len);
         self.bytes += length;
         if !self.memory.try_grow(length) {
-            let text = "Your address has more under way here than this server holds for one client; try again when \
-                        some of it is answered";
+            let text = "Your address has exceeded this server's per-client memory limit; retry after some of your requests \
+                 complete";
             return Err(io::Error::new(ErrorKind::QuotaExceeded, text));
         }
         Ok(frame)
     }
 
-    /// Resolves when an interval has passed in which too little came.
+    /// Resolves when too few bytes arrived in an interval.
     fn poll_too_slow(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.interval)));
         while timer.as_mut().poll(cx).is_ready() {

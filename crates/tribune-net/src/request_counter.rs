@@ -1,5 +1,5 @@
-//! The requests under way on a connection, sent or served, and since when there is none: an idle connection is closed,
-//! a busy one is not.
+//! Tracks a connection's in-flight requests, sent or served, and its idle time, so that only idle connections are
+//! closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How many requests are in flight on a connection, and since when none is.
+/// The number of in-flight requests on a connection, and the time at which it became idle.
 #[derive(Debug)]
 pub(crate) struct RequestCounter {
     created_at: Instant,
@@ -39,7 +39,7 @@ impl RequestCounter {
         self.created_at + Duration::from_millis(self.idle_since_ms.load(Relaxed))
     }
 
-    /// Resolves when there was no request for so long.
+    /// Resolves when the connection has been idle for `timeout`.
     pub(crate) async fn wait_until_idle(&self, timeout: Duration) {
         loop {
             let ended = self.request_ended.notified();
@@ -56,7 +56,7 @@ impl RequestCounter {
     }
 }
 
-/// One request whose answer has not ended.
+/// A guard for one request whose response is not yet complete.
 #[derive(Debug)]
 pub(crate) struct CountedRequest(Arc<RequestCounter>);
 

@@ -1,16 +1,16 @@
-//! Request lines with bytes that Go's servers take and `http::Uri` refuses, as in `curl '…?filter=Node=="a"'`: they
-//! are escaped before the HTTP library sees them.
+//! Escapes request-line bytes that Go's servers accept but `http::Uri` rejects, as in `curl '…?filter=Node=="a"'`,
+//! before hyper sees them.
 //!
 //! ```text
-//!   request line ─▶ header lines ─▶ body of the length that they tell ─▶ request line …
+//!   request line ─▶ header lines ─▶ body of the declared length ─▶ request line …
 //! ```
 //!
-//! A byte is changed only where a request line certainly stands: bodies are counted as the library counts them, and
-//! behind one of another kind nothing is changed any more on that connection.
+//! Only bytes that are certainly in a request line are changed. Body lengths are tracked as hyper tracks them, and
+//! after a body of unknown length nothing more is changed on that connection.
 
 use std::io::BufRead as _;
 
-/// How much of a line is looked at: more than a header has that tells the length of a body.
+/// Number of bytes inspected per line, enough for a `Content-Length` header.
 const LINE_START_MAX: usize = 64;
 
 /// Which part of a connection the next byte belongs to.
@@ -18,11 +18,11 @@ const LINE_START_MAX: usize = 64;
 enum ConnectionPart {
     #[default]
     RequestLine,
-    /// A header line, before a body of the length that was told so far.
+    /// A header line, with the body length declared so far.
     Header(u64),
-    /// A body, of which so much is to come.
+    /// A body, with the number of remaining bytes.
     Body(u64),
-    /// What cannot be counted, until the end: HTTP/2, chunks, and what the library refuses.
+    /// The rest of the connection is not tracked: HTTP/2, chunked encoding, or input that hyper rejects.
     Untracked,
 }
 
@@ -30,18 +30,18 @@ enum ConnectionPart {
 #[derive(Debug, Default)]
 pub(crate) struct RequestLineEscaper {
     part: ConnectionPart,
-    /// The beginning of a line that comes in several pieces.
+    /// The start of a line that spans several reads.
     line: Vec<u8>,
 }
 
 impl RequestLineEscaper {
-    /// The bytes with their request lines escaped; `None` if they can stay as they are, as nearly all can.
+    /// Returns the bytes with request lines escaped, or `None` in the common case that nothing needs escaping.
     pub(crate) fn escape(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let (mut escaped, mut copied, mut at) = (Vec::new(), 0, 0);
         while at < read.len() {
             let is_request_line = self.part == ConnectionPart::RequestLine;
             let end = at + self.advance(&read[at..]);
-            // All bytes are looked at, which is faster than to stop at the first.
+            // Scanning all bytes is faster than stopping at the first match.
             if is_request_line && read[at..end].iter().fold(false, |found, &byte| found | must_be_escaped(byte)) {
                 for position in (at..end).filter(|&position| must_be_escaped(read[position])) {
                     escaped.extend_from_slice(&read[copied..position]);
@@ -57,7 +57,7 @@ impl RequestLineEscaper {
         (copied > 0).then_some(escaped)
     }
 
-    /// Passes over the next line, or as much of it or of a body as there is; returns the length of that.
+    /// Advances over the available part of the next line or body, and returns its length.
     fn advance(&mut self, rest: &[u8]) -> usize {
         match &mut self.part {
             ConnectionPart::Untracked => return rest.len(),
@@ -88,11 +88,11 @@ impl RequestLineEscaper {
 }
 
 impl ConnectionPart {
-    /// What follows a line that begins so.
+    /// Returns the state that follows a line with this prefix.
     fn after_line(self, line: &[u8]) -> Self {
         let is_empty = matches!(line, b"\r\n" | b"\n");
         match self {
-            // The library passes over empty lines in front of a request.
+            // hyper skips empty lines before a request.
             Self::RequestLine if is_empty => Self::RequestLine,
             Self::RequestLine if line.starts_with(b"PRI ") => Self::Untracked,
             Self::RequestLine => Self::Header(0),
@@ -107,7 +107,8 @@ impl ConnectionPart {
     }
 }
 
-/// What a header line says of the length of the body: `None` if nothing, `Some(None)` if it cannot be counted.
+/// Parses the body length from a header line. Returns `None` if it declares none, and `Some(None)` if the length is
+/// unknown.
 fn told_length(line: &[u8]) -> Option<Option<u64>> {
     let value_of = |name: &[u8]| {
         let (start, value) = line.split_at_checked(name.len())?;
@@ -116,13 +117,13 @@ fn told_length(line: &[u8]) -> Option<Option<u64>> {
     if value_of(b"transfer-encoding:").is_some() {
         return Some(None);
     }
-    // A line that is longer than what is looked at has a value that no client writes.
+    // No real client sends a value longer than the inspected prefix.
     let value = value_of(b"content-length:")?.strip_suffix(b"\n");
     Some(value.and_then(|value| std::str::from_utf8(value).ok()?.trim().parse().ok()))
 }
 
-/// Whether `http::Uri` refuses a byte that Go's servers take, or cuts off what follows it (`#`). No method that is used
-/// has one of them.
+/// Returns whether Go's servers accept a byte that `http::Uri` rejects or truncates at (`#`). No HTTP method in use
+/// contains one.
 fn must_be_escaped(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..)
 }

@@ -1,16 +1,15 @@
-//! How TCP connections are opened, and the options that each gets before it is used.
+//! Opens TCP connections and sets their socket options.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Sets the options of a socket: small messages are sent at once, a silent peer is probed after a while, and one that
-/// acknowledges nothing is given up.
+/// Enables `TCP_NODELAY`, keep-alive probes and, on Linux, a timeout for unacknowledged data.
 pub(crate) fn tune(stream: &TcpStream, keep_alive: Duration, unacknowledged_max: Duration) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
-    // The system counts in whole seconds and takes none for an error.
+    // The OS uses whole seconds and rejects zero.
     let keep_alive = keep_alive.max(Duration::from_secs(1));
     socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(keep_alive))?;
     #[cfg(target_os = "linux")]
@@ -18,7 +17,7 @@ pub(crate) fn tune(stream: &TcpStream, keep_alive: Duration, unacknowledged_max:
     Ok(())
 }
 
-/// Connects to `to`, from this address of the host if one is given that can reach it.
+/// Connects to `to`, binding to `source` if it has the same address family.
 pub(crate) async fn connect(to: SocketAddr, source: Option<IpAddr>) -> std::io::Result<TcpStream> {
     match source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
         None => TcpStream::connect(to).await,

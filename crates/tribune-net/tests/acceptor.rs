@@ -1,4 +1,4 @@
-//! The acceptor against clients that behave badly: floods, slow headers, silence, and the graceful end.
+//! Tests the acceptor against floods, slow headers and idle clients, and its graceful shutdown.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

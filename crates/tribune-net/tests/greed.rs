@@ -1,4 +1,4 @@
-//! What one client can take from others: the accept loop, places for connections, memory. Each was possible once.
+//! Regression tests for one client starving others of the accept loop, connection slots or memory.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Connections that are parked during long polls: no client can tell them from those that are not.
+//! Tests that parking a connection during a long poll is invisible to clients.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

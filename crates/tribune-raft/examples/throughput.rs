@@ -1,4 +1,4 @@
-//! How many durable registrations per second one replica takes, alone on a disk.
+//! Measures durable registrations per second on a single disk-backed replica.
 //!
 //! `cargo run --release -p tribune-raft --example throughput -- <directory> [tasks] [seconds]`
 
@@ -14,7 +14,7 @@ use tribune_raft::{Config, Replica, ReplicaStorage, ServerInfo};
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let directory = PathBuf::from(arguments.next().context("give a directory that is not there yet")?);
+    let directory = PathBuf::from(arguments.next().context("specify a directory that does not exist yet")?);
     let tasks: Vec<u32> = match arguments.next() {
         Some(tasks) => vec![tasks.parse()?],
         None => vec![1, 64, 256],
@@ -64,7 +64,7 @@ async fn measure(replica: &Replica, number: &Arc<AtomicU32>, tasks: u32, span: D
     Ok(())
 }
 
-/// A thousand services, a hundred nodes each in the long run.
+/// Builds a registration. The numbers cycle through 1,000 nodes with 100 services each.
 fn registration(number: u32) -> anyhow::Result<Command> {
     let node = Node::new(NodeName::new(format!("node-{}", number % 1000))?, "10.0.0.1");
     let service = ServiceInstance {

@@ -1,5 +1,5 @@
-//! Membership of the Raft cluster, and changing it step by step. Every step is carried out by the leader; another
-//! server forwards it.
+//! Raft cluster membership and single-step membership changes. The leader executes every step; other servers forward to
+//! it.
 
 mod backup;
 mod membership;
@@ -24,40 +24,40 @@ use crate::wire::{AdminCall, AdminReply};
 
 pub use backup::StateBackup;
 
-/// What a leader needs beyond the hold timeout for a step: a new server may have to catch up first.
+/// Extra time allowed for a step beyond the hold timeout, because a new server may need to catch up first.
 const STEP_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
 
-/// Why a membership change, a transfer of leadership or a restore failed.
+/// An error from a membership change, leadership transfer or restore.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ClusterAdminError {
-    /// This server has a log already: it belongs to a cluster.
-    #[error("this server belongs to a cluster already; only servers with empty data directories can bootstrap one")]
+    /// This server already has a log, so it belongs to a cluster.
+    #[error("this server already belongs to a cluster; only servers with empty data directories can bootstrap one")]
     Initialised,
-    /// The list of servers cannot be what was meant.
+    /// The request is invalid, such as an inconsistent server list.
     #[error("{0}")]
     Invalid(String),
     /// No server with this id belongs to the cluster.
     #[error("no server with the id {0} belongs to the cluster")]
     NoSuchServer(String),
-    /// Too few reachable voters would be left: nothing could be committed any more.
+    /// The change would leave too few reachable voters for a quorum.
     #[error("{0}")]
     BreaksQuorum(String),
     /// The server has not caught up with the log.
     #[error("server {id} lags {lag} entries behind; wait until it has caught up")]
     Lags {
-        /// Which one.
+        /// The server's id.
         id: String,
-        /// By how much.
+        /// Number of entries by which it lags.
         lag: u64,
     },
-    /// Another change is under way.
-    #[error("another change of the membership is under way; try again when it is done")]
+    /// Another membership change is in progress.
+    #[error("another membership change is in progress; try again when it completes")]
     InProgress,
     /// No leader was found in time. Nothing was changed.
     #[error("no leader was found within {0:?}: nothing was changed, try again")]
     NoLeader(Duration),
-    /// The step may or may not take effect yet. Look at the servers before repeating it.
-    #[error("the outcome is unknown, it may still come into effect: {0}")]
+    /// The step may still take effect. Check the server list before retrying.
+    #[error("the outcome is unknown, the change may still take effect: {0}")]
     Unknown(String),
     /// This replica has stopped.
     #[error("the replica has stopped: {0}")]
@@ -82,34 +82,34 @@ impl From<Error> for ClusterAdminError {
     }
 }
 
-/// How far the replication to one server has come, as the leader sees it.
+/// The leader's view of replication progress to one server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationProgress {
-    /// Who it is.
+    /// The server's identity.
     pub server: ServerInfo,
     /// Whether it is a voter.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leader: bool,
-    /// How long ago it last answered the leader; zero for the leader itself, `None` when it has not answered
-    /// this leader yet.
+    /// Time since it last responded to the leader. Zero for the leader itself; `None` if it has not responded to this
+    /// leader yet.
     pub last_contact: Option<Duration>,
     /// The last entry known to be in its log.
     pub last_index: Index,
     /// The term of that entry.
     pub last_term: u64,
-    /// Whether it has lost entries that it had confirmed: it must be removed and added again.
+    /// Whether it has lost entries that it had acknowledged. If so, it must be removed and added again.
     #[serde(rename = "forgetful")]
     pub lost_log: bool,
 }
 
-/// Changes the membership, saves and restores the state. Clones are cheap.
+/// A handle for changing the membership and for saving and restoring the state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClusterAdmin(pub(crate) Replica);
 
 impl ClusterAdmin {
-    /// Bootstraps the cluster with these servers as its voters. It should be called on all of them, with the same list
-    /// in any order; the others add those on which it was not. Refused by a server that has a log.
+    /// Bootstraps the cluster with these servers as voters. Should be called on all of them with the same list, in any
+    /// order; any that are skipped are added by the others. Fails on a server that has a log.
     pub async fn bootstrap(&self, servers: &[ServerInfo]) -> Result<(), ClusterAdminError> {
         let members: BTreeMap<u64, ServerNode> =
             servers.iter().map(|server| (consensus_id(&server.id), server.into())).collect();
@@ -138,18 +138,18 @@ impl ClusterAdmin {
         }
     }
 
-    /// Adds a server as a learner: it gets the log and does not vote. One that is a member already gets the name and
-    /// address given.
+    /// Adds a server as a learner, which receives the log but does not vote. If it is already a member, updates its
+    /// name and address.
     pub async fn add_learner(&self, server: ServerInfo) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::AddLearner(server)).await.map(drop)
     }
 
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a learner that has caught up to voter.
     pub async fn promote_learner(&self, id: &str) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::Promote(id.to_owned())).await.map(drop)
     }
 
-    /// Makes a voter a learner; it still gets the log.
+    /// Demotes a voter to learner. It continues to receive the log.
     pub async fn demote_voter(&self, id: &str) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::Demote(id.to_owned())).await.map(drop)
     }
@@ -159,22 +159,24 @@ impl ClusterAdmin {
         self.run_on_leader(AdminCall::Remove(id.to_owned())).await.map(drop)
     }
 
-    /// Transfers leadership to this voter, or to the one whose log is furthest ahead. Returns once it leads.
+    /// Transfers leadership to this voter, or to the one with the most up-to-date log. Returns once it is the leader.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
         self.run_on_leader(AdminCall::Transfer(to.map(str::to_owned))).await.map(drop)
     }
 
-    /// All servers as the leader sees them, sorted by id.
+    /// Returns the leader's view of all servers, sorted by id.
     pub async fn replication_progress(&self) -> Result<Vec<ReplicationProgress>, ClusterAdminError> {
         match self.run_on_leader(AdminCall::Progress).await? {
             AdminReply::Progress(progress) => Ok(progress),
-            AdminReply::Done | AdminReply::Failed(_) => Err(ClusterAdminError::Unknown("unexpected answer".to_owned())),
+            AdminReply::Done | AdminReply::Failed(_) => {
+                Err(ClusterAdminError::Unknown("unexpected response".to_owned()))
+            }
         }
     }
 
-    /// Has the leader carry this out, be it this server or another.
+    /// Runs the call on the leader, forwarding it if necessary.
     ///
-    /// Boxed here, so that it is compiled in this crate.
+    /// Boxed so that the future is compiled in this crate.
     fn run_on_leader(&self, order: AdminCall) -> BoxFuture<'_, Result<AdminReply, ClusterAdminError>> {
         Box::pin(async move {
             let hold = self.0.0.config.rpc_hold_timeout;

@@ -1,7 +1,7 @@
-//! What the bearer of a token may do, by the tokens in the replicated state.
+//! Resolves tokens to their permissions, using the ACLs in the replicated state.
 //!
-//! It is worked out once per token and state of access control, and shared by all requests until either changes: a
-//! token that is removed here is unknown to the next request.
+//! Permissions are computed once per token and ACL index, and shared by all requests until either changes. A token
+//! deleted on this server is unknown to the next request.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,44 +19,44 @@ use crate::error::Error;
 use crate::refusal_counter::RefusalCounter;
 use crate::replica::Replica;
 
-/// How many tokens are kept with what they allow. Those that are used least are worked out again.
+/// Capacity of the token cache. The least used entries are evicted and recomputed on demand.
 const TOKENS_MAX: u64 = 65_536;
 
-/// How many different rights are shared between tokens.
+/// Maximum number of distinct permission sets shared between tokens.
 const RIGHTS_MAX: u64 = 4096;
 
-/// How long the leader may take to say whether there is a token that is not known here.
+/// Timeout for checking with the leader whether a locally unknown token exists.
 const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Shortest time between two checks of a waiting caller's rights. Every login changes the ACLs, and thousands of
-/// requests may be waiting.
+/// Minimum time between permission checks for a blocked caller. Every login changes the ACLs, and thousands of requests
+/// may be waiting.
 const RIGHTS_CHECK_PAUSE: Duration = Duration::from_millis(500);
 
-/// Longest time between two such checks.
+/// Maximum time between permission checks for a blocked caller.
 const RIGHTS_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Authorizes the clients of a server.
 pub struct ReplicaAuthorizer {
     replica: Replica,
     scope: AccessScope,
-    /// The token that the leader of a new datacenter makes as configured.
+    /// The configured initial management token, which the leader of a new datacenter creates.
     first_token: Option<TokenSecret>,
-    /// By token: the index of access control that it was worked out at, and the authority.
+    /// Each token's authority and the ACL index at which it was computed.
     known: Cache<TokenSecret, (Index, Arc<TokenAuthority>)>,
-    /// Equal rights by their digest, so that answers are shared without comparing every rule.
+    /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
     refusals: RefusalCounter,
 }
 
 impl ReplicaAuthorizer {
-    /// Authorizes by the state of this replica.
+    /// Creates an authorizer backed by this replica's state.
     pub fn new(replica: Replica, scope: AccessScope) -> Self {
         let (known, shared) = (Cache::new(TOKENS_MAX), Cache::new(RIGHTS_MAX));
         Self { replica, scope, first_token: None, known, shared, refusals: RefusalCounter::new() }
     }
 
-    /// Lets the bearer of this token wait while a new datacenter does not have it yet: clients start together with their
-    /// agent, and many take "ACL not found" for the last word.
+    /// Makes requests with this token wait until a new datacenter has created it. Clients start together with their
+    /// agent, and many treat "ACL not found" as final.
     #[must_use]
     pub fn expect_first_token(self, first_token: Option<TokenSecret>) -> Self {
         Self { first_token, ..self }
@@ -142,8 +142,8 @@ impl Authorizer for ReplicaAuthorizer {
         }
     }
 
-    /// A token that is not known here may have been made on another server a moment ago. Without a leader to ask, its
-    /// bearer is refused soon.
+    /// A locally unknown token may have just been created on another server, so this checks with the leader. Fails
+    /// quickly if there is no leader.
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
         if let Some(authority) = self.at_hand(secret) {
             return Ok(authority);

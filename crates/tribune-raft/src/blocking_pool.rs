@@ -9,14 +9,14 @@ use crate::thread_priority::lower_thread_priority;
 /// Where blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockingPool {
-    /// On a thread of tokio's pool for blocking work.
+    /// On tokio's blocking thread pool.
     Threads,
-    /// At once, on the thread of the caller: in a simulation, whose order of events must not depend on threads.
+    /// On the caller's thread. Used in simulations, where event order must not depend on thread scheduling.
     Inline,
 }
 
 impl BlockingPool {
-    /// Runs `work` and gives its result; an error only when it panicked.
+    /// Runs `work` and returns its result. Fails only if it panics.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -27,7 +27,7 @@ impl BlockingPool {
         }
     }
 
-    /// The same for long work that nobody waits for: it gives way to everything else.
+    /// Runs long background work on a low-priority thread.
     pub(crate) async fn run_in_background<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -38,7 +38,7 @@ impl BlockingPool {
         let (done, result) = oneshot::channel();
         std::thread::Builder::new().name("background".to_owned()).spawn(move || {
             lower_thread_priority();
-            // Whoever asked may have gone.
+            // The caller may have dropped the receiver.
             let _ = done.send(work());
         })?;
         result.await.map_err(io::Error::other)

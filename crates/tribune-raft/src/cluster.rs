@@ -1,4 +1,4 @@
-//! What a replica knows of its datacenter's servers at one moment.
+//! A replica's point-in-time view of the servers in its datacenter.
 
 use std::time::Duration;
 
@@ -6,20 +6,20 @@ use tribune_core::Index;
 
 use crate::config::ServerInfo;
 
-/// The servers, who leads, and how far this replica has come.
+/// The servers, the leader and this replica's progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterView {
-    /// The leader as this server knows it.
+    /// The leader known to this server.
     pub leader: Option<ServerInfo>,
-    /// Whether this server leads.
+    /// Whether this server is the leader.
     pub is_leader: bool,
     /// All servers, sorted by id.
     pub servers: Vec<ClusterServer>,
     /// The Raft term this server is in.
     pub term: u64,
-    /// Time between two heartbeats when this server leads.
+    /// The heartbeat interval that this server uses as leader.
     pub heartbeat_interval: Duration,
-    /// The first entry this server's log still has; those before are in a snapshot.
+    /// The first entry still in this server's log. Earlier entries are in a snapshot.
     pub first_log: Index,
     /// The last entry in this server's log.
     pub last_log: Index,
@@ -29,64 +29,68 @@ pub struct ClusterView {
     pub applied: Index,
     /// The last entry covered by a snapshot.
     pub snapshot: Index,
-    /// How long ago this server last heard from the leader, zero on the leader itself; `None` when it never did.
+    /// Time since this server last heard from the leader. Zero on the leader itself; `None` if there was never any
+    /// contact.
     pub last_contact: Option<Duration>,
-    /// The servers whose states were not what the others' were at the same index when this server last compared them;
-    /// none unless it leads.
+    /// The servers whose state differed from the others' at the same index in the last comparison. Empty unless this
+    /// server is the leader.
     pub diverged: Vec<ServerInfo>,
-    /// Why this replica has stopped, if it has.
+    /// The reason this replica stopped, if it has.
     pub stopped: Option<String>,
 }
 
-/// Stands for "never" in durations: the longest that clients can hold in nanoseconds.
+/// The duration reported for "never": the largest that clients can represent in nanoseconds.
 const NEVER: Duration = Duration::from_nanos(i64::MAX as u64);
 
-/// A server and its part in the Raft cluster.
+/// A server and its role in the Raft cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterServer {
-    /// Who it is.
+    /// The server's identity.
     pub server: ServerInfo,
-    /// Whether it is a voter, and no change of that is under way: whoever takes another server down relies on it.
+    /// Whether it is a voter with no pending change to that status. Callers rely on this before taking another server
+    /// down.
     pub voter: bool,
-    /// The last entry known to be in its log. Only the leader knows that of others, once they have answered it.
+    /// The last entry known to be in its log. For other servers, only the leader knows this, and only after they have
+    /// responded.
     pub last_log: Option<Index>,
 }
 
-/// Whether a server knows its leader, and when it last heard from it: what every response to a read says.
+/// Whether a server knows its leader and when it last heard from it. Reported in every read response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderStatus {
-    /// Whether it knows who leads.
+    /// Whether the server knows the current leader.
     pub known_leader: bool,
-    /// How long ago it last heard from the leader, zero on the leader itself; `None` when it never did.
+    /// Time since the server last heard from the leader. Zero on the leader itself; `None` if there was never any
+    /// contact.
     pub last_contact: Option<Duration>,
 }
 
 impl LeaderStatus {
-    /// How stale this server's state may be, as readers are told.
+    /// Returns the staleness of this server's state, as reported to readers.
     pub fn staleness(&self) -> Duration {
         self.last_contact.unwrap_or(NEVER)
     }
 }
 
-/// Who leads, as told by [`crate::LeadershipWatch`].
+/// This server's role, as reported by [`crate::LeadershipWatch`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
-    /// This server leads and has applied everything committed before.
+    /// This server is the leader and has applied all previously committed entries.
     Leader {
         /// The term in which it was elected.
         term: u64,
     },
-    /// Another server leads, or none.
+    /// Another server is the leader, or there is none.
     Other,
 }
 
-/// How far a server is with recovering a log that it has lost or never had. It votes only when the log is complete.
+/// A server's progress in recovering a log that it has lost or never had. It votes only when the log is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogRecoveryStage {
-    /// Nothing is known to be missing.
+    /// No entries are known to be missing.
     Complete,
-    /// It waits for a leader to send the log.
+    /// The server is waiting for a leader to send the log.
     AwaitingLog,
-    /// It has a leader's log, and waits for the other voters to confirm that no later leader exists.
+    /// The server has a leader's log and is waiting for the other voters to confirm that no later leader exists.
     AwaitingVoters,
 }

@@ -1,10 +1,10 @@
-//! Which cluster a server belongs to, and keeping servers of different clusters apart.
+//! Cluster ids, which keep servers of different clusters apart.
 //!
-//! A cluster's id is derived from its datacenter and its first servers, so that servers which bootstrap it together get
-//! the same one. A server that bootstraps alone draws a random id.
+//! A cluster's id is derived from its datacenter and its initial servers, so servers that bootstrap together compute
+//! the same id. A server that bootstraps alone uses a random id.
 //!
-//! A server that belongs to none takes the id of the first cluster that sends it a log entry or asks for
-//! its vote; from then on it refuses all others.
+//! A server without a cluster adopts the id of the first cluster that sends it a log entry or requests its vote, and
+//! rejects all other clusters from then on.
 
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
@@ -14,10 +14,10 @@ use crate::config::Config;
 use crate::data_directory::RaftDataDirectory;
 use crate::wire::RaftEnvelope;
 
-/// Bytes of the hash that make up an id.
+/// Number of hash bytes in an id.
 const ID_BYTES: usize = 16;
 
-/// The ids by which servers recognise each other: datacenter, server and cluster.
+/// The ids by which servers identify each other: datacenter, server and cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterIdentity {
     datacenter: String,
@@ -29,9 +29,9 @@ pub(crate) struct ClusterIdentity {
 /// Where the id of the cluster is stored.
 #[derive(Debug)]
 pub(crate) enum ClusterIdStore {
-    /// Nowhere: everything is in memory.
+    /// Not persisted, for in-memory replicas.
     Nowhere,
-    /// In the data directory; one write at a time.
+    /// In the data directory. The mutex serializes writes.
     Directory(Mutex<RaftDataDirectory>),
     #[cfg(feature = "testing")]
     Simulated(crate::simulation::OpenedSimulatedDisk),
@@ -67,20 +67,20 @@ impl ClusterIdentity {
         }
     }
 
-    /// The cluster; empty when this server belongs to none yet.
+    /// Returns the cluster id, or an empty string if this server has not joined a cluster yet.
     pub(crate) fn cluster(&self) -> &str {
         self.cluster.get().map_or("", String::as_str)
     }
 
-    /// The cluster, as soon as this server belongs to one.
+    /// Waits until this server has joined a cluster, and returns its id.
     pub(crate) async fn wait_joined(&self) -> &str {
         self.cluster.wait().await
     }
 
-    /// Stores durably that this server belongs to `cluster` and has a log from now on. Blocks.
+    /// Durably records that this server belongs to `cluster` and has a log from now on. Blocks the thread.
     pub(crate) fn join_cluster(&self, cluster: &str) -> Result<(), std::io::Error> {
         self.store.write(cluster)?;
-        // Fails when the cluster is known already, which the comparison sees.
+        // Fails if the cluster is already set, which the comparison below handles.
         let _ = self.cluster.set(cluster.to_owned());
         match self.cluster() == cluster {
             true => Ok(()),
@@ -88,7 +88,7 @@ impl ClusterIdentity {
         }
     }
 
-    /// Adds to a call who sends it and to whom.
+    /// Wraps a call in an envelope that identifies its sender and recipient.
     pub(crate) fn wrap_call<T>(&self, to: &str, payload: T) -> RaftEnvelope<T> {
         RaftEnvelope {
             cluster: self.cluster().to_owned(),
@@ -99,7 +99,8 @@ impl ClusterIdentity {
         }
     }
 
-    /// Refuses calls from other clusters and datacenters, and calls for other servers; the error says why.
+    /// Rejects calls from other clusters or datacenters, and calls addressed to other servers. The error contains the
+    /// reason.
     pub(crate) fn check_envelope<T>(&self, envelope: &RaftEnvelope<T>) -> Result<(), String> {
         let RaftEnvelope { cluster, datacenter, from, to, .. } = envelope;
         if *datacenter != self.datacenter {
@@ -110,7 +111,7 @@ impl ClusterIdentity {
         }
         if *to != self.server {
             return Err(format!(
-                "the call is for server {to}, this is server {}: an address is now used by another server",
+                "the call is for server {to}, but this is server {}: the address has been reassigned",
                 self.server
             ));
         }
@@ -127,7 +128,7 @@ impl ClusterIdentity {
     }
 }
 
-/// The id of the cluster that these servers of a datacenter bootstrap.
+/// Returns the id of the cluster that these servers bootstrap in a datacenter.
 pub(crate) fn cluster_id(datacenter: &str, servers: &[String]) -> String {
     let mut servers: Vec<_> = servers.iter().map(String::as_str).collect();
     servers.sort_unstable();
@@ -136,8 +137,8 @@ pub(crate) fn cluster_id(datacenter: &str, servers: &[String]) -> String {
     digest.iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The new id of a cluster whose membership was rewritten by hand to these servers. It differs from the old one, so
-/// that servers left behind can no longer take part.
+/// Returns the new id of a cluster whose membership was manually reset to these servers. It differs from the old id, so
+/// that excluded servers can no longer participate.
 pub(crate) fn recovered_cluster_id(cluster: &str, servers: &[String]) -> String {
     cluster_id(&format!("recovered from {cluster}"), servers)
 }

@@ -1,8 +1,8 @@
-//! How entries, votes and snapshot records are written: a version byte, a checksum, then MessagePack with named
-//! fields of our own types. Only what there are millions of goes without the names: see [`positional`].
+//! The encoding of entries, votes and snapshot records: a version byte, a checksum, then our own types as MessagePack
+//! with named fields. Only high-volume types omit the field names: see [`positional`].
 //!
-//! Fields may be added in both directions: a field that is not known is skipped, one that is missing takes its
-//! default. An unknown version byte or kind of command is an error: skipping it would let servers diverge.
+//! Adding fields is forward and backward compatible: unknown fields are skipped and missing fields take their default.
+//! An unknown version byte or command type is an error, because skipping it would let servers diverge.
 
 mod positional;
 
@@ -20,29 +20,29 @@ use crate::types::{Entry, LogId, LogProposal, Membership, ServerNode, StoredMemb
 
 pub(crate) use positional::Positional;
 
-/// The version of the format in which everything is written today.
+/// The current format version.
 const VERSION: u8 = 1;
 
 /// Version byte and checksum.
 const HEADER_BYTES: usize = 5;
 
-/// Room for most records, so that their buffer need not grow while they are encoded.
+/// Initial buffer capacity, large enough to encode most records without reallocating.
 const USUAL_BYTES: usize = 512;
 
-/// Why bytes could not be read.
+/// An encoding or decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
-    #[error("the record is cut off after {0} bytes")]
+    #[error("record is truncated after {0} bytes")]
     Truncated(usize),
-    #[error("it has format {0}, this version knows format {VERSION}")]
+    #[error("unsupported format {0}, this version supports format {VERSION}")]
     Version(u8),
-    #[error("its checksum does not match its content")]
+    #[error("checksum mismatch")]
     Checksum,
-    #[error("it is whole, but not understood: {0}")]
+    #[error("record is intact but cannot be decoded: {0}")]
     Content(String),
-    #[error("it cannot be written: {0}")]
+    #[error("failed to encode record: {0}")]
     Encode(String),
-    #[error("it is longer than {0} bytes")]
+    #[error("record exceeds {0} bytes")]
     TooLong(usize),
 }
 
@@ -53,13 +53,12 @@ impl CodecError {
     }
 }
 
-/// Encodes a value behind its version byte and checksum.
+/// Encodes a value, prefixed with the version byte and checksum.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     encode_within(value, usize::MAX)
 }
 
-/// The same for a value that should take no more than `bytes_max` when encoded. One that is longer costs no more work
-/// than one of that length.
+/// Encodes a value of at most `bytes_max` bytes. Stops at the limit, so an oversized value costs no extra work.
 pub(crate) fn encode_within<T: Serialize>(value: &T, bytes_max: usize) -> Result<Vec<u8>, CodecError> {
     let mut header = Vec::with_capacity(USUAL_BYTES);
     header.resize(HEADER_BYTES, 0);
@@ -70,7 +69,7 @@ pub(crate) fn encode_within<T: Serialize>(value: &T, bytes_max: usize) -> Result
     Ok(bytes)
 }
 
-/// How long a value is when encoded, if that is no longer than `bytes_max`. The encoded bytes are not kept.
+/// Returns the encoded length of a value without storing the bytes. Fails if it exceeds `bytes_max`.
 pub(crate) fn length_within<T: Serialize>(value: &T, bytes_max: usize) -> Result<usize, CodecError> {
     write_within(ByteCounter(0), value, bytes_max).map(|ByteCounter(length)| HEADER_BYTES + length)
 }
@@ -114,7 +113,7 @@ impl<W: Write> Write for BoundedWriter<W> {
         self.write_all(bytes).map(|()| bytes.len())
     }
 
-    /// Called for every marker and every text, and needs none of the default's loop.
+    /// Overridden to skip the default loop, because it is called for every marker and string.
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         let Some(left) = self.left.checked_sub(bytes.len()) else {
             self.is_full = true;
@@ -134,7 +133,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     rmp_serde::from_slice(verify(bytes)?).map_err(|error| CodecError::Content(error.to_string()))
 }
 
-/// Checks version and checksum, and gives what is behind them.
+/// Checks version and checksum, and returns the payload.
 pub(crate) fn verify(bytes: &[u8]) -> Result<&[u8], CodecError> {
     let Some((header, content)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(CodecError::Truncated(bytes.len()));
@@ -157,7 +156,7 @@ fn checksum(bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// A log entry on the disk and between servers.
+/// The storage and wire format of a log entry.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EntryRecord {
     term: u64,
@@ -267,7 +266,7 @@ impl TryFrom<StoredMembershipRecord> for StoredMembership {
     }
 }
 
-/// A vote on the disk and between servers.
+/// The storage and wire format of a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteRecord {
     pub(crate) term: u64,
@@ -363,7 +362,7 @@ mod tests {
         let unknown = refused(Later::Vanish { everything: true });
         assert!(unknown.contains("Vanish"), "{unknown}");
         let level = refused(Later::RaiseFeatureLevel(9));
-        assert!(level.contains("feature level 9 is in use, and this version knows level 6 only"), "{level}");
+        assert!(level.contains("feature level 9 is in use, but this version supports only up to level 6"), "{level}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The settings of a replica: where it keeps its data, who it is, and its timeouts and limits.
+//! Replica configuration: storage, identity, timeouts and limits.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,39 +11,39 @@ use tribune_history::HistoryConfig;
 
 use crate::transport::{NoTransport, RaftTransport};
 
-/// The datacenter when none is named.
+/// The default datacenter.
 const DATACENTER: &str = "dc1";
 
-/// Log that is read in a second at a restart, and more than servers that lag for a moment lack.
+/// Default log size budget: about a second of reading at restart, and more than a briefly lagging server needs.
 const LOG_BUDGET: u64 = 64 << 20;
 
-/// Timeouts at multiplier 1, in milliseconds: heartbeat interval, shortest and longest election timeout. A leader that
-/// dies is replaced after about the sum of the last two.
+/// Timeouts at multiplier 1, in milliseconds: heartbeat interval, minimum and maximum election timeout. A failed leader
+/// is replaced after about the sum of the last two.
 const BASE_TIMEOUTS_MS: [u64; 3] = [50, 130, 210];
 
-/// How much longer the timeouts are at the multipliers 1 to 10, in percent. Up to the usual 5 they stay below a second;
-/// beyond it they grow faster, for machines that stall for that long.
+/// Timeout scale for multipliers 1 to 10, in percent. Up to the default of 5, timeouts stay below a second. Above it
+/// they grow faster, for machines that stall for that long.
 const MULTIPLIER_PERCENT: [u64; 10] = [100, 120, 140, 170, 200, 260, 340, 440, 560, 700];
 
-/// Settings of one replica. [`Config::new`] gives the defaults; every field may be changed before the start.
+/// Configuration of a replica. [`Config::new`] returns the defaults; any field may be changed before starting.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where log, vote and snapshots are kept.
+    /// Where the log, vote and snapshots are stored.
     pub storage: ReplicaStorage,
     /// This server.
     pub server: ServerInfo,
-    /// The datacenter it belongs to. Calls from servers of another one are refused.
+    /// The local datacenter. Calls from servers in other datacenters are rejected.
     pub datacenter: DatacenterName,
-    /// Carries calls to the other servers.
+    /// The transport for calls to other servers.
     pub transport: Arc<dyn RaftTransport>,
-    /// Whether an empty replica makes itself the only voter of a new datacenter. Without it an empty replica
-    /// waits to be added to an existing one, or for [`crate::ClusterAdmin::bootstrap`]. Ignored when there is data.
+    /// Whether an empty replica makes itself the only voter of a new datacenter. Otherwise it waits to be added to an
+    /// existing one, or for [`crate::ClusterAdmin::bootstrap`]. Ignored if the replica has data.
     pub bootstrap: bool,
     /// Time between two heartbeats of a leader. Must be well below `election_timeout_min`.
     pub heartbeat_interval: Duration,
-    /// Shortest time without a heartbeat after which a server starts an election.
+    /// Minimum time without a heartbeat before a server starts an election.
     pub election_timeout_min: Duration,
-    /// Longest such time; it also bounds the lease by which a leader answers reads without asking the others again.
+    /// Maximum election timeout. Also bounds the lease under which a leader serves reads without contacting a quorum.
     pub election_timeout_max: Duration,
     /// See [`RaftSettings::snapshot_threshold`].
     pub snapshot_threshold: u64,
@@ -51,34 +51,33 @@ pub struct Config {
     pub snapshot_interval: Duration,
     /// See [`RaftSettings::trailing_logs`].
     pub trailing_logs: u64,
-    /// Bytes of log after which a snapshot is due whatever threshold and interval say, unless the last one takes more;
-    /// also how many are kept behind a snapshot. A small disk has a sixteenth of its size instead.
+    /// Log size in bytes that triggers a snapshot regardless of threshold and interval, unless the last snapshot is
+    /// larger. Also the maximum size of the log retained behind a snapshot. Capped at a sixteenth of a small disk.
     pub log_budget: u64,
     /// See [`RaftSettings::rpc_hold_timeout`].
     pub rpc_hold_timeout: Duration,
-    /// Log entries between two states that the servers compare by their hashes; more where the state is large.
+    /// Number of log entries between state hash comparisons. Increased for large states.
     pub hash_interval: u64,
-    /// How much is kept of what has happened. Its directory is that of the storage.
+    /// Retention of the change history. Its directory is derived from the storage.
     pub history: HistoryConfig,
 }
 
-/// What operators set of a replica.
+/// The replica settings that operators can configure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftSettings {
-    /// Stretches the timeouts, from 1 (fast machines, fast network) to 10. What is outside counts as the nearest of these.
+    /// Timeout multiplier, from 1 (fast machines and network) to 10. Values outside this range are clamped.
     pub multiplier: u8,
-    /// Log entries after which a new snapshot is due.
+    /// Number of log entries that triggers a new snapshot.
     pub snapshot_threshold: u64,
-    /// Least time between two snapshots: under a heavy load the threshold alone would keep the disk busy with nothing but
-    /// snapshots.
+    /// Minimum time between snapshots. Under heavy load, the threshold alone would saturate the disk with snapshots.
     pub snapshot_interval: Duration,
-    /// Log entries kept behind a snapshot for servers that lag.
+    /// Number of log entries retained behind a snapshot for lagging servers.
     pub trailing_logs: u64,
     /// How long a read or a proposal waits for a leader before it fails.
     pub rpc_hold_timeout: Duration,
-    /// How long it is kept what has happened.
+    /// Maximum age of the change history.
     pub history_age_max: Duration,
-    /// How many bytes of it.
+    /// Maximum size of the change history, in bytes.
     pub history_bytes_max: u64,
 }
 
@@ -98,12 +97,12 @@ impl Default for RaftSettings {
 }
 
 impl Config {
-    /// The defaults for a server inside one datacenter.
+    /// Returns the default configuration for a server.
     pub fn new(storage: ReplicaStorage, server: ServerInfo) -> Self {
         Self::with_settings(storage, server, RaftSettings::default())
     }
 
-    /// The defaults but for what an operator has set.
+    /// Returns the default configuration with the operator's settings applied.
     pub fn with_settings(storage: ReplicaStorage, server: ServerInfo, settings: RaftSettings) -> Self {
         let [heartbeat_interval, election_timeout_min, election_timeout_max] = raft_timeouts(settings.multiplier);
         Self {
@@ -129,13 +128,13 @@ impl Config {
         }
     }
 
-    /// Longest time without an answer or a heartbeat after which a server still counts as reachable.
+    /// Returns how long a server still counts as reachable without a response or heartbeat.
     pub(crate) fn contact_timeout(&self) -> Duration {
         self.election_timeout_max * 2
     }
 }
 
-/// Heartbeat interval, shortest and longest election timeout at a multiplier.
+/// Returns the heartbeat interval and the minimum and maximum election timeouts for a multiplier.
 fn raft_timeouts(multiplier: u8) -> [Duration; 3] {
     let last = MULTIPLIER_PERCENT.len() - 1;
     let stretch = MULTIPLIER_PERCENT[usize::from(multiplier).saturating_sub(1).min(last)];
@@ -145,30 +144,30 @@ fn raft_timeouts(multiplier: u8) -> [Duration; 3] {
 fn default_datacenter() -> DatacenterName {
     match DatacenterName::new(DATACENTER) {
         Ok(datacenter) => datacenter,
-        Err(error) => unreachable!("{DATACENTER} is a name: {error}"),
+        Err(error) => unreachable!("{DATACENTER} is a valid datacenter name: {error}"),
     }
 }
 
-/// Where a replica keeps its log, vote and snapshots.
+/// Where a replica stores its log, vote and snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaStorage {
-    /// In memory: everything is gone when the process ends.
+    /// In memory. All data is lost when the process exits.
     Memory,
-    /// In this directory, which is created when it is not there.
+    /// In this directory, which is created if it does not exist.
     Directory(PathBuf),
     /// On a simulated disk.
     #[cfg(feature = "testing")]
     Simulated(crate::simulation::SimulatedDisk),
 }
 
-/// A server of the datacenter as the others know it.
+/// The identity and address of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerInfo {
-    /// Its lasting id, a UUID in lower case.
+    /// Its persistent id, a lowercase UUID.
     pub id: String,
     /// The name of the node it runs on.
     pub name: NodeName,
-    /// Where servers reach each other.
+    /// Its address for server-to-server traffic.
     pub address: SocketAddr,
 }
 

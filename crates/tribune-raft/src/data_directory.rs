@@ -1,15 +1,15 @@
 //! The data directory of a replica. Opening it never mistakes damaged or lost data for a new, empty directory.
 //!
 //! ```text
-//! identity      whose directory this is, and whether the log has ever held anything
+//! identity      the owning server, and whether the log has ever been used
 //! log.redb      log and vote
 //! log.journal   the newest entries and votes, and the generation of the last commit of log.redb
 //! snapshots/    see [`crate::snapshot::file`]
 //! history/      see [`tribune_history`]; nothing depends on it
 //! ```
 //!
-//! The identity is written last when a directory is made, and says `used yes` before the first vote counts. So a
-//! log that is missing or empty afterwards was lost, and the replica does not start.
+//! The identity file is written last when a directory is created, and records `used yes` before the first vote takes
+//! effect. A log that is missing or empty after that has been lost, and the replica does not start.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -36,7 +36,7 @@ pub(crate) struct RaftDataDirectory {
     identity: DirectoryIdentity,
 }
 
-/// What a directory held.
+/// The contents of an opened data directory.
 #[derive(Debug)]
 pub(crate) struct OpenedDataDirectory {
     pub(crate) directory: RaftDataDirectory,
@@ -49,18 +49,18 @@ pub(crate) struct OpenedDataDirectory {
 struct DirectoryIdentity {
     server: String,
     used: bool,
-    /// The cluster it belongs to. The first format of this file did not hold it.
+    /// The cluster id. Absent in the first format of this file.
     cluster: Option<String>,
 }
 
-/// The cluster that the data in a directory belongs to, before any replica is started there. `None` when there is
-/// none, or when it cannot be read; starting the replica gives the reason then. Blocks.
+/// Reads the cluster id from a data directory without starting a replica. Returns `None` if there is none or it is
+/// unreadable; in that case, starting the replica reports the error. Blocks the thread.
 pub fn read_cluster_id(directory: &Path) -> Option<String> {
     DirectoryIdentity::read(&directory.join(IDENTITY)).ok()??.cluster
 }
 
 impl RaftDataDirectory {
-    /// Opens the directory of this server, or makes it. Blocks.
+    /// Opens or creates this server's data directory. Blocks the thread.
     pub(crate) fn open(path: &Path, options: LogOptions<'_>) -> Result<OpenedDataDirectory, ReplicaStartError> {
         let server = options.server;
         let (log, snapshots) = (path.join(LOG), path.join(SNAPSHOTS));
@@ -74,7 +74,7 @@ impl RaftDataDirectory {
             None => create_log(path, &log)?,
         }
         let disk = LogDatabase::open(&log, options).map_err(|error| database_error(error, &log, path))?;
-        // Both take long where there is much.
+        // Read the log and the snapshot in parallel, because both can be large.
         let (tail, found) = thread::scope(|scope| {
             let found = scope.spawn(|| FoundSnapshot::read(&snapshots));
             (disk.recover_log(tail::ENTRIES_MAX), found.join())
@@ -83,7 +83,7 @@ impl RaftDataDirectory {
         let is_unused = tail.last.is_none() && tail.vote.is_none() && tail.status.is_none();
         let identity = match identity {
             Some(identity) if identity.used && is_unused => {
-                return Err(missing_error(path, LOG, "the log is empty, yet the file identity says it was used"));
+                return Err(missing_error(path, LOG, "the log is empty, but the identity file marks it as used"));
             }
             Some(identity) => identity,
             None => create_identity(path, server, is_unused)?,
@@ -92,22 +92,22 @@ impl RaftDataDirectory {
         Ok(OpenedDataDirectory { directory: Self { path: path.to_owned(), identity }, disk, tail, snapshot })
     }
 
-    /// Where the snapshots are.
+    /// Returns the snapshot directory.
     pub(crate) fn snapshots_path(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
     }
 
-    /// The directory itself.
+    /// Returns the path of the data directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The cluster this directory belongs to, if it does.
+    /// Returns the id of the cluster that this directory belongs to, if any.
     pub(crate) fn cluster_id(&self) -> Option<&str> {
         self.identity.cluster.as_deref()
     }
 
-    /// Notes that the log holds something of this cluster from now on. Blocks.
+    /// Records that the log contains data of this cluster from now on. Blocks the thread.
     pub(crate) fn mark_used(&mut self, cluster: &str) -> Result<(), ReplicaStartError> {
         let identity =
             DirectoryIdentity { used: true, cluster: Some(cluster.to_owned()), server: self.identity.server.clone() };
@@ -119,7 +119,7 @@ impl RaftDataDirectory {
     }
 }
 
-/// The newest snapshot that is undamaged, and the newest one if that is damaged.
+/// The newest intact snapshot, and the newest snapshot's path and error if it is damaged.
 struct FoundSnapshot {
     snapshot: Option<Snapshot>,
     damaged: Option<(PathBuf, String)>,
@@ -142,7 +142,7 @@ impl FoundSnapshot {
         Ok(Self { snapshot: None, damaged })
     }
 
-    /// The snapshot, as long as the log, which begins after `purged`, continues from it.
+    /// Returns the snapshot, provided that it covers all log entries up to `purged`.
     fn continue_at(self, purged: Option<LogId>, directory: &Path) -> Result<Option<Snapshot>, ReplicaStartError> {
         match (self.snapshot.filter(|snapshot| snapshot.meta.last_log_id >= purged), self.damaged, purged) {
             (Some(snapshot), damaged, _) => {
@@ -152,7 +152,7 @@ impl FoundSnapshot {
             (None, Some((path, detail)), _) => Err(ReplicaStartError::Damaged { path, detail }),
             (None, None, None) => Ok(None),
             (None, None, Some(purged)) => {
-                let detail = format!("the log begins after entry {} and no snapshot reaches it", purged.index);
+                let detail = format!("the log begins after entry {} and no snapshot covers that entry", purged.index);
                 Err(missing_error(directory, SNAPSHOTS, &detail))
             }
         }
@@ -167,19 +167,19 @@ fn missing_error(directory: &Path, name: &str, detail: &str) -> ReplicaStartErro
     }
 }
 
-/// Renames a damaged snapshot that an older one replaces, so that it is neither read nor counted again.
+/// Renames a damaged snapshot after falling back to an older one, so that it is not read or counted again.
 fn set_aside(damaged: Option<(PathBuf, String)>) -> Result<(), ReplicaStartError> {
     let Some((path, detail)) = damaged else { return Ok(()) };
     let aside = path.with_extension(file::DAMAGED_EXTENSION);
     tracing::warn!(
         path = %aside.display(),
         %detail,
-        "the newest snapshot is damaged; started from the one before and the log, nothing is lost"
+        "the newest snapshot is damaged; recovered from the previous snapshot and the log without data loss"
     );
     std::fs::rename(&path, &aside).map_err(|error| io_error("rename", &path, error))
 }
 
-/// Refuses the directory of another server, and one whose log is gone.
+/// Rejects a directory that belongs to another server or whose log is missing.
 fn check_log_file(path: &Path, identity: &DirectoryIdentity, server: &str) -> Result<(), ReplicaStartError> {
     if identity.server != server {
         return Err(ReplicaStartError::OtherServer {
@@ -191,27 +191,27 @@ fn check_log_file(path: &Path, identity: &DirectoryIdentity, server: &str) -> Re
     let log = path.join(LOG);
     match std::fs::metadata(&log) {
         Ok(metadata) if metadata.len() > 0 => Ok(()),
-        Ok(_) => Err(missing_error(path, LOG, "the file identity is there, but the log is an empty file")),
+        Ok(_) => Err(missing_error(path, LOG, "the identity file exists, but the log is an empty file")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(missing_error(path, LOG, "the file identity is there, but not the log"))
+            Err(missing_error(path, LOG, "the identity file exists, but the log does not"))
         }
         Err(error) => Err(io_error("read", &log, error)),
     }
 }
 
-/// Writes down whose directory this is, unless there is data of which nobody knows that.
+/// Creates the identity file. Fails if the directory already contains data, because its owner is unknown.
 fn create_identity(path: &Path, server: &str, is_log_unused: bool) -> Result<DirectoryIdentity, ReplicaStartError> {
     let snapshots = path.join(SNAPSHOTS);
     let files = file::list_snapshots(&snapshots).map_err(|error| io_error("read", &snapshots, error))?;
     if !is_log_unused || !files.is_empty() {
-        return Err(missing_error(path, IDENTITY, "a log or snapshots are there, but not the file that says whose"));
+        return Err(missing_error(path, IDENTITY, "a log or snapshots exist, but the identity file does not"));
     }
     let identity = DirectoryIdentity { server: server.to_owned(), used: false, cluster: None };
     identity.write(path).map_err(|error| io_error("write", &path.join(IDENTITY), error))?;
     Ok(identity)
 }
 
-/// Creates the log under another name and renames it, so that it is never incomplete under its own.
+/// Creates the log under a temporary name and renames it, so that a partial log is never visible.
 fn create_log(directory: &Path, log: &Path) -> Result<(), ReplicaStartError> {
     let unfinished = directory.join(UNFINISHED_LOG);
     match std::fs::remove_file(&unfinished) {
@@ -243,7 +243,7 @@ impl DirectoryIdentity {
 
     fn parse(path: &Path, text: &str) -> Result<Self, ReplicaStartError> {
         let damaged = || {
-            let detail = "its checksum does not match its text".to_owned();
+            let detail = "checksum mismatch".to_owned();
             ReplicaStartError::Damaged { path: path.to_owned(), detail }
         };
         let (body, checksum) = text.rsplit_once("checksum ").ok_or_else(damaged)?;
@@ -257,7 +257,7 @@ impl DirectoryIdentity {
         }
         let form = value("form").ok_or_else(damaged)?;
         if form != FORM {
-            let detail = format!("the directory has format {form}, this version knows format {FORM}");
+            let detail = format!("the directory has format {form}, this version supports format {FORM}");
             return Err(ReplicaStartError::Version { path: path.to_owned(), detail });
         }
         let server = value("server").ok_or_else(damaged)?;
@@ -276,7 +276,7 @@ impl DirectoryIdentity {
     }
 }
 
-/// An error of the system in the words of a start that fails.
+/// Wraps an I/O error in a startup error.
 pub(crate) fn io_error(doing: &'static str, path: &Path, source: io::Error) -> ReplicaStartError {
     ReplicaStartError::Io { doing, path: path.to_owned(), source }
 }

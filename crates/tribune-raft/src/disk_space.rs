@@ -1,6 +1,6 @@
-//! Limits what may be written: by memory for pending proposals, and by free disk space.
+//! Write admission by memory for pending proposals and by free disk space.
 //!
-//! Writes are refused before the disk is full, for a log that cannot be written ends the replica:
+//! Writes are rejected before the disk is full, because a failed log write stops the replica:
 //!
 //! ```text
 //!   free ──── clients' writes are accepted ─── reserve and next snapshot ──── half the reserve ──── 0
@@ -21,25 +21,24 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::error::Error;
 use crate::log::LogGrowth;
 
-/// Kept free on large disks: votes, and the next snapshot of a usual datacenter.
+/// Reserve on large disks, enough for votes and the next snapshot of a typical datacenter.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
-/// Of small disks this fraction is kept free, and space for the next snapshot besides.
+/// Divisor for the reserve on small disks. Space for the next snapshot is reserved in addition.
 const RESERVE_PART: u64 = 16;
 /// Time between two checks of the free disk space while there is enough.
 const USAGE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How much of the disk an entry may take for a moment: pages are twice as long at most, and are written anew before
-/// the old ones are free.
+/// Peak disk usage of an entry as a multiple of its size: pages are up to twice as large, and are rewritten before the
+/// old ones are freed.
 const WRITE_FACTOR: u64 = 4;
 
-/// What a proposal holds until its outcome is known: permits that bound the memory, and reserved disk space if there is
-/// a disk.
+/// Resources that a proposal holds until its outcome is known: memory permits and, if there is a disk, reserved space.
 #[derive(Debug)]
 pub(crate) struct WritePermit {
     pub(crate) _share: OwnedSemaphorePermit,
     pub(crate) _reservation: Option<DiskReservation>,
 }
 
-/// The disk under a data directory.
+/// Tracks the free space on a data directory's disk.
 #[derive(Debug)]
 pub(crate) struct DiskSpace {
     directory: PathBuf,
@@ -65,7 +64,7 @@ impl Drop for DiskReservation {
 #[derive(Debug, Clone, Copy)]
 struct DiskUsage {
     at: Instant,
-    /// Bytes that were free then, less what has been reserved since.
+    /// Free bytes at the last check, minus reservations made since.
     available: u64,
     reserve: u64,
 }
@@ -76,7 +75,7 @@ impl DiskSpace {
         Self { directory, growth, seen: Mutex::new(seen), under_way: Arc::default() }
     }
 
-    /// Reserves space for a client's entry, or refuses when the disk is nearly full.
+    /// Reserves space for a client's entry. Fails if the disk is nearly full.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<DiskReservation, Error> {
         let taken = bytes as u64 * WRITE_FACTOR;
         let mut seen = self.seen.lock();
@@ -93,24 +92,24 @@ impl DiskSpace {
         Ok(DiskReservation { bytes: taken, under_way: self.under_way.clone() })
     }
 
-    /// Refuses when there is no space for entries that another server sends.
+    /// Fails if there is no space for entries replicated from another server.
     pub(crate) fn check_for_entries(&self, bytes: usize) -> Result<(), Error> {
         self.check_for_log(bytes as u64 * WRITE_FACTOR)
     }
 
-    /// Refuses when so many bytes would leave the log too little.
+    /// Fails if writing `bytes` would leave too little space for the log.
     pub(crate) fn check_for_log(&self, bytes: u64) -> Result<(), Error> {
         let DiskUsage { available, reserve, .. } = read_disk_usage(&self.directory);
         let needed = reserve / 2 + bytes;
         if available < needed { Err(self.disk_full_error(available, needed)) } else { Ok(()) }
     }
 
-    /// Bytes by which the log may grow between two snapshots: a fraction of small disks, `wanted` on others.
+    /// Returns the bytes by which the log may grow between snapshots: `wanted`, capped at a fraction of a small disk.
     pub(crate) fn log_budget(&self, wanted: u64) -> u64 {
         wanted.min(self.seen.lock().reserve.max(1))
     }
 
-    /// What must stay free when a client has written.
+    /// Returns the bytes that must remain free after a client write.
     fn required_bytes(&self, seen: &DiskUsage) -> u64 {
         (seen.reserve + self.growth.next_snapshot_bytes_max()).min(RESERVE_BYTES_MAX)
     }
@@ -120,13 +119,13 @@ impl DiskSpace {
     }
 }
 
-/// Refuses to write more of a snapshot that would take the space that the log needs.
+/// Fails if writing more of a snapshot would use space reserved for the log.
 pub(crate) fn check_log_reserve(directory: &Path) -> io::Result<()> {
     let DiskUsage { available, reserve, .. } = read_disk_usage(directory);
     if available < reserve / 2 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
-/// Whether so many bytes fit several times, besides the reserve.
+/// Returns whether `bytes` fit several times over in addition to the reserve.
 pub(crate) fn has_room_to_spare(directory: &Path, bytes: u64) -> bool {
     let DiskUsage { available, reserve, .. } = read_disk_usage(directory);
     available.saturating_sub(reserve) / WRITE_FACTOR >= bytes
@@ -140,7 +139,7 @@ fn read_disk_usage(directory: &Path) -> DiskUsage {
             (disk.blocks_available() * block, disk.blocks() * block)
         }
         Err(error) => {
-            tracing::warn!(directory = %directory.display(), %error, "cannot read how much disk space is free");
+            tracing::warn!(directory = %directory.display(), %error, "failed to read free disk space");
             (u64::MAX, u64::MAX)
         }
     };

@@ -1,4 +1,4 @@
-//! What can go wrong, sorted by what a caller can do about it.
+//! Error types, with variants organized by how the caller can react.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,43 +6,44 @@ use std::time::Duration;
 use tribune_core::FeatureLevel;
 use tribune_core::acl::PermissionDenied;
 
-/// Why a read or a proposal failed.
+/// An error from a read or proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// No leader was found in time. Nothing was written: asking again later is safe.
+    /// No leader was found in time. Nothing was written, so it is safe to retry.
     #[error("no leader was found within {0:?}: nothing was written, try again")]
     NoLeader(Duration),
-    /// There is a leader, and this server has not caught up with it in time. Nothing was written: asking again later,
-    /// or another server now, is safe.
+    /// This server did not catch up with the leader in time. Nothing was written, so it is safe to retry later or on
+    /// another server.
     #[error("this server has not caught up with the leader within {0:?}: nothing was written, try again")]
     Lags(Duration),
-    /// This server no longer leads in the term for which it proposed something as the leader. Nothing was written, and
-    /// the next leader decides for itself.
-    #[error("this server does not lead in term {0} any more: nothing was written")]
+    /// This server is no longer the leader of the term for which it made the proposal. Nothing was written, and the
+    /// next leader makes its own decision.
+    #[error("this server is no longer the leader of term {0}: nothing was written")]
     Deposed(u64),
-    /// The proposal may or may not come into effect. Look at the state again before repeating it.
-    #[error("the outcome of the write is unknown, it may still come into effect: {0}")]
+    /// The proposal may or may not take effect. Read the state again before retrying.
+    #[error("the outcome of the write is unknown, it may still take effect: {0}")]
     Unknown(String),
-    /// The caller may not do this. Nothing was written.
+    /// The caller lacks permission. Nothing was written.
     #[error(transparent)]
     Denied(PermissionDenied),
     /// The caller's token was deleted before the write reached the leader. Nothing was written.
     #[error("ACL not found")]
     TokenDeleted,
-    /// More proposals are waiting than this server takes. Nothing was written: try again later.
+    /// Too many proposals are pending. Nothing was written; retry later.
     #[error("too many writes are waiting: nothing was written, try again later")]
     Busy,
-    /// The change is longer than what servers send to one another as a whole. Nothing was written.
-    #[error("the change is longer than {0} bytes: nothing was written, make it in several steps")]
+    /// The change exceeds the maximum size that servers replicate. Nothing was written.
+    #[error("the change is longer than {0} bytes: nothing was written, split it into smaller changes")]
     TooLong(usize),
-    /// Not all servers could read the change. Nothing was written: upgrade those that are named.
+    /// Some servers could not decode the change. Nothing was written; upgrade the listed servers.
     #[error(
-        "the change needs feature level {needed}, which these servers do not have yet: {held_back_by}; nothing was written, upgrade them first"
+        "the change needs feature level {needed}, which these servers do not support yet: {held_back_by}; nothing \
+         was written, upgrade them first"
     )]
     NotUnderstood {
         /// The level that the change needs.
         needed: FeatureLevel,
-        /// The names of the servers that have less.
+        /// The names of the servers with a lower level.
         held_back_by: String,
     },
     /// The disk is nearly full. Nothing was written: free space, then try again.
@@ -50,40 +51,39 @@ pub enum Error {
         "only {available} bytes are free on the disk of {directory} and {needed} are kept in reserve: nothing was written, free some space"
     )]
     DiskFull {
-        /// Where the data is kept.
+        /// The data directory.
         directory: PathBuf,
         /// Bytes that are free.
         available: u64,
         /// Bytes that must be free before anything is written.
         needed: u64,
     },
-    /// This replica has stopped, for the reason given. Nothing was written; restart the server when the cause is
-    /// removed.
+    /// This replica has stopped for the given reason. Nothing was written; fix the cause and restart the server.
     #[error("the replica has stopped: {0}")]
     Stopped(String),
 }
 
-/// What to do about a data directory that cannot be used. Restoring an older copy of the directory is not advised, because the
+/// The remedy for an unusable data directory. Restoring an older copy of the directory is not advised, because the
 /// server would vote without entries that it has acknowledged since.
 const REPLACE_DATA: &str = "move the raft directory aside and start again, and the other servers will resend the log; \
                             if no other server has the data, restore a backup with `tribune snapshot restore`";
 
-/// Why a replica did not start. None of these changes what is on the disk.
+/// An error starting a replica. None of these errors modifies the data on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaStartError {
-    /// The configuration cannot work.
-    #[error("the settings of the replica contradict one another: {0}")]
+    /// The configuration is invalid.
+    #[error("inconsistent Raft settings: {0}")]
     Config(String),
     /// A file or directory could not be used.
     #[error(
-        "cannot {doing} {path}: {source}; check that it exists, that the user may write there and that the disk has space"
+        "cannot {doing} {path}: {source}; check that it exists, that it is writable and that the disk has free space"
     )]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         doing: &'static str,
-        /// With what.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// Another process has the data directory open.
@@ -97,7 +97,7 @@ pub enum ReplicaStartError {
     Damaged {
         /// The damaged file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         detail: String,
     },
     /// The journal is damaged, so the newest writes may be missing. Everything before them is intact.
@@ -107,42 +107,44 @@ pub enum ReplicaStartError {
     DamagedJournal {
         /// The journal.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         detail: String,
     },
-    /// Something that must be there is not. Starting empty would forget acknowledged writes.
+    /// Required data is missing. Starting empty would lose acknowledged writes.
     #[error(
-        "{path} is missing or empty although this server has kept data in {directory} before: {detail}; {REPLACE_DATA}"
+        "{path} is missing or empty although this server previously stored data in {directory}: {detail}; \
+         {REPLACE_DATA}"
     )]
     Missing {
-        /// What is not there.
+        /// The missing path.
         path: PathBuf,
         /// The data directory.
         directory: PathBuf,
-        /// How it is known that there was data.
+        /// The evidence that data existed.
         detail: String,
     },
     /// The data belongs to another server.
     #[error(
-        "{directory} belongs to server {found}, but this server is {expected}: give the server its id back (file node-id) or choose another data directory"
+        "{directory} belongs to server {found}, but this server is {expected}: restore the server's id (the node-id \
+         file) or choose another data directory"
     )]
     OtherServer {
         /// The data directory.
         directory: PathBuf,
-        /// Whose data it is.
+        /// The id of the server that owns the data.
         found: String,
-        /// Who wanted to open it.
+        /// The id of this server.
         expected: String,
     },
-    /// The data was written by a version whose format this one does not know.
+    /// The data was written in a format that this version does not support.
     #[error("{path} cannot be read by this version: {detail}; run the version that wrote it, or a newer one")]
     Version {
         /// The file.
         path: PathBuf,
-        /// What is not understood.
+        /// A description of the unsupported content.
         detail: String,
     },
-    /// The consensus library refused to start.
-    #[error("consensus could not start: {0}")]
+    /// openraft failed to start.
+    #[error("failed to start Raft: {0}")]
     Consensus(String),
 }

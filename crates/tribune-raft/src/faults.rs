@@ -1,4 +1,4 @@
-//! Faults that tests plant to see whether they would be found. Outside of tests there are none.
+//! Fault injection, used to verify that the tests detect each fault. Disabled outside of tests.
 //!
 //! | Fault | Found by |
 //! |---|---|
@@ -6,59 +6,59 @@
 //! | `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`, `LeaseWithoutEnd`, `RestoredUnchanged`, `QuorumNotChecked`, `TermNotChecked`, `LeaderReadsBehind` | a scenario each, `tests/faults.rs` |
 //! | `SessionTimesKept` | a scenario of the leader's tasks, `tribune/src/leader/sessions/` |
 //!
-//! `Fault::found_by` says the same to the tests, which go by it: none is left out.
+//! `Fault::found_by` encodes this table for the tests, so that every fault is covered.
 
-/// A mistake one could make.
+/// An injectable bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Fault {
-    /// The log is written, but not synced.
+    /// The log is written but not fsynced.
     SyncLeftOut = 1,
     /// A write is acknowledged as soon as it is in the leader's log.
     AcknowledgedEarly,
-    /// A default read is answered from whatever state there is.
+    /// A default read is served from possibly stale local state.
     StaleServedAsDefault,
-    /// A server answers a read before it has applied the log up to the read index.
+    /// A server serves a read before it has applied the log up to the read index.
     ReadBeforeApplied,
-    /// A leader answers a consistent read without asking a majority whether it still leads.
+    /// A leader serves a consistent read without confirming its leadership with a quorum.
     ConfirmationLeftOut,
-    /// A leader answers by its lease however long no majority has answered it.
+    /// A leader's lease never expires, even without responses from a quorum.
     LeaseWithoutEnd,
     /// A vote is kept in memory only.
     VoteNotSaved,
-    /// Entries of one batch are applied in another order.
+    /// Entries of one batch are applied out of order.
     AppliedOutOfOrder,
-    /// A write whose answer was lost is sent again.
+    /// A write whose response was lost is resent.
     ResentBlindly,
-    /// The lease counts although leadership is being transferred.
+    /// The lease stays valid during a leadership transfer.
     LeaseKeptInTransfer,
     /// A snapshot claims a later log index than its state has.
     SnapshotAheadOfItself,
-    /// Nobody is woken when a snapshot of another server takes the place of the state.
+    /// Watchers are not woken when a snapshot from another server replaces the state.
     SnapshotUnannounced,
     /// A restored state keeps the indexes it was saved with.
     RestoredUnchanged,
     /// A membership change is carried out without checking that the new voters have a quorum.
     QuorumNotChecked,
-    /// A leader writes what only the leader of another term may say.
+    /// A leader accepts a proposal that is restricted to the leader of another term.
     TermNotChecked,
-    /// A server that leads again goes on with the times of sessions that it measured when it led before.
+    /// A re-elected leader reuses the session timers from its previous term.
     SessionTimesKept,
     /// A write that looks like a no-op is acknowledged on the leader's lease.
     WriteDecidedByLease,
     /// A restarted server votes while a leader may still rely on its promise not to.
     VoteAfterRestart,
-    /// Damage to the log's tables or journal is taken for an interrupted write.
+    /// Damage to the log's tables or journal is mistaken for an interrupted write.
     RollbackAccepted,
     /// A server that lost its log votes as soon as a leader has contacted it.
     VoteWithoutLog,
     /// A server that lost its log trusts the first leader that refills it.
     RefillNotVerified,
-    /// A leader answers a read before it has applied an entry that a follower already shows.
+    /// A leader serves a read before it has applied an entry that is already visible on a follower.
     LeaderReadsBehind,
 }
 
-/// Faults of one server's state machine: it skips a command, as bad memory would make it, or applies entries late.
+/// Per-server state machine faults: skipping a command, as faulty memory could cause, or applying entries late.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lapse {
     #[cfg(feature = "testing")]
@@ -95,7 +95,7 @@ mod planted {
     use super::{Fault, Lapse};
 
     impl Lapse {
-        /// The next command is skipped.
+        /// Skips the next command.
         pub(crate) fn skip_next_command(&self) {
             self.comes.store(true, Ordering::SeqCst);
         }
@@ -112,7 +112,7 @@ mod planted {
             }
         }
 
-        /// Whether this command is; no more than one.
+        /// Returns whether to skip this command, and clears the flag.
         pub(crate) fn happens(&self) -> bool {
             self.comes.swap(false, Ordering::SeqCst)
         }
@@ -120,7 +120,7 @@ mod planted {
 
     static PLANTED: AtomicU8 = AtomicU8::new(0);
 
-    /// Which test finds a fault.
+    /// The test that detects a fault.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum FaultFinder {
         /// The simulation, within a bounded number of seeds.
@@ -132,7 +132,7 @@ mod planted {
     }
 
     impl Fault {
-        /// All of them.
+        /// All faults.
         pub const ALL: [Self; 22] = [
             Self::SyncLeftOut,
             Self::AcknowledgedEarly,
@@ -158,7 +158,7 @@ mod planted {
             Self::LeaderReadsBehind,
         ];
 
-        /// The test that finds it.
+        /// Returns the test that detects this fault.
         pub fn found_by(self) -> FaultFinder {
             match self {
                 Self::SyncLeftOut
@@ -186,17 +186,17 @@ mod planted {
             }
         }
 
-        /// Plants the fault in this process.
+        /// Injects the fault into this process.
         pub fn plant(self) {
             PLANTED.store(self as u8, Ordering::SeqCst);
         }
 
-        /// The fault with this name, as `Debug` writes it.
+        /// Parses a fault from its `Debug` name.
         pub fn from_name(name: &str) -> Option<Self> {
             Self::ALL.into_iter().find(|fault| format!("{fault:?}") == name)
         }
 
-        /// Whether it is planted.
+        /// Returns whether this fault is injected.
         pub fn is_planted(self) -> bool {
             PLANTED.load(Ordering::Relaxed) == self as u8
         }
@@ -208,7 +208,7 @@ pub use planted::FaultFinder;
 
 #[cfg(not(feature = "testing"))]
 impl Lapse {
-    /// Never.
+    /// Always returns false outside of tests.
     pub(crate) const fn happens(&self) -> bool {
         false
     }
@@ -216,7 +216,7 @@ impl Lapse {
 
 #[cfg(not(feature = "testing"))]
 impl Fault {
-    /// Never.
+    /// Always returns false outside of tests.
     pub const fn is_planted(self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! Hands over to the history what the state machine has applied.
+//! Feeds applied changes from the state machine to the history.
 
 use std::fmt;
 use std::fs;
@@ -18,13 +18,13 @@ use tribune_history::{AppliedChanges, History, HistoryConfig};
 use crate::blocking_pool::BlockingPool;
 use crate::types::TypeConfig;
 
-/// The history as the state machine sees it.
+/// The state machine's handle to the history.
 #[derive(Clone)]
 pub(crate) struct HistoryFeed {
     pub(crate) history: History,
-    /// Whether what is applied is old news: the log tells what has happened, but not when.
+    /// Whether entries are being replayed. They are not recorded, because the log has no timestamps.
     is_replay: Arc<AtomicBool>,
-    /// Who leads; set once consensus runs.
+    /// Used to look up the leader. Set once Raft is running.
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
 }
 
@@ -35,8 +35,7 @@ impl fmt::Debug for HistoryFeed {
 }
 
 impl HistoryFeed {
-    /// Opens the history in this directory. One that cannot be opened is no reason not to start: it is kept in memory
-    /// then.
+    /// Opens the history in the configured directory. Falls back to an in-memory history instead of failing startup.
     pub(crate) async fn open(
         config: HistoryConfig,
         states: Arc<ArcSwap<State>>,
@@ -47,7 +46,7 @@ impl HistoryFeed {
         let history = match opened {
             Ok(history) => history,
             Err(error) => {
-                tracing::error!(%error, "cannot open the history; what happens until the next start is forgotten then");
+                tracing::error!(%error, "failed to open the history; keeping it in memory until the next restart");
                 History::open(in_memory, states, now())?
             }
         };
@@ -55,33 +54,33 @@ impl HistoryFeed {
         Ok(Self { history, is_replay, metrics: Arc::default() })
     }
 
-    /// Must be called once consensus runs and has applied what was on the disk, which led to `state`. Waits for the
-    /// files that the history has been reading meanwhile.
+    /// Must be called once Raft is running and has replayed the stored log, resulting in `state`. Waits for the history
+    /// to finish loading its files.
     pub(crate) async fn begin(&self, state: &State, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
         // Called once.
         let _ = self.metrics.set(metrics);
         if self.is_replay.swap(false, Ordering::AcqRel) && state.index() > Index(0) {
             self.note_replaced_state(state.index());
         }
-        // Last, for consensus goes on meanwhile.
+        // Wait last, because Raft keeps running in the meantime.
         self.history.wait_opened().await;
     }
 
-    /// Records what a batch has changed.
+    /// Records the changes made by a batch.
     pub(crate) fn record(&self, through: Index, entries: Vec<(Index, Vec<Change>)>) {
         if !self.is_replay.load(Ordering::Acquire) {
             self.history.record(AppliedChanges { through, time: now(), entries });
         }
     }
 
-    /// Notes that the state at this index came from elsewhere.
+    /// Records that the state was replaced at this index.
     pub(crate) fn note_replaced_state(&self, through: Index) {
         if !self.is_replay.load(Ordering::Acquire) {
             self.history.note_replaced_state(through, now());
         }
     }
 
-    /// What the first entry of a term means: somebody was elected.
+    /// Returns the leader election that the first entry of a term represents.
     pub(crate) fn leader_change(&self, term: u64) -> Change {
         Change::Leader { node: self.leader_name(term), term }
     }
@@ -94,15 +93,15 @@ impl HistoryFeed {
     }
 }
 
-/// Where the history of a server is that has a directory. One without a log belongs to another cluster, or its indexes
-/// begin anew: it is removed.
+/// Returns the history directory within a Raft directory. If there is no log, removes the existing history, because it
+/// belongs to another cluster or the indexes will restart.
 pub(crate) fn prepare_directory(raft: &Path, has_log: bool) -> PathBuf {
     let path = raft.join("history");
     if !has_log
         && let Err(error) = fs::remove_dir_all(&path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, path = %path.display(), "cannot remove the history of a log that is gone");
+        tracing::warn!(%error, path = %path.display(), "failed to remove the history of a lost log");
     }
     path
 }

@@ -1,4 +1,4 @@
-//! When this server last heard from its leader.
+//! Tracks when this server last heard from the leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,13 +18,13 @@ impl LeaderContact {
         Self { since: Instant::now(), micros: AtomicU64::new(0) }
     }
 
-    /// The leader has sent something.
+    /// Records a message from the leader.
     pub(crate) fn record_contact(&self) {
         let micros = u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX - 1);
         self.micros.fetch_max(micros + 1, Ordering::Relaxed);
     }
 
-    /// How long ago the last contact was; `None` when there was none.
+    /// Returns the time since the last contact, or `None` if there was none.
     pub(crate) fn elapsed(&self) -> Option<Duration> {
         let micros = self.micros.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.since.elapsed().saturating_sub(Duration::from_micros(micros)))

@@ -1,4 +1,4 @@
-//! Follows whether this server leads.
+//! A watch on this server's leadership status.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use crate::cluster::RaftRole;
 use crate::types::TypeConfig;
 
-/// Tells when this server becomes the leader and when it no longer is. A leader counts as one once it has applied the
-/// first entry of its own term: only then does its state hold everything that was acknowledged before.
+/// Reports when this server gains or loses leadership. A server counts as leader once it has applied the first entry of
+/// its own term, because only then does its state contain all previously acknowledged writes.
 #[derive(Clone)]
 pub struct LeadershipWatch {
     servers: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -34,7 +34,7 @@ impl LeadershipWatch {
         Self { servers, applied_term, last_role: None }
     }
 
-    /// Whether this server leads now.
+    /// Returns this server's current role.
     pub fn current_role(&self) -> RaftRole {
         let servers = self.servers.borrow_watched();
         let term = servers.vote.leader_id().term;
@@ -43,8 +43,8 @@ impl LeadershipWatch {
         if leads && applied_term == term { RaftRole::Leader { term } } else { RaftRole::Other }
     }
 
-    /// The role of this server, as soon as it differs from what the last call gave; the first call gives it at once.
-    /// `None` when the replica has ended.
+    /// Waits until the role differs from the last one returned. The first call returns immediately. Returns `None` once
+    /// the replica has stopped.
     pub async fn next_role(&mut self) -> Option<RaftRole> {
         loop {
             let role = self.current_role();

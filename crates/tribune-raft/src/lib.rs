@@ -1,8 +1,8 @@
-//! Raft consensus and storage of a datacenter: openraft on redb; offers [`Replica`].
+//! Raft consensus and storage for a datacenter, built on openraft and redb. The entry point is [`Replica`].
 //!
-//! A replica holds the whole state of its datacenter. Writes are proposed to the replicated log; committed entries are
-//! applied to the state, which is published as an immutable snapshot. Reads look at such snapshots and take no lock.
-//! Nothing outside this crate knows openraft or redb.
+//! A replica holds the entire state of its datacenter. Writes are proposed to the replicated log; committed entries are
+//! applied to the state, which is published as an immutable snapshot. Reads use these snapshots without locking.
+//! openraft and redb are private to this crate.
 
 mod config;
 mod error;

@@ -1,12 +1,11 @@
-//! The log and the vote of one server.
+//! Storage for a server's Raft log and vote.
 //!
 //! ```text
 //! append ──► tail (readable at once) ──► queue ──► writer thread: one sync for all that is queued ──► callbacks
 //! read   ◄── tail, or the tables on the disk for what is older
 //! ```
 //!
-//! Everything that is written goes through the one queue, so votes, entries, truncations and purges reach the
-//! disk in the order they were asked for.
+//! All writes go through a single queue, so votes, entries, truncations and purges reach the disk in submission order.
 
 mod database;
 mod discarded;
@@ -56,12 +55,12 @@ pub(crate) struct LogStore(Arc<LogStoreInner>);
 #[derive(Debug)]
 struct LogStoreInner {
     tail: Arc<RwLock<LogTail>>,
-    /// Gone once the log is closed.
+    /// `None` once the log is closed.
     disk: ArcSwapOption<LogDatabase>,
     writer: Mutex<Option<LogWriter>>,
     queue: UnboundedSender<LogWriteJob>,
-    /// The last committed log id, until it is queued with the next job. By itself it would wake the writer for nothing,
-    /// while a client waits.
+    /// The last committed log id, held back until the next job. Queuing it alone would wake the writer needlessly while
+    /// a client is waiting.
     unqueued_hint: Mutex<Option<LogId>>,
     discarded: Mutex<DiscardedCommands>,
     offload: BlockingPool,
@@ -70,21 +69,21 @@ struct LogStoreInner {
     leads: Arc<AtomicBool>,
 }
 
-/// Bytes read from the disk at once, by a start or for one call to another server: a little less than fits into that.
+/// Maximum bytes read from disk at once, at startup or for one replication call. Slightly less than a call can carry.
 const READ_BYTES_MAX: u64 = 2_000_000;
 
-/// Why nothing can be written any more, once that is so. After a write or sync that failed it is unknown what is on the
-/// disk; trying again could report an entry as durable that is not.
+/// The error that made the log unwritable, if any. After a failed write or fsync the disk contents are unknown, so a
+/// retry could wrongly report an entry as durable.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogFailure(Arc<OnceLock<String>>);
 
 impl LogFailure {
-    /// The first failure counts.
+    /// Records a failure. Only the first is retained.
     fn set(&self, reason: String) {
         let _ = self.0.set(reason);
     }
 
-    /// The reason, once there is one.
+    /// Returns the failure reason, if any.
     pub(crate) fn reason(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
@@ -95,13 +94,13 @@ impl LogFailure {
 }
 
 impl LogStore {
-    /// Continues with what the disk holds.
+    /// Recovers the log from disk and starts the writer.
     pub(crate) fn open(disk: LogDatabase, offload: BlockingPool) -> Result<Self, LogDatabaseError> {
         let tail = disk.recover_log(tail::ENTRIES_MAX)?;
         Ok(Self::start(disk, tail, offload)?)
     }
 
-    /// The same when it was read already.
+    /// Starts the writer for a log that has already been recovered.
     pub(crate) fn start(disk: LogDatabase, tail: LogTail, offload: BlockingPool) -> Result<Self, io::Error> {
         let (disk, tail) = (Arc::new(disk), Arc::new(RwLock::new(tail)));
         let failure = LogFailure::default();
@@ -124,17 +123,18 @@ impl LogStore {
         })))
     }
 
-    /// Why the log can no longer be written, if that is so.
+    /// Returns a handle to the log's failure state.
     pub(crate) fn failure(&self) -> LogFailure {
         self.0.failure.clone()
     }
 
-    /// What has been written since the last snapshot.
+    /// Returns the tracker of log growth since the last snapshot.
     pub(crate) fn growth(&self) -> LogGrowth {
         self.0.growth.clone()
     }
 
-    /// Whether this server leads, which decides the names of some metrics. Whoever knows it sets it.
+    /// Returns the shared flag for whether this server is the leader, which selects some metric names. The caller keeps
+    /// it up to date.
     pub(crate) fn leads(&self) -> Arc<AtomicBool> {
         self.0.leads.clone()
     }
@@ -170,16 +170,16 @@ impl LogStore {
         self.0.discarded.lock().take(command)
     }
 
-    /// Makes writes to a full disk fail instead of wait, so that they cannot block a shutdown.
+    /// Makes writes to a full disk fail instead of waiting, so that they cannot block a shutdown.
     pub(crate) fn stop_waiting_for_space(&self) {
         if let Some(disk) = self.0.disk.load_full() {
             disk.wait_for_space(false);
         }
     }
 
-    /// Has the database file compacted. Does not wait for it.
+    /// Queues a compaction of the database file without waiting for it.
     pub(crate) fn queue_compaction(&self) {
-        // A log that is closed no longer needs it.
+        // A closed log needs no compaction.
         let _ = self.queue_job(LogWriteJob::Compact);
     }
 
@@ -195,11 +195,11 @@ impl LogStore {
         self.0.offload.run_blocking(move || disk.erased_up_to()).await?.map_err(io::Error::other)
     }
 
-    /// Writes what is queued and closes the database.
+    /// Flushes the queue and closes the database.
     pub(crate) async fn close(&self) {
         let writer = self.0.writer.lock().take();
         if let Some(writer) = writer {
-            // The writer ends at this job, or has ended already.
+            // The writer exits at this job, or has already exited.
             let _ = self.queue_job(LogWriteJob::Close);
             writer.wait_ended().await;
         }
@@ -214,7 +214,7 @@ impl LogStore {
             .map_err(|_| self.0.failure.to_io_error())
     }
 
-    /// Queues a job and waits until it is safe on the disk.
+    /// Queues a job and waits until it is durable.
     async fn write_durably(&self, job: impl FnOnce(writer::JobOutcomeSender) -> LogWriteJob) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         self.queue_job(job(done))?;
@@ -227,7 +227,7 @@ impl LogStore {
     }
 }
 
-/// A range as its first index and the one after its last.
+/// Converts a range to half-open bounds.
 fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -254,7 +254,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         }
         let mut entries = self.read_disk(older.start, older.end).await?;
         if entries.last().is_none_or(|last| last.log_id.index + 1 != older.end) {
-            return Err(io::Error::other(format!("the log has no entry {}, though nobody removed it", older.end - 1)));
+            return Err(io::Error::other(format!(
+                "log entry {} is missing although it was never removed",
+                older.end - 1
+            )));
         }
         entries.extend(recent);
         Ok(entries)
@@ -264,7 +267,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.0.tail.read().vote)
     }
 
-    /// Only as many entries as one call carries, lest hundreds of large ones are read each time to send a few.
+    /// Returns only as many entries as one call can carry, to avoid reading hundreds of large entries just to send a
+    /// few.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let end = self.with_sizes(|sizes| sizes.limit_range(start..end, READ_BYTES_MAX));
         self.try_get_log_entries(start..end).await

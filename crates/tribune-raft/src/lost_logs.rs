@@ -1,17 +1,17 @@
-//! What a leader knows about servers that have lost entries which they had acknowledged.
+//! The leader's record of servers that have lost acknowledged entries.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Filled by the network clients from the responses to appends.
+/// Servers with lost logs, recorded by the network clients from append responses.
 #[derive(Debug, Default)]
 pub(crate) struct LostLogs {
     /// Servers that do not recover by themselves: learners, and servers of older versions. They receive no entries until the
     /// autopilot has removed them and added them again.
     pub(crate) to_replace: Mutex<BTreeSet<u64>>,
-    /// Voters that wait for this leader to send them its log.
+    /// Voters waiting for this leader to send them its log.
     to_refill: Mutex<BTreeSet<u64>>,
     refill_requested: Notify,
 }

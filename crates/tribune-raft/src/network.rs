@@ -1,5 +1,5 @@
-//! The calling side of the Raft network: openraft's requests to other servers, translated into the types of
-//! [`crate::wire`] and sent over the [`RaftTransport`].
+//! The client side of the Raft network: translates openraft's requests into the types of [`crate::wire`] and sends them
+//! over the [`RaftTransport`].
 
 use std::future::Future;
 use std::io;
@@ -39,19 +39,19 @@ use crate::wire::{
     TransferLeaderReply, VoteCall, VoteReply,
 };
 
-/// Bytes of one append, unless a single entry is longer.
+/// Maximum size of an append, unless a single entry is larger.
 const ENTRIES_BYTES_MAX: usize = 2 << 20;
 
-/// Least bandwidth of a link between servers, in bytes per second; a slower one counts as broken.
+/// Minimum bandwidth between servers, in bytes per second. A slower link is treated as broken.
 const BYTES_PER_SECOND_MIN: f64 = (1 << 20) as f64;
 
-/// In this time one message about each server is logged.
+/// At most one message per server is logged in this interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Most servers that messages are logged about in that time: more than any cluster has.
+/// Maximum number of servers logged about per interval. Exceeds the size of any cluster.
 const REPORTED_SERVERS_MAX: usize = 64;
 
-/// Timeout of one snapshot chunk; the last one may take as long as is left for the whole snapshot.
+/// Timeout for one snapshot chunk. The last chunk may use the remainder of the overall snapshot timeout.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends this server's calls to other servers. Clones are cheap.
@@ -68,7 +68,7 @@ impl RaftClient {
         Self { transport: config.transport.clone(), identity, log_throttle: Arc::new(Mutex::new(log_throttle)) }
     }
 
-    /// One call and its answer.
+    /// Sends a request and returns the decoded response.
     pub(crate) async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         server: &ServerInfo,
@@ -81,7 +81,7 @@ impl RaftClient {
         self.send_call(server, method, body, deadline).await
     }
 
-    /// The body of a call, if it is no longer than this.
+    /// Encodes a request body of at most `bytes_max` bytes.
     fn encode_call<Q: Serialize>(
         &self,
         server: &ServerInfo,
@@ -91,7 +91,7 @@ impl RaftClient {
         codec::encode_within(&self.identity.wrap_call(&server.id, question), bytes_max).map(Into::into)
     }
 
-    /// The deadline holds even if the transport ignores it.
+    /// Sends an encoded request, enforcing the deadline even if the transport ignores it.
     async fn send_call<A: DeserializeOwned>(
         &self,
         server: &ServerInfo,
@@ -103,27 +103,28 @@ impl RaftClient {
         let answer = match tokio::time::timeout_at(deadline, call).await {
             Ok(Err(CallError::Refused(reason))) => return Err(self.refused_error(server, method, reason)),
             Ok(outcome) => outcome?,
-            Err(_) => return Err(CallError::Unknown("it took too long".to_owned())),
+            Err(_) => return Err(CallError::Unknown("the request timed out".to_owned())),
         };
-        wire::decode_body(&answer).map_err(|error| CallError::Unknown(format!("the answer is not understood: {error}")))
+        wire::decode_body(&answer)
+            .map_err(|error| CallError::Unknown(format!("failed to decode the response: {error}")))
     }
 
     fn unsent_error(&self, server: &ServerInfo, method: RaftMethod, error: &CodecError) -> CallError {
         self.refused_error(server, method, format!("the call was not sent: {error}"))
     }
 
-    /// Calls are repeated several times a second, so the refusal is logged once in a while.
+    /// Builds a rejection error and logs it with throttling, because calls are retried several times a second.
     fn refused_error(&self, server: &ServerInfo, method: RaftMethod, reason: String) -> CallError {
-        // Older builds do not know this one, and are asked in another way then.
+        // Older builds do not support this method, and callers have a fallback.
         if method != RaftMethod::CurrentVote {
             self.report_throttled(&server.id, || {
-                tracing::warn!(server = %server.id, %method, %reason, "a server refuses our calls");
+                tracing::warn!(server = %server.id, %method, %reason, "server rejected a Raft request");
             });
         }
         CallError::Refused(reason)
     }
 
-    /// Logs a message about a server unless another one was logged a short time ago.
+    /// Logs a message about a server unless another one was logged recently.
     pub(crate) fn report_throttled(&self, id: &str, say: impl FnOnce()) {
         let admitted = self.log_throttle.lock().admit(id.to_owned(), Instant::now());
         if admitted.is_some() {
@@ -132,18 +133,18 @@ impl RaftClient {
     }
 }
 
-/// Makes the network clients by which openraft reaches the other servers.
+/// Creates the network clients that openraft uses to reach other servers.
 #[derive(Clone)]
 pub(crate) struct NetworkClientFactory {
     pub(crate) client: RaftClient,
-    /// Least timeout of an append. openraft gives it the heartbeat interval, whatever it carries; a follower whose disk
-    /// is slower than that would be sent the same entries again and again.
+    /// Minimum timeout for an append. openraft uses the heartbeat interval regardless of payload, so a follower with a
+    /// slower disk would receive the same entries repeatedly.
     pub(crate) append_timeout_min: Duration,
     pub(crate) quorum_check: Arc<QuorumCheck>,
     pub(crate) lost_logs: Arc<LostLogs>,
     pub(crate) visible_index: VisibleIndex,
     pub(crate) offload: BlockingPool,
-    /// Where this server's snapshots are.
+    /// The location of this server's snapshots.
     pub(crate) snapshot_location: SnapshotLocation,
 }
 
@@ -167,7 +168,7 @@ impl NetworkClientFactory {
     }
 
     pub(crate) fn new_network_client(&self, target: u64, node: &ServerNode, append: RaftMethod) -> NetworkClient {
-        // The server begins anew.
+        // Replication to this server starts over.
         self.lost_logs.to_replace.lock().remove(&target);
         NetworkClient {
             factory: self.clone(),
@@ -197,9 +198,9 @@ pub(crate) struct NetworkClient {
     factory: NetworkClientFactory,
     target: u64,
     node: ServerNode,
-    /// As which method an append is sent: as a heartbeat by clients that only send heartbeats.
+    /// The method used for appends. Heartbeat-only clients use the heartbeat method.
     append_method: RaftMethod,
-    /// The last entry that the server has confirmed to have.
+    /// The last entry that the server has acknowledged.
     confirmed_index: Option<u64>,
     metrics: ReplicationMetrics,
 }
@@ -209,7 +210,8 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 impl NetworkClient {
     fn server_info(&self) -> RpcResult<ServerInfo> {
         let server = self.node.server_info();
-        server.ok_or_else(|| unreachable_error(format!("the entry of server {} names no address", self.node.id)))
+        server
+            .ok_or_else(|| unreachable_error(format!("the membership entry of server {} has no address", self.node.id)))
     }
 
     async fn call_server<Q: Serialize, A: DeserializeOwned>(
@@ -223,8 +225,8 @@ impl NetworkClient {
         called.map_err(|error| to_rpc_error(method, error))
     }
 
-    /// Sends as many of the entries as fit into one call and are not refused, and gives how many that were. A call gets
-    /// `timeout` plus the time that its bytes may need.
+    /// Sends as many entries as fit in one call and are accepted, and returns their number. Each call gets `timeout`
+    /// plus the transfer time for its size.
     pub(crate) async fn send_entries(
         &self,
         mut question: AppendEntriesCall,
@@ -246,7 +248,7 @@ impl NetworkClient {
                 };
                 let transfer = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MIN);
                 match caller.send_call(&server, self.append_method, body, Instant::now() + timeout + transfer).await {
-                    // Its disk may have room for fewer.
+                    // The server's disk may have room for a smaller batch.
                     Err(CallError::Refused(_)) if count > 1 => question.entries.truncate(count / 2),
                     sent => return Ok((count, sent?)),
                 }
@@ -270,26 +272,27 @@ impl NetworkClient {
         Ok(())
     }
 
-    /// Has the log sent to a recovering server. To openraft the server is unreachable until it has recovered.
+    /// Requests a refill for a recovering server. openraft sees the server as unreachable until it has recovered.
     fn request_refill(&self) -> RPCError<TypeConfig> {
         self.factory.lost_logs.request_refill(self.target);
-        unreachable_error("it is recovering its log".to_owned())
+        unreachable_error("the server is recovering its log".to_owned())
     }
 
-    /// Whether the server has confirmed before that it has this entry. A heartbeat only names entries that it has.
+    /// Returns whether the server previously acknowledged this entry. Heartbeats only reference acknowledged entries.
     fn had_confirmed(&self, index: Option<u64>) -> bool {
         index.is_some() && (self.append_method == RaftMethod::Heartbeat || index <= self.confirmed_index)
     }
 
-    /// Marks the server as one that has lost its log. openraft would wait for ever for it to catch up.
+    /// Marks the server as having lost its log. Otherwise openraft would wait forever for it to catch up.
     fn lost_log_error(&self) -> RPCError<TypeConfig> {
         if self.factory.lost_logs.to_replace.lock().insert(self.target) {
             tracing::error!(
                 server = %self.node.id,
-                "a server has lost entries that it had confirmed; was its data directory emptied? It is removed and added again as soon as the others have a quorum without it"
+                "a server has lost acknowledged entries, possibly because its data directory was emptied; it will \
+                 be removed and added again once the other servers have a quorum without it"
             );
         }
-        unreachable_error("it has lost entries that it had confirmed".to_owned())
+        unreachable_error("the server has lost acknowledged entries".to_owned())
     }
 
     async fn request_vote(
@@ -308,7 +311,7 @@ impl NetworkClient {
         Ok(VoteResponse::new(vote, last.map(Into::into), granted))
     }
 
-    /// Sends all chunks, beginning where the receiver has left off.
+    /// Sends all chunks of a snapshot, resuming where the receiver left off.
     pub(crate) async fn send_chunks(
         &self,
         vote: VoteOf<TypeConfig>,
@@ -344,7 +347,7 @@ impl NetworkClient {
                     return Ok(SnapshotResponse::new(vote.into()));
                 }
                 SnapshotChunkReply::Damaged(reason) if from_file => {
-                    tracing::error!(%reason, "a snapshot's file is damaged; it is sent from memory");
+                    tracing::error!(%reason, "snapshot file is damaged; sending the snapshot from memory");
                     offset = 0;
                     let rewriting = rewriting.clone();
                     offload
@@ -353,7 +356,7 @@ impl NetworkClient {
                         .flatten()
                 }
                 SnapshotChunkReply::Damaged(reason) => {
-                    return Err(NetworkError::from_string(format!("it arrived damaged: {reason}")).into());
+                    return Err(NetworkError::from_string(format!("the snapshot arrived damaged: {reason}")).into());
                 }
             };
         }
@@ -381,7 +384,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         if !self.factory.quorum_check.may_append() {
             return Err(unreachable_error(
-                "no majority answers; pausing so that the others can elect a leader".to_owned(),
+                "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
             ));
         }
         let timeout = match self.append_method {

@@ -1,8 +1,8 @@
-//! Check quorum: a leader that gets no answers from a majority pauses its heartbeats.
+//! Check quorum: a leader that gets no responses from a quorum pauses its heartbeats.
 //!
-//! Where calls arrive but answers are lost, the heartbeats of such a leader would keep the others from starting an
-//! election for ever. So it pauses for long enough that they can elect another, and tries again in between. A leader
-//! whose machine was suspended has not sent anything in vain, so it goes on at once, before the others miss it.
+//! If requests arrive but responses are lost, the leader's heartbeats would suppress elections forever. It therefore
+//! pauses long enough for the other servers to elect a new leader, and retries between pauses. A leader whose machine
+//! was suspended has no unacknowledged requests, so it resumes immediately, before the others time out.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::types::TypeConfig;
 
-/// Says whether the leader may send now; its network clients ask before they do.
+/// Decides whether the leader may send. Its network clients check this before each append.
 pub(crate) struct QuorumCheck {
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     lease: Duration,
@@ -24,10 +24,10 @@ pub(crate) struct QuorumCheck {
     asked: Mutex<Option<UnansweredAppends>>,
 }
 
-/// Since when a leader has sent entries or heartbeats without an answer from a majority.
+/// The period for which a leader has sent entries or heartbeats without a response from a quorum.
 struct UnansweredAppends {
     term: u64,
-    /// When a majority last answered.
+    /// When a quorum last responded.
     answered: Option<InstantOf<TypeConfig>>,
     since: Instant,
     last: Instant,
@@ -35,12 +35,12 @@ struct UnansweredAppends {
 
 impl QuorumCheck {
     pub(crate) fn new(config: &Config) -> Self {
-        // Long enough for a lease and an election, and a little more.
+        // Slightly longer than a lease plus an election.
         let phase = config.election_timeout_max * 2 + config.heartbeat_interval;
         Self { metrics: OnceLock::new(), lease: config.election_timeout_max, phase, asked: Mutex::default() }
     }
 
-    /// Must be called once consensus runs.
+    /// Must be called once Raft is running.
     pub(crate) fn set_metrics(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
         // Called once.
         let _ = self.metrics.set(metrics);
@@ -67,7 +67,7 @@ impl QuorumCheck {
         };
         let now = Instant::now();
         let mut asked = self.asked.lock();
-        // Heartbeats are due all the time, whether they may be sent or not.
+        // Heartbeats are attempted continuously, even while paused.
         let goes_on = |asked: &&mut UnansweredAppends| {
             (asked.term, asked.answered) == (term, answered) && now.duration_since(asked.last) < self.lease
         };
@@ -84,7 +84,7 @@ impl QuorumCheck {
     }
 }
 
-/// Pausing and trying alternate once the lease has run out, beginning with a pause.
+/// Alternates between pausing and sending once the lease has expired, starting with a pause.
 fn is_append_allowed(unanswered: Duration, lease: Duration, phase: Duration) -> bool {
     match unanswered.checked_sub(lease) {
         None => true,

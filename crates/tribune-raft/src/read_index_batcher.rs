@@ -1,14 +1,14 @@
-//! Batches read-index requests: many concurrent reads share one.
+//! Batches read-index requests, so that many concurrent reads share one.
 //!
-//! An answer is valid for all reads that arrived before its request was sent. So while one request is in flight, all
-//! new reads wait for the next one, which one of them sends for all.
+//! A response is valid for all reads that arrived before its request was sent. While a request is in flight, new reads
+//! therefore wait for the next one, which one of them sends on behalf of all.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
 
-/// Those who wait for the answer to the same request.
+/// Shares one read-index request among concurrent callers.
 #[derive(Debug)]
 pub(crate) struct ReadIndexBatcher<T> {
     /// Requests sent so far.
@@ -28,7 +28,7 @@ impl<T: Clone> ReadIndexBatcher<T> {
         Self { started: AtomicU64::new(0), answered: Mutex::new(BatchAnswer { number: 0, answer: None }) }
     }
 
-    /// The answer to a request that is sent after this call, by this caller or by another.
+    /// Returns the response to a request sent after this call, by this caller or another.
     pub(crate) async fn next_answer<F: Future<Output = T>>(&self, question: impl FnOnce() -> F) -> T {
         let before = self.started.load(Ordering::SeqCst);
         let mut answered = self.answered.lock().await;

@@ -1,10 +1,10 @@
-//! Recovery of a datacenter that has lost its quorum for good: the membership in a data directory is rewritten to the
-//! servers that are left. Done by hand, with the server stopped, on each of those servers with the same list.
+//! Recovery from a permanent loss of quorum, by rewriting the membership in a data directory to the surviving servers.
+//! An operator runs it on each surviving server, while it is stopped, with the same list.
 //!
-//! Everything in the log is treated as committed, since the lost servers cannot be asked any more. The result is a
-//! snapshot at the end of the log that names the new servers, and an empty log behind it; of the servers with the same
-//! list the one whose log was longest wins. The cluster gets another id, so that lost servers that come back are
-//! refused instead of forming a quorum of their own. The file `recovered` in the directory says what was done.
+//! All log entries are treated as committed, because the lost servers can no longer be consulted. The result is a
+//! snapshot at the end of the log with the new membership, followed by an empty log. Among the recovered servers, the
+//! one with the longest log wins. The cluster gets a new id, so that lost servers that return are rejected instead of
+//! forming their own quorum. The `recovered` file in the directory records the operation.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -25,22 +25,22 @@ use crate::types::{
     Entry, LogId, LogProposal, Membership, ServerNode, Snapshot, SnapshotMeta, StoredMembership, consensus_id,
 };
 
-/// What was done to a data directory.
+/// The result of recovering a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// The last entry that was kept.
     pub last: Index,
     /// Its term.
     pub term: u64,
-    /// The file that says what was done.
+    /// The file that records the recovery.
     pub note: PathBuf,
 }
 
-/// Rewrites the membership in `directory`, which is that of the server `own`, to `servers`, all of them voters. The
-/// server must be stopped. Doing it again with the same list changes nothing more. Blocks.
+/// Rewrites the membership in `directory`, which belongs to server `own`, so that `servers` are the voters. The server
+/// must be stopped. Idempotent for the same list. Blocks the thread.
 ///
-/// With `salvages_journal`, a damaged journal is copied to `log.journal.damaged` and read up to the damage. Writes after the
-/// damage are lost unless another server in the list has them.
+/// With `salvages_journal`, a damaged journal is copied to `log.journal.damaged` and read up to the damage. Writes
+/// after the damage are lost unless another server in the list has them.
 pub fn recover_membership(
     directory: &Path,
     datacenter: &str,
@@ -51,7 +51,7 @@ pub fn recover_membership(
     let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
     if !ids.iter().any(|id| id == own) {
         return Err(ReplicaStartError::Config(format!(
-            "server {own} is not among the servers that shall go on: its data would be of no use to them"
+            "server {own} is not among the surviving servers, so its data would not be used"
         )));
     }
     let membership = build_membership(servers)?;
@@ -69,8 +69,8 @@ pub fn recover_membership(
     let (last, state) = replay_log(snapshot, entries)?;
     let Some(last) = last else {
         return Err(ReplicaStartError::Config(format!(
-            "{} holds no data of a datacenter, so there is nothing to recover; leave this server out of the list, and it \
-             joins the others when it starts",
+            "{} holds no data of a datacenter, so there is nothing to recover; omit this server from the list and \
+             it will join the others when it starts",
             directory.display()
         )));
     };
@@ -103,7 +103,7 @@ fn build_membership(servers: &[ServerInfo]) -> Result<Membership, ReplicaStartEr
         .map_err(|error| ReplicaStartError::Config(error.to_string()))
 }
 
-/// The state at the end of the log.
+/// Replays the log on top of the snapshot, and returns the last log id and the resulting state.
 fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option<LogId>, State), ReplicaStartError> {
     let (mut last, mut state) =
         snapshot.map(|known| (known.meta.last_log_id, State::clone(&known.snapshot))).unwrap_or_default();
@@ -134,7 +134,7 @@ fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option
     Ok((last, state))
 }
 
-/// The cluster that an earlier recovery began with.
+/// Returns the cluster id from before an earlier recovery.
 fn former_cluster(note: &Path) -> Option<String> {
     let text = std::fs::read_to_string(note).ok()?;
     text.lines().find_map(|line| line.strip_prefix("from cluster: ")).map(str::to_owned)
@@ -145,7 +145,7 @@ fn write_note(path: &Path, old: &str, new: &str, servers: &[ServerInfo], last: &
     let mut text = format!(
         "The membership of this server's datacenter was rewritten by hand.\n\
          at (seconds since 1970): {seconds}\nfrom cluster: {old}\nto cluster: {new}\n\
-         last entry kept: {} of term {}\nservers that go on:\n",
+         last entry kept: {} of term {}\nsurviving servers:\n",
         last.index,
         last.committed_leader_id().term
     );

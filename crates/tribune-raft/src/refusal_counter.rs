@@ -1,12 +1,12 @@
-//! Counts what the bearers of tokens lack: what they are refused, and what only the default policy allows them, so that it
-//! is known what `default_policy = "deny"` would refuse before anybody sets it.
+//! Counts ACL denials per token, including requests allowed only by the default policy. This shows what `default_policy
+//! = "deny"` would reject before it is enabled.
 //!
 //! ```text
-//!   Authority::allows ─▶ TokenObserver ─ would "deny" refuse it? ─▶ TokenRefusals ─▶ one row per kind of permission
+//!   Authority::allows ─▶ TokenObserver ─ would "deny" reject it? ─▶ TokenRefusals ─▶ one row per kind of permission
 //! ```
 //!
-//! Every read passes here as long as the default policy is `allow`. So counting takes no lock; only the first refusal of
-//! its kind does.
+//! Every read passes through here while the default policy is `allow`, so counting is lock-free except for the first
+//! denial of each kind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,21 +22,21 @@ use tribune_core::acl::{ANONYMOUS_TOKEN, Access, AclId, DefaultPolicy, Permissio
 use tribune_core::state::AccessScope;
 use tribune_core::{AccessObserver, State, Timestamp};
 
-/// Of how many tokens refusals are kept. Most have none and cost next to nothing.
+/// Maximum number of tokens tracked. Most have no denials and cost almost nothing.
 const TOKENS_MAX: u64 = 65_536;
 
-/// How many names are kept with each kind of permission: enough to see what it is about.
+/// Maximum number of sample names stored per kind of permission.
 const NAMES_MAX: usize = 8;
 
-/// What was not refused for so long does not count any more: whoever caused it has got a token, or is gone.
+/// Denials expire after this long without a recurrence, because the client has obtained a token or is gone.
 const KEPT: Duration = Duration::from_secs(3600);
 
-/// The refusals of all tokens.
+/// Denial counts for all tokens.
 pub(crate) struct RefusalCounter {
     tokens: Cache<Option<AclId>, Arc<TokenRefusals>>,
 }
 
-/// The refusals of one token. There are never more rows than kinds of permissions.
+/// The denials of one token, with at most one row per kind of permission.
 #[derive(Debug, Default)]
 struct TokenRefusals {
     rows: ArcSwap<Vec<Arc<RefusalRow>>>,
@@ -52,16 +52,16 @@ struct RefusalRow {
     metric: Counter,
     names: ArcSwap<Vec<SmolStr>>,
     count: AtomicU64,
-    /// Milliseconds since 1970.
+    /// Time of the last denial, in milliseconds since the Unix epoch.
     last: AtomicU64,
 }
 
-/// Watches the bearers of one token, as long as it has the same rights.
+/// Observes the access checks of one token for as long as its permissions are unchanged.
 #[derive(Debug)]
 struct TokenObserver {
-    /// What the token would be worth under `deny`; `None` where that is the policy.
+    /// The token's permissions under `deny`. `None` if that is already the default policy.
     strict: Option<Arc<Rights>>,
-    /// How the token is called in the log.
+    /// The token's name in log lines.
     label: String,
     refusals: Arc<TokenRefusals>,
 }
@@ -71,7 +71,8 @@ impl RefusalCounter {
         Self { tokens: Cache::new(TOKENS_MAX) }
     }
 
-    /// What watches the bearers of a token. `strict` is what it would be worth under `deny`, if that is not the policy.
+    /// Returns an observer for a token. `strict` is its permissions under `deny`, unless that is already the default
+    /// policy.
     pub(crate) fn observe(
         &self,
         state: &State,
@@ -89,7 +90,7 @@ impl RefusalCounter {
         Arc::new(TokenObserver { strict, label, refusals })
     }
 
-    /// All that still would be refused, by the rules of `state`.
+    /// Returns the counts of requests that would still be denied under the rules in `state`.
     pub(crate) fn counts(&self, state: &State, scope: &AccessScope) -> Vec<RefusalCount> {
         let now = Timestamp::from(SystemTime::now());
         let mut counts = Vec::new();
@@ -116,8 +117,8 @@ impl RefusalCounter {
     }
 }
 
-/// Whether rights allow this. To list everything, which has no name, it is enough to see a part of it: the rest is left
-/// out and counted by name.
+/// Returns whether `rights` allow the access. A list request, which has no name, only needs access to some of the
+/// results: the rest are filtered out and counted by name.
 fn covers(rights: &Rights, resource: Resource, name: &str, access: Access) -> bool {
     let reads_some = || rights.rules().any(|rule| rule.resource == resource && rule.level.includes(Access::Read));
     rights.allows(resource, name, access) || (name.is_empty() && access == Access::Read && reads_some())
@@ -130,19 +131,19 @@ impl AccessObserver for TokenObserver {
             && self.refusals.count(resource, name, access, true)
         {
             let (token, permission) = (&self.label, Permission::new(resource, name, access));
-            info!(token, %permission, "default_policy = \"deny\" would refuse this: see tribune acl status");
+            info!(token, %permission, "default_policy = \"deny\" would deny this request: see tribune acl status");
         }
     }
 
     fn note_refused(&self, permission: &Permission) {
         if self.refusals.count(permission.resource, &permission.name, permission.access, false) {
-            info!(token = self.label, %permission, "access control refuses this: see tribune acl status");
+            info!(token = self.label, %permission, "request denied by ACLs: see tribune acl status");
         }
     }
 }
 
 impl TokenRefusals {
-    /// Counts a refusal. `true` for the first one of its kind.
+    /// Counts a denial. Returns `true` for the first one of its kind.
     fn count(&self, resource: Resource, name: &str, access: Access, is_dry_run: bool) -> bool {
         let is_same =
             |row: &&Arc<RefusalRow>| (row.resource, row.access, row.is_dry_run) == (resource, access, is_dry_run);
@@ -162,7 +163,7 @@ impl TokenRefusals {
         true
     }
 
-    /// Removes rows. What is refused again later is told again.
+    /// Removes matching rows. A denial that recurs later is logged again.
     fn forget(&self, is_over: impl Fn(&RefusalRow) -> bool) {
         let _changing = self.changing.lock();
         let rows = self.rows.load_full();
@@ -201,7 +202,7 @@ impl RefusalRow {
         }
     }
 
-    /// Keeps these names only. `false` when none is left.
+    /// Retains only the matching names. Returns `false` if none remain.
     fn keep_names(&self, is_kept: impl Fn(&str) -> bool) -> bool {
         self.names.rcu(|names| names.iter().filter(|name| is_kept(name)).cloned().collect::<Vec<_>>());
         !self.names.load().is_empty()

@@ -1,4 +1,4 @@
-//! The handle to this server's part in the Raft cluster of its datacenter.
+//! The handle to this server's replica in its datacenter's Raft cluster.
 
 mod ask_leader;
 mod background_tasks;
@@ -62,11 +62,12 @@ pub(crate) use propose::unknown_outcome_reason;
 pub use ask_leader::LeaderService;
 pub use serve::ServeError;
 
-/// How long an index may be ahead of this server's state before it counts as given by another datacenter: a client may
-/// have it from a server that is a little ahead of this one.
+/// How long an index may be ahead of this server's state before it is assumed to come from another datacenter. A client
+/// may have obtained it from a server that is slightly ahead.
 const UNKNOWN_INDEX_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// One server's copy of its datacenter's state, replicated by Raft. Clones are cheap and stand for the same replica.
+/// One server's copy of its datacenter's state, replicated by Raft. Cheap to clone; all clones refer to the same
+/// replica.
 #[derive(Debug, Clone)]
 pub struct Replica(pub(crate) Arc<ReplicaInner>);
 
@@ -77,7 +78,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) identity: Arc<ClusterIdentity>,
     pub(crate) client: RaftClient,
     pub(crate) offload: BlockingPool,
-    /// What openraft reports about itself.
+    /// openraft's metrics.
     metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     log: LogStore,
     published: Arc<ArcSwap<State>>,
@@ -85,10 +86,10 @@ pub(crate) struct ReplicaInner {
     applied_term: watch::Receiver<u64>,
     /// The last entry in the published state.
     applied: watch::Receiver<u64>,
-    /// Permits for proposals that wait for their outcome: in this server's log, and forwarded to the leader.
+    /// Permits for pending proposals: those in this server's log, and those forwarded to the leader.
     proposals: Arc<Semaphore>,
     forwarded_proposals: Arc<Semaphore>,
-    /// Read-index requests: by lease, confirmed by a majority, and the latter for other servers.
+    /// Read-index batchers: lease-based, quorum-confirmed, and quorum-confirmed on behalf of other servers.
     lease_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads: ReadIndexBatcher<ReadIndexOutcome>,
     quorum_reads_for_others: ReadIndexBatcher<ReadIndexOutcome>,
@@ -100,24 +101,25 @@ pub(crate) struct ReplicaInner {
     snapshots: Arc<SnapshotStore>,
     history: HistoryFeed,
     service_clients: ServiceClients,
-    /// The servers whose states differed when this one last compared them as the leader.
+    /// The servers whose state differed in this leader's last comparison.
     diverged: ArcSwap<Vec<ServerInfo>>,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests inject this fault"))]
     lapse: Lapse,
     lease_clock: LeaseClock,
-    /// Set after the start.
+    /// Set after startup.
     leader_service: OnceLock<Arc<dyn LeaderService>>,
     background_tasks: RaftBackgroundTasks,
     write_metrics: WriteMetrics,
     answered_calls: AnsweredCallMetrics,
     features: CommonFeatures,
-    /// The last term in which this server has begun to transfer leadership: its lease is not valid any more then.
+    /// The last term in which this server started a leadership transfer, which invalidates its lease for that term.
     revoked_lease_term: AtomicU64,
     /// `None` when everything is in memory.
     space: Option<DiskSpace>,
-    /// Whether this server's state has caught up with all that was acknowledged before its start.
+    /// Whether this server's state includes all writes acknowledged before it started.
     has_recovered: AtomicBool,
-    /// Whether this server has a state to answer from: one that it came back with, or that was as new as a leader's.
+    /// Whether this server has a state to serve reads from: one recovered from disk, or one that has caught up with a
+    /// leader.
     is_readable: AtomicBool,
 }
 
@@ -128,16 +130,16 @@ impl std::fmt::Debug for ReplicaInner {
 }
 
 impl Replica {
-    /// The newest state this server has, however old that is, and be it empty because nothing has arrived yet.
+    /// Returns this server's latest state, which may be arbitrarily stale, or empty if nothing has been replicated yet.
     pub fn state(&self) -> Arc<State> {
         self.0.published.load_full()
     }
 
-    /// Waits until the answer to `topic` has changed after `after`, but no longer than `until` or the shutdown. Gives the
-    /// newest state in any case. A waiter is a parked future and is woken only when its own topic changes.
+    /// Waits until `topic` changes after index `after`, or until the deadline `until` or shutdown. Always returns the
+    /// latest state. A waiter is a parked future that is woken only when its own topic changes.
     ///
-    /// An index that no state here has reached within half a second is from elsewhere, and is not waited for: it might
-    /// take years to come, and the client would stay on its old answer.
+    /// An index that the local state has not reached within half a second is assumed to come from elsewhere and ends
+    /// the wait: reaching it could take years, during which the client would keep its old result.
     ///
     /// The state may be stale. Blocking queries pass this future to [`Replica::read_after_wait`].
     pub async fn changed(&self, topic: &Topic, after: Index, until: Instant) -> Arc<State> {
@@ -165,7 +167,7 @@ impl Replica {
         }
     }
 
-    /// The servers of the datacenter as this one knows them.
+    /// Returns this server's view of the datacenter's servers.
     pub fn cluster(&self) -> ClusterView {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -202,55 +204,55 @@ impl Replica {
         }
     }
 
-    /// The id of the cluster this server belongs to; `None` while it belongs to none.
+    /// Returns this server's cluster id, or `None` if it has not joined a cluster.
     pub fn cluster_id(&self) -> Option<&str> {
         Some(self.0.identity.cluster()).filter(|cluster| !cluster.is_empty())
     }
 
-    /// The same, as soon as it belongs to one.
+    /// Waits until this server has joined a cluster, and returns its id.
     pub async fn wait_joined(&self) -> &str {
         self.0.identity.wait_joined().await
     }
 
-    /// Whether this server knows a leader, and when it last heard from it; cheap enough to be asked for each read.
+    /// Returns whether this server knows a leader and when it last heard from it. Cheap enough to call on every read.
     pub fn leader_status(&self) -> LeaderStatus {
         let metrics = self.0.metrics.borrow_watched();
         LeaderStatus { known_leader: self.known_leader(&metrics).is_some(), last_contact: self.last_contact(&metrics) }
     }
 
-    /// What has happened in the datacenter, as far as this server knows.
+    /// Returns this server's history of changes in the datacenter.
     pub fn history(&self) -> &History {
         &self.0.history.history
     }
 
-    /// Who asks this server for which service.
+    /// Returns the record of which clients query this server for which services.
     pub fn service_clients(&self) -> &ServiceClients {
         &self.0.service_clients
     }
 
-    /// Where requests for a service are noted, if there is such a service.
+    /// Returns the request tracker for a service, or `None` if the service does not exist.
     pub fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
         let exists = || self.state().view(&Authority::Unrestricted).service(service.as_str()).is_some();
         self.0.service_clients.asked(service, now, exists)
     }
 
-    /// Changes the membership, saves and restores the state.
+    /// Returns a handle for membership changes, backups and restores.
     pub fn admin(&self) -> ClusterAdmin {
         ClusterAdmin(self.clone())
     }
 
-    /// Follows whether this server leads.
+    /// Returns a watch on this server's leadership.
     pub fn watch_leadership(&self) -> LeadershipWatch {
         LeadershipWatch::new(self.0.raft.server_metrics(), self.0.applied_term.clone())
     }
 
-    /// Asks for a snapshot now, unless one was built within the snapshot interval. Does not wait for it.
+    /// Triggers a snapshot, unless one was built within the snapshot interval. Does not wait for it.
     pub async fn trigger_snapshot(&self) -> Result<(), Error> {
         self.0.raft.trigger().snapshot().await.map_err(|_| self.stopped_error())
     }
 
-    /// Stops the replica, writes what is queued and closes all files. A leader transfers leadership first. Other clones
-    /// of the handle still give the last state, and refuse everything else.
+    /// Stops the replica, flushes queued writes and closes all files. A leader transfers leadership first. Other clones
+    /// of the handle still return the last state and reject all other operations.
     pub async fn shutdown(&self) {
         self.end_waits();
         self.transfer_before_shutdown(self.0.config.contact_timeout()).await;
@@ -269,7 +271,7 @@ impl Replica {
         self.0.hashes.recent_hashes()
     }
 
-    /// Lets this server alone skip the next command.
+    /// Makes only this server skip the next command.
     #[cfg(feature = "testing")]
     pub fn skip_next_command(&self) {
         self.0.lapse.skip_next_command();
@@ -295,33 +297,34 @@ impl Replica {
             self.0.log.stop_waiting_for_space();
             self.0.background_tasks.abort_tasks().await;
             if let Err(error) = self.0.raft.shutdown().await {
-                tracing::warn!(%error, "consensus did not end cleanly");
+                tracing::warn!(%error, "failed to shut down Raft cleanly");
             }
             self.0.hashes.wait_finished().await;
-            // In this order: a snapshot that is being received holds its file until it is dropped.
+            // Order matters: an incoming snapshot holds its file until it is dropped.
             let abandoned = self.0.snapshots.abandon_writing();
             self.0.incoming.clear();
             abandoned.await;
             let history = self.history().clone();
             if let Err(error) = self.0.offload.run_blocking(move || history.close()).await {
-                tracing::warn!(%error, "the history did not end cleanly");
+                tracing::warn!(%error, "failed to close the history cleanly");
             }
             self.0.log.close().await;
         })
     }
 
-    /// What callers are told of a server. This server's own entry in the membership may hold an old address.
+    /// Returns a server's identity. Uses the configuration for this server, because its membership entry may have an
+    /// old address.
     pub(crate) fn server_info(&self, id: u64, node: &ServerNode) -> Option<ServerInfo> {
         if id == self.0.id { Some(self.0.config.server.clone()) } else { node.server_info() }
     }
 
-    /// Why this replica has stopped, if it has.
+    /// Returns the reason this replica stopped, if it has.
     fn stop_reason(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<String> {
         let fatal = metrics.running_state.as_ref().err()?;
         Some(self.describe_failure(fatal))
     }
 
-    /// Whether consensus has ended here.
+    /// Returns whether Raft has stopped on this server.
     fn has_stopped(&self) -> bool {
         self.0.metrics.borrow_watched().running_state.is_err()
     }
@@ -344,7 +347,7 @@ impl Replica {
 
     /// Whether this server is the only voter of its datacenter.
     fn is_sole_voter(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
-        // Every read asks this, so it must not collect them in a set, as `voter_ids` does.
+        // Called on every read, so avoid `voter_ids`, which collects the voters into a set.
         let configurations = metrics.membership_config.membership().get_joint_config();
         !configurations.is_empty() && configurations.iter().all(|voters| voters.iter().eq([&self.0.id]))
     }
@@ -353,21 +356,21 @@ impl Replica {
         self.0.metrics.borrow_watched().state == ServerState::Leader
     }
 
-    /// Whether this server is the leader of a term. It takes writes once a majority has answered it in that term.
+    /// Returns whether this server is the leader of `term`. It accepts writes once a quorum has responded in that term.
     fn leads_in(&self, term: u64) -> bool {
         let metrics = self.0.metrics.borrow_watched();
         metrics.state == ServerState::Leader && metrics.current_term == term
     }
 
-    /// The leader, if it is another server than this one.
+    /// Returns the leader, if it is another server.
     pub(crate) fn remote_leader(&self) -> Option<ServerInfo> {
         let metrics = self.0.metrics.borrow_watched();
         let leader = metrics.current_leader.filter(|leader| *leader != self.0.id)?;
         metrics.membership_config.membership().get_node(&leader)?.server_info()
     }
 
-    /// The leader, as long as it is alive: one that gets no answers from a majority can commit nothing, and one that
-    /// was silent for longer than any election timeout is gone.
+    /// Returns the leader if it is live. A leader without responses from a quorum cannot commit, and one that has been
+    /// silent for longer than any election timeout is presumed dead.
     fn known_leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
         let leader = metrics.current_leader?;
         let alive = match leader == self.0.id {
@@ -377,14 +380,14 @@ impl Replica {
         alive.then_some(leader)
     }
 
-    /// Whether a majority has answered this leader lately.
+    /// Returns whether a quorum has recently responded to this leader.
     pub(crate) fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         metrics.state == ServerState::Leader
             && (self.is_sole_voter(metrics)
                 || quorum_ack_age(metrics).is_none_or(|silence| silence <= self.0.config.contact_timeout()))
     }
 
-    /// How long ago this server last heard from the leader; zero on a leader that a majority answers.
+    /// Returns the time since this server last heard from the leader. Zero on a leader in contact with a quorum.
     fn last_contact(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
         if metrics.state != ServerState::Leader {
             return self.0.leader_contact.elapsed();
@@ -396,20 +399,20 @@ impl Replica {
         Some(if silence <= self.0.config.election_timeout_max { Duration::ZERO } else { silence })
     }
 
-    /// Ends the lease of the present term: from now on another server may be elected at any moment.
+    /// Revokes the lease for the current term, because another server may now be elected at any time.
     pub(crate) fn revoke_lease(&self) {
         let term = self.0.metrics.borrow_watched().current_term;
         self.0.revoked_lease_term.fetch_max(term, Ordering::SeqCst);
     }
 }
 
-/// How long ago a majority last answered this leader; `None` when none has yet.
+/// Returns the time since a quorum last responded to this leader, or `None` if none has yet.
 fn quorum_ack_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
     metrics.last_quorum_acked.as_ref().map(|at| at.elapsed())
 }
 
-/// Whether a server's vote counts, and goes on counting whatever becomes of a change that is under way: while one is, the
-/// old and the new voters both have to agree, and the last entry may still be lost.
+/// Returns whether a server is a voter regardless of the outcome of a pending membership change. During a change, both
+/// the old and the new voters must agree, and the last entry may still be lost.
 pub(crate) fn is_settled_voter(metrics: &RaftMetrics<TypeConfig>, id: &u64) -> bool {
     let memberships = [&metrics.committed_membership_config, &metrics.membership_config];
     memberships.iter().flat_map(|one| one.membership().get_joint_config()).all(|voters| voters.contains(id))

@@ -1,9 +1,9 @@
-//! Restoring a whole state through the log.
+//! Restores an entire state through the log.
 //!
-//! The state comes as a beginning, chunks and an end, each an entry of its own, so that no entry is large. All servers
-//! stage the chunks as they apply them and replace their state at the end, at the same index. All steps must be in one
-//! term and close together; otherwise the restore is aborted on all servers alike. No snapshot is built while chunks
-//! are staged, so a restarted server finds them all in its log.
+//! The state is written as a begin entry, chunk entries and an end entry, so that no entry is large. Every server
+//! stages the chunks as it applies them and replaces its state at the end entry, at the same index. All steps must be
+//! in one term and close together; otherwise every server aborts the restore. No snapshot is built while chunks are
+//! staged, so a restarted server finds them all in its log.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use tribune_core::{FeatureLevel, Index, State};
 
 use crate::snapshot::file::{self, SnapshotReadError};
 
-/// Bytes of one restore. A state of some million instances is smaller.
+/// Maximum size of a restore. A state with a few million instances is smaller.
 pub(crate) const RESTORE_BYTES_MAX: u64 = 4 << 30;
 
-/// Entries that may lie between the beginning and the end. A restore that has not ended by then was abandoned.
+/// Maximum number of entries between begin and end. A restore that takes longer is considered abandoned.
 const ENTRY_SPAN_MAX: u64 = 65_536;
 
 /// One entry of a restore.
@@ -34,14 +34,14 @@ pub(crate) enum RestoreStep {
     End {
         id: String,
         length: u64,
-        /// What it shall leave behind, its index aside; `None` where not all servers know such marks.
+        /// The mark to store, except for its index. `None` if some servers do not support marks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mark: Option<RestoreMark>,
     },
 }
 
 impl RestoreStep {
-    /// The level that a server needs to do the same by this step as all others.
+    /// Returns the feature level that a server needs to apply this step consistently with the others.
     pub(crate) fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::End { mark: Some(_), .. } => FeatureLevel::RESTORE_MARK,
@@ -66,15 +66,15 @@ struct StagedRestore {
 /// The outcome of a step.
 #[derive(Debug)]
 pub(crate) enum StagingOutcome {
-    /// More is to come.
+    /// More steps are expected.
     Gathered,
-    /// All chunks are here.
+    /// All chunks have been staged.
     Complete(CompleteRestore),
     /// The restore was aborted.
     Failed(String),
 }
 
-/// A restore of which everything has arrived.
+/// A fully staged restore.
 #[derive(Debug)]
 pub(crate) struct CompleteRestore {
     pieces: Vec<Bytes>,
@@ -82,10 +82,10 @@ pub(crate) struct CompleteRestore {
 }
 
 impl CompleteRestore {
-    /// The state that replaces `old` at this position of the log. Blocks.
+    /// Builds the state that replaces `old` at this log position. Blocks the thread.
     pub(crate) fn replace_state(self, old: &State, position: u64) -> Result<State, SnapshotReadError> {
         let mark = self.mark.map(|mark| {
-            // The shift never gets smaller, or indexes would fall.
+            // The shift must never decrease, or indexes would go backward.
             let index_shift = mark.index_shift.max(old.restored().index_shift);
             RestoreMark { at: Index(position.saturating_add(index_shift)), index_shift, ..mark }
         });
@@ -102,13 +102,13 @@ impl RestoreStaging {
         self.0.is_some()
     }
 
-    /// Must be called for each entry that is applied: drops a restore that was abandoned, which shows by a new term or
-    /// by too many entries since its beginning.
+    /// Drops an abandoned restore, detected by a new term or too many entries since it began. Must be called for each
+    /// applied entry.
     pub(crate) fn drop_overtaken(&mut self, term: u64, index: u64) {
         self.0.take_if(|staged| staged.term != term || index - staged.begun > ENTRY_SPAN_MAX);
     }
 
-    /// Takes the step of the entry at `index` in `term`.
+    /// Applies the step in the entry at `index` in `term`.
     pub(crate) fn take_step(&mut self, step: &Arc<RestoreStep>, term: u64, index: u64) -> StagingOutcome {
         match &**step {
             RestoreStep::Begin { id } => {
@@ -121,11 +121,11 @@ impl RestoreStaging {
                     staged.length += bytes.len() as u64;
                     staged.pieces.push(bytes.clone());
                     if staged.length > RESTORE_BYTES_MAX {
-                        return self.abort_restore(format!("it is longer than {RESTORE_BYTES_MAX} bytes"));
+                        return self.abort_restore(format!("the state exceeds {RESTORE_BYTES_MAX} bytes"));
                     }
                     StagingOutcome::Gathered
                 }
-                Some(_) => self.abort_restore("its chunks came in another order".to_owned()),
+                Some(_) => self.abort_restore("chunks arrived out of order".to_owned()),
                 None => StagingOutcome::Failed(overtaken_reason()),
             },
             RestoreStep::End { id, length, mark } => match self.find_staged(id) {
@@ -134,7 +134,7 @@ impl RestoreStaging {
                     self.0 = None;
                     StagingOutcome::Complete(CompleteRestore { pieces, mark: *mark })
                 }
-                Some(_) => self.abort_restore("a chunk of it is missing".to_owned()),
+                Some(_) => self.abort_restore("a chunk is missing".to_owned()),
                 None => StagingOutcome::Failed(overtaken_reason()),
             },
         }
@@ -151,5 +151,5 @@ impl RestoreStaging {
 }
 
 fn overtaken_reason() -> String {
-    "the leader changed or another restore began meanwhile; begin again".to_owned()
+    "the leader changed or another restore started; try again".to_owned()
 }

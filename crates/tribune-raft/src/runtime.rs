@@ -18,7 +18,7 @@ thread_local! {
     static FIXED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Longest and shortest time a simulated disk takes for a sync.
+/// Range of simulated fsync latencies.
 const DISK_DELAY_MICROS: std::ops::Range<u64> = 50..5_000;
 
 /// Seeds the random numbers of openraft and of simulated disks on this thread.
@@ -34,12 +34,12 @@ fn create_rng() -> StdRng {
     })
 }
 
-/// A number that nobody can guess, outside of simulations.
+/// Returns a random number, which is unpredictable outside of simulations.
 pub(crate) fn random_number() -> u64 {
     create_rng().random()
 }
 
-/// How long the simulated disk takes for one sync.
+/// Returns a random latency for one simulated fsync.
 pub(crate) fn random_disk_delay() -> Duration {
     Duration::from_micros(create_rng().random_range(DISK_DELAY_MICROS))
 }

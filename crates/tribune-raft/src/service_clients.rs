@@ -1,6 +1,7 @@
-//! Who asks this server for a service, for people who wonder whether anybody still needs it.
+//! Tracks which clients query this server for each service, so that operators can see whether a service is still in
+//! use.
 //!
-//! Every request for a service passes here. It takes no lock and no memory once its client is known.
+//! Every service request passes through here. Recording a known client takes no lock and does not allocate.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,18 +14,18 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tribune_core::{FoldedName, Timestamp};
 
-/// Services whose clients are known. What does not exist is not noted, so that inventing names pushes nobody out.
+/// Maximum number of services tracked. Nonexistent services are ignored, so that made-up names cannot evict real ones.
 const SERVICES_MAX: u64 = 65_536;
-/// Clients that are told apart for each service. One more takes the place of the one that was silent for longest.
+/// Maximum number of clients tracked per service. A new client evicts the one that has been idle longest.
 const CLIENTS_MAX: usize = 32;
-/// Longest name of a program that is kept, in bytes.
+/// Maximum stored length of a program name, in bytes.
 const PROGRAM_BYTES_MAX: usize = 48;
-/// Over how long a rate is a mean, roughly.
+/// Approximate averaging window of the request rate.
 const RATE_SPAN: Duration = Duration::from_secs(30);
-/// How long a service may be counted without being looked up: the cache forgets those that nobody looks up.
+/// How long a service's tracker may be used without a new lookup. The cache evicts services that are not looked up.
 const LOOK_UP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The clients of all services, as far as they ask this server.
+/// The clients of all services, as seen by this server.
 #[derive(Debug)]
 pub struct ServiceClients(Cache<FoldedName, Arc<AskedService>>);
 
@@ -32,27 +33,27 @@ pub struct ServiceClients(Cache<FoldedName, Arc<AskedService>>);
 #[derive(Debug, Default)]
 pub struct AskedService {
     clients: ArcSwap<Vec<Arc<ServiceClient>>>,
-    /// Held while one is added.
+    /// Held while a client is added.
     adding: Mutex<()>,
-    /// Milliseconds since 1970.
+    /// Time of the last lookup, in milliseconds since the Unix epoch.
     last_looked_up: AtomicU64,
 }
 
-/// A program on a host that asks for a service.
+/// A program on a host that queries a service.
 #[derive(Debug)]
 pub struct ServiceClient {
-    /// Its address, or that of the client agent that asks for it.
+    /// The client's address, or that of the client agent that queries on its behalf.
     pub address: IpAddr,
-    /// What it calls itself.
+    /// The client's self-reported program name.
     pub program: SmolStr,
     waiting: AtomicU32,
-    /// Milliseconds since 1970.
+    /// Time of the last request, in milliseconds since the Unix epoch.
     last_asked: AtomicU64,
-    /// Requests per second at that time, as the bits of a number.
+    /// Requests per second at that time, stored as `f64` bits.
     rate: AtomicU64,
 }
 
-/// Counts a blocking query of a client as under way until it is dropped.
+/// A guard that counts a client's blocking query as in progress until it is dropped.
 #[derive(Debug)]
 pub struct WaitingServiceClient(Arc<ServiceClient>);
 
@@ -68,17 +69,17 @@ impl ServiceClient {
         Self { address, program: program.into(), waiting, last_asked, rate }
     }
 
-    /// How many of its blocking queries are under way.
+    /// Returns the number of blocking queries in progress.
     pub fn waiting(&self) -> u32 {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    /// When it last asked.
+    /// Returns the time of the last request.
     pub fn last_asked(&self) -> Timestamp {
         Timestamp(self.last_asked.load(Ordering::Relaxed))
     }
 
-    /// Requests per second, as a mean over the last half minute that fades.
+    /// Returns the request rate as an exponentially decaying average over about 30 seconds.
     pub fn requests_per_second(&self, now: Timestamp) -> f64 {
         let silent = now.duration_since(self.last_asked());
         f64::from_bits(self.rate.load(Ordering::Relaxed)) * (-silent.as_secs_f64() / RATE_SPAN.as_secs_f64()).exp()
@@ -90,7 +91,8 @@ impl ServiceClient {
         WaitingServiceClient(self)
     }
 
-    /// Of two that come at the same moment one may be lost: this is for people.
+    /// Records requests. One of two concurrent updates may be lost, which is acceptable because the rate is only
+    /// informational.
     fn note_requests(&self, count: u32, now: Timestamp) {
         let rate = self.requests_per_second(now) + f64::from(count) / RATE_SPAN.as_secs_f64();
         self.rate.store(rate.to_bits(), Ordering::Relaxed);
@@ -105,8 +107,8 @@ impl Default for ServiceClients {
 }
 
 impl ServiceClients {
-    /// Where requests for a service are noted. `exists` tells whether there is such a service; it is asked only when
-    /// nobody has asked for it before.
+    /// Returns the request tracker for a service. `exists` reports whether the service exists, and is only called if it
+    /// is not tracked yet.
     pub(crate) fn asked(
         &self,
         service: &FoldedName,
@@ -118,24 +120,24 @@ impl ServiceClients {
         Some(asked)
     }
 
-    /// The clients of a service.
+    /// Returns the clients of a service.
     pub fn of(&self, service: &FoldedName) -> Vec<Arc<ServiceClient>> {
         self.0.get(service).map(|asked| asked.clients.load().to_vec()).unwrap_or_default()
     }
 
-    /// All services that anybody has asked for.
+    /// Returns all services that have been queried.
     pub fn services(&self) -> Vec<FoldedName> {
         self.0.iter().map(|(service, _)| service.as_ref().clone()).collect()
     }
 }
 
 impl AskedService {
-    /// Whether requests may still be noted here by whoever has kept this. Otherwise it has to be looked up again.
+    /// Returns whether a cached reference to this tracker is still usable. Otherwise the caller must look it up again.
     pub fn is_current(&self, now: Timestamp) -> bool {
         Duration::from_millis(now.0.abs_diff(self.last_looked_up.load(Ordering::Relaxed))) < LOOK_UP_INTERVAL
     }
 
-    /// Notes that a client has asked so many times, and gives the client if there is room for it.
+    /// Records `count` requests from a client. Returns the client, or `None` if there is no room to track it.
     pub fn note_requests(
         &self,
         (address, program): (IpAddr, &str),
@@ -147,7 +149,7 @@ impl AskedService {
         Some(client)
     }
 
-    /// The client of this name, which is added if there is room.
+    /// Returns the matching client, adding it if there is room.
     fn client(&self, address: IpAddr, program: &str) -> Option<Arc<ServiceClient>> {
         let is_same = |client: &&Arc<ServiceClient>| client.address == address && client.program == program;
         if let Some(client) = self.clients.load().iter().find(is_same) {

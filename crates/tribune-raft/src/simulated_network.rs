@@ -1,8 +1,8 @@
-//! A network between replicas of one process, for tests: links can be cut in one direction, delayed and made to
-//! lose what they carry, all from one seed.
+//! An in-process network between replicas, for tests. Links can be cut in one direction, delayed and made lossy, all
+//! driven by one seed.
 //!
-//! The sender of a call that a cut link drops cannot know whether it was processed, so it is told that the call was
-//! lost. A call whose answer is dropped was processed. Only a server that is not running counts as unreachable.
+//! The sender of a call dropped by a cut link cannot know whether it was processed, so it gets an unknown outcome. A
+//! call whose response is dropped was processed. Only a server that is not running counts as unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,24 +22,24 @@ use crate::config::ServerInfo;
 use crate::replica::Replica;
 use crate::transport::{RaftMethod, RaftTransport};
 
-/// The network. Clones are the same network.
+/// A simulated network, shared between clones.
 #[derive(Clone)]
 pub struct SimulatedNetwork(Arc<Mutex<SimulatedNetworkState>>);
 
 struct SimulatedNetworkState {
     servers: BTreeMap<String, Replica>,
-    /// From and to.
+    /// Cut links, as (from, to) pairs.
     cuts: BTreeSet<(String, String)>,
     delay: Range<Duration>,
-    /// Bytes that a link carries in a second.
+    /// Link bandwidth in bytes per second.
     rate: Option<u32>,
-    /// Of a thousand messages.
+    /// Messages lost per thousand.
     lost: u32,
-    /// Calls to drop the answers of, once.
+    /// Number of upcoming responses to drop, per method.
     dropped_answers: BTreeMap<RaftMethod, u32>,
     calls: BTreeMap<RaftMethod, u64>,
     rng: StdRng,
-    /// Calls being processed; they go on when the caller has given up, as they would on another machine.
+    /// Calls in progress. They continue after the caller times out, as they would on another machine.
     processing: JoinSet<()>,
 }
 
@@ -50,7 +50,7 @@ impl std::fmt::Debug for SimulatedNetwork {
 }
 
 impl SimulatedNetwork {
-    /// A network without servers, delay or loss.
+    /// Creates a network without servers, delay or loss.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(SimulatedNetworkState {
             servers: BTreeMap::new(),
@@ -65,17 +65,17 @@ impl SimulatedNetwork {
         })))
     }
 
-    /// The transport of the server with this id, for its configuration.
+    /// Returns the transport for the server with this id.
     pub fn transport(&self, id: &str) -> Arc<dyn RaftTransport> {
         Arc::new(SimulatedTransport { fabric: self.clone(), from: id.to_owned() })
     }
 
-    /// From now on the server with this id can be reached.
+    /// Makes the server with this id reachable.
     pub fn connect_server(&self, id: &str, replica: &Replica) {
         self.0.lock().servers.insert(id.to_owned(), replica.clone());
     }
 
-    /// From now on it cannot be reached.
+    /// Makes the server with this id unreachable.
     pub fn disconnect_server(&self, id: &str) {
         let gone = self.0.lock().servers.remove(id);
         drop(gone);
@@ -99,7 +99,7 @@ impl SimulatedNetwork {
         net.cuts.remove(&(other.to_owned(), one.to_owned()));
     }
 
-    /// Cuts every link between a server of `one` and another.
+    /// Cuts every link between a server in `one` and a server in `others`.
     pub fn partition_network<'a>(&self, one: &[&'a str], others: &[&'a str]) {
         for from in one {
             for to in others {
@@ -113,7 +113,7 @@ impl SimulatedNetwork {
         self.0.lock().rate = Some(rate);
     }
 
-    /// Restores all links; nothing is lost or delayed any more.
+    /// Restores all links and removes all loss and delay.
     pub fn clear_faults(&self) {
         let mut net = self.0.lock();
         net.cuts.clear();
@@ -123,27 +123,27 @@ impl SimulatedNetwork {
         net.dropped_answers.clear();
     }
 
-    /// How long each message takes.
+    /// Sets the range of message delays.
     pub fn set_delay(&self, delay: Range<Duration>) {
         self.0.lock().delay = delay;
     }
 
-    /// Drops so many of a thousand messages.
+    /// Sets the number of messages dropped per thousand.
     pub fn set_loss(&self, of_a_thousand: u32) {
         self.0.lock().lost = of_a_thousand;
     }
 
-    /// Drops the answers to the next calls of this method, which are processed.
+    /// Drops the responses to the next `count` calls of this method. The calls are still processed.
     pub fn drop_answers(&self, method: RaftMethod, count: u32) {
         self.0.lock().dropped_answers.insert(method, count);
     }
 
-    /// Calls of this method so far.
+    /// Returns the number of calls of this method so far.
     pub fn call_count(&self, method: RaftMethod) -> u64 {
         self.0.lock().calls.get(&method).copied().unwrap_or_default()
     }
 
-    /// Whether a message of this length gets through, and after how long.
+    /// Returns whether a message of this length is delivered, and its delay.
     fn plan_delivery(&self, from: &str, to: &str, bytes: usize) -> (bool, Duration) {
         let mut net = self.0.lock();
         let Range { start, end } = net.delay.clone();
@@ -165,7 +165,7 @@ impl SimulatedNetwork {
         swallows
     }
 
-    /// Lets a server process a call, whatever becomes of its caller.
+    /// Processes a call on the target server, independently of its caller.
     fn process_call(
         &self,
         to: &str,
@@ -180,7 +180,7 @@ impl SimulatedNetwork {
         net.processing.spawn(async move {
             let served = replica.serve(method, body).await;
             drop(replica);
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = answer.send(served.map_err(|error| CallError::Refused(error.to_string())));
         });
         Some(answered)
@@ -209,7 +209,7 @@ impl RaftTransport for SimulatedTransport {
             return Err(lost("call"));
         }
         let Some(answered) = self.fabric.process_call(&server.id, method, body) else {
-            return Err(CallError::NotSent(format!("server {} is not there", server.id)));
+            return Err(CallError::NotSent(format!("server {} is not running", server.id)));
         };
         let answer = match tokio::time::timeout_at(deadline, answered).await {
             Ok(Ok(answer)) => answer,

@@ -1,7 +1,7 @@
-//! What a simulated datacenter needs: disks that lose what was not synced, and random numbers from one seed.
+//! Support for simulating a datacenter: disks that lose unsynced writes, and seeded randomness.
 //!
-//! A replica on a simulated disk uses no thread of its own, so on a runtime of one thread with paused time the
-//! order of events follows from the seed.
+//! A replica on a simulated disk spawns no threads, so on a single-threaded runtime with paused time the seed
+//! determines the order of events.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +17,7 @@ use redb::StorageBackend;
 
 pub use crate::runtime::seed_randomness;
 
-/// A simulated disk. Clones are the same disk; it outlives the replicas on it.
+/// A simulated disk, shared between clones. It outlives the replicas that use it.
 #[derive(Clone)]
 pub struct SimulatedDisk(Arc<Mutex<DiskContent>>);
 
@@ -26,7 +26,7 @@ struct DiskContent {
     journal: SimulatedFile,
     /// Counts power cuts; a handle that was opened before the last one can no longer write.
     generation: u64,
-    /// Snapshots and the cluster are kept as files, which are replaced as a whole.
+    /// The snapshot and the cluster id are modeled as files that are replaced atomically.
     snapshot: Option<Vec<Bytes>>,
     cluster: Option<String>,
     rng: StdRng,
@@ -34,12 +34,12 @@ struct DiskContent {
 
 #[derive(Clone, Default)]
 struct SimulatedFile {
-    /// What survives a power cut for certain.
+    /// The content that is guaranteed to survive a power cut.
     durable: Vec<u8>,
     current: Vec<u8>,
     /// Writes since the last sync, in order.
     unsynced: Vec<DiskChange>,
-    /// Where the most recent writes went, oldest first.
+    /// The byte ranges of the most recent writes, oldest first.
     recent_writes: VecDeque<Range<usize>>,
 }
 
@@ -87,7 +87,7 @@ impl SimulatedFile {
 
     fn cut_power(&mut self, rng: &mut StdRng) {
         for change in self.unsynced.drain(..) {
-            // A length that was not synced but a write behind it that was kept makes a file with a hole.
+            // Length changes are always applied, so a write that survives beyond lost ones leaves a hole in the file.
             if matches!(change, DiskChange::Length(_)) || rng.random() {
                 change.apply(&mut self.durable);
             }
@@ -132,7 +132,7 @@ impl std::fmt::Debug for SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(DiskContent {
             log: SimulatedFile::default(),
@@ -144,7 +144,7 @@ impl SimulatedDisk {
         })))
     }
 
-    /// Cuts the power: any part of what was not synced may be lost, and open handles can no longer write.
+    /// Cuts the power: any unsynced write may be lost, and open handles can no longer write.
     pub fn cut_power(&self) {
         let mut platter = self.0.lock();
         let platter = &mut *platter;

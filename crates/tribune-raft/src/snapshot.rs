@@ -1,7 +1,7 @@
-//! The snapshots of one replica: when one is due, building it beside the work, keeping the newest.
+//! A replica's snapshots: scheduling, building them in the background, and retaining the newest.
 //!
-//! A snapshot is a clone of the state, which costs nothing; on a disk it is also a file (see [`file`]), written on a
-//! thread of its own. The newest is held in memory as well: it shares nearly everything with the present state.
+//! A snapshot is a cheap clone of the state. With a disk, it is also written to a file (see [`file`]) on a dedicated
+//! thread. The newest is also held in memory, where it shares most of its data with the current state.
 
 pub(crate) mod file;
 pub(crate) mod incoming;
@@ -29,7 +29,7 @@ use file::Chunks;
 use pace::SnapshotPace;
 use reception::ReceptionOutcome;
 
-/// Keeps the newest snapshot, in memory and on the disk.
+/// Stores the newest snapshot, in memory and on disk.
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
     location: SnapshotLocation,
@@ -37,16 +37,17 @@ pub(crate) struct SnapshotStore {
     interval: Duration,
     growth: LogGrowth,
     newest: Mutex<NewestSnapshot>,
-    /// One snapshot is stored at a time. Held by the thread that does, which may outlive whoever asked for it.
+    /// Serializes snapshot writes. Held by the writing thread, which may outlive the caller.
     writing: Arc<tokio::sync::Mutex<()>>,
-    /// One is received at a time, beside that: it takes as long as its sender likes. Held until it is installed.
+    /// Serializes snapshot receptions, separately from writes because the sender controls their duration. Held until
+    /// the snapshot is installed.
     receiving: Arc<tokio::sync::Mutex<()>>,
-    /// Which received snapshot is on the disk and waits to be installed, if one does. Only threads that may block lock it.
+    /// The received snapshot that is on disk awaiting installation, if any. Locked only by threads that may block.
     received: Arc<Mutex<Option<SnapshotMeta>>>,
     is_abandoned: Arc<AtomicBool>,
 }
 
-/// Where snapshots are stored besides the memory.
+/// Where snapshots are persisted.
 #[derive(Debug, Clone)]
 pub(crate) enum SnapshotLocation {
     Nowhere,
@@ -91,23 +92,23 @@ impl SnapshotLocation {
 #[derive(Debug)]
 pub(crate) struct ReceivedSnapshot {
     pub(crate) snapshot: Snapshot,
-    /// Otherwise it takes space on the disk when it is stored.
+    /// Whether it is already on disk. Otherwise storing it needs disk space.
     pub(crate) is_written: bool,
-    /// Keeps the next one from taking its file.
+    /// Prevents the next reception from overwriting its file.
     pub(crate) turn: OwnedMutexGuard<()>,
 }
 
 #[derive(Debug)]
 struct NewestSnapshot {
     snapshot: Option<Snapshot>,
-    /// When the last one was begun, whatever came of it.
+    /// When the last snapshot was started, regardless of its outcome.
     begun: Option<Instant>,
     /// Whether the next one is due regardless of the interval and of the log's growth.
     is_forced: bool,
 }
 
 impl SnapshotStore {
-    /// Starts with `snapshot`, which was read from the disk.
+    /// Creates a store with `snapshot`, which was read from disk.
     pub(crate) fn new(
         location: SnapshotLocation,
         offload: BlockingPool,
@@ -128,13 +129,13 @@ impl SnapshotStore {
         }
     }
 
-    /// Where they are stored.
+    /// Returns where snapshots are persisted.
     pub(crate) fn location(&self) -> &SnapshotLocation {
         &self.location
     }
 
-    /// Whether the last snapshot was begun long enough ago for the next one, and the log has grown enough to be worth it;
-    /// or the log has grown by too much since.
+    /// Returns whether a snapshot is due: it was forced, the log has exceeded its budget, or the interval has elapsed
+    /// and the log has grown enough to justify one.
     pub(crate) fn is_due(&self) -> bool {
         let is_old = || self.newest.lock().begun.is_none_or(|begun| begun.elapsed() >= self.interval);
         let is_forced = self.newest.lock().is_forced;
@@ -173,7 +174,7 @@ impl SnapshotStore {
             *received.lock() = None;
             let (decoded, is_written) = thread::scope(|scope| {
                 let written = scope.spawn(|| file::write_received(&directory, written, &is_abandoned));
-                // What keeps it from being written is reported when it is stored.
+                // A write error is reported later, when the snapshot is stored.
                 (decode(), matches!(written.join(), Ok(Ok(()))))
             });
             match &decoded {
@@ -185,8 +186,8 @@ impl SnapshotStore {
         self.offload.run_blocking(receive).await
     }
 
-    /// Frees the space of a snapshot that was received and not stored, also before the last start. One that is still being
-    /// received or installed stays.
+    /// Removes a snapshot that was received but not stored, including one from before a restart. Leaves a snapshot that
+    /// is still being received or installed.
     pub(crate) async fn discard_received(&self) {
         let SnapshotLocation::Directory(directory) = self.location.clone() else { return };
         let Ok(turn) = self.receiving.clone().try_lock_owned() else { return };
@@ -199,17 +200,17 @@ impl SnapshotStore {
             file::remove_received(&directory);
             drop(turn);
         };
-        // It has no way to panic.
+        // The closure cannot panic.
         let _ = self.offload.run_blocking(discard).await;
     }
 
-    /// Fails once writing is abandoned: the directory may belong to another replica by then.
+    /// Acquires `lock`. Fails once writing is abandoned, because the directory may belong to another replica by then.
     async fn take_turn(&self, lock: &Arc<tokio::sync::Mutex<()>>) -> Result<OwnedMutexGuard<()>, io::Error> {
         let turn = lock.clone().lock_owned().await;
         if self.is_abandoned.load(Ordering::Relaxed) { Err(file::abandoned_error()) } else { Ok(turn) }
     }
 
-    /// Makes this the newest snapshot, on the disk first. One that is older than the newest is ignored.
+    /// Persists a snapshot and makes it the newest. Ignores one that is older than the current newest.
     pub(crate) async fn store_newest(&self, meta: SnapshotMeta, state: Arc<State>) -> Result<(), io::Error> {
         let asked = Instant::now();
         let writing = self.take_turn(&self.writing).await?;
@@ -244,15 +245,15 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Has a file that is being written given up, and no other begun from now on. The future waits for that: another
-    /// replica may begin in the same directory.
+    /// Aborts the write in progress and prevents new ones. The future waits for that, because another replica may start
+    /// in the same directory.
     pub(crate) fn abandon_writing(&self) -> impl Future<Output = ()> {
         self.is_abandoned.store(true, Ordering::Relaxed);
         async { drop((self.receiving.lock().await, self.writing.lock().await)) }
     }
 }
 
-/// Builds one snapshot of the state it was made with.
+/// Builds a snapshot of the state captured at its creation.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
     pub(crate) snapshots: Arc<SnapshotStore>,
@@ -263,12 +264,12 @@ pub(crate) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Arc<State>;
 
-    /// A snapshot that cannot be written, for want of space perhaps, is no reason to stop: the log is kept, the
-    /// snapshot before stays the newest, and the next attempt comes after the snapshot interval.
+    /// A failed write, such as on a full disk, does not stop the replica: the log is retained, the previous snapshot
+    /// remains the newest, and the next attempt follows after the snapshot interval.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let begun = Instant::now();
         if let Err(error) = self.snapshots.store_newest(self.meta.clone(), self.state.clone()).await {
-            tracing::error!(%error, "cannot write a snapshot, the log grows until one succeeds; is the disk full?");
+            tracing::error!(%error, "failed to write snapshot; the log grows until one succeeds, check the free disk space");
             metrics::counter!("raft.snapshot.failed").increment(1);
         }
         metrics::histogram!("raft.snapshot.takeSnapshot").record(begun.elapsed().as_secs_f64() * 1e3);

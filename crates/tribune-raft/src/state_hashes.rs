@@ -1,8 +1,8 @@
-//! Finds servers whose states have diverged: the leader regularly compares hashes of the states at equal log indexes.
+//! Detects diverged servers: the leader periodically compares state hashes at equal log indexes.
 //!
-//! Servers that apply one log must have equal states; where they do not, a fault of ours or of a machine's memory has
-//! gone unnoticed, and the answers differ from server to server. A hash is computed in the background, of a clone that
-//! costs nothing; while one is computed the next is left out.
+//! Servers that apply the same log must have equal states. A difference means that a bug or a memory fault has gone
+//! unnoticed and that responses vary between servers. Hashes are computed in the background from a cheap clone; a hash
+//! that is due while another is being computed is skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use tribune_core::State;
 use crate::blocking_pool::BlockingPool;
 use crate::codec::{self, Positional};
 
-/// Hashes that are kept; enough for servers that lag a little.
+/// Number of hashes retained, enough for slightly lagging servers.
 const HASHES_KEPT: usize = 64;
 
-/// A larger state is hashed at fewer indexes, so that this costs no more for each entry.
+/// State size, in records, above which hashing becomes less frequent to keep the cost per entry constant.
 const SIZE_PER_INTERVAL: usize = 4096;
 
 /// Hashes are only compared between servers with the same hash format: another version may encode records differently,
@@ -48,7 +48,7 @@ impl StateHashes {
         }
     }
 
-    /// Hashes the state at this index, if it is one of those that are compared.
+    /// Hashes the state if this index is one of those that are compared.
     pub(crate) fn hash_if_due(&self, index: u64, state: &State) {
         if !self.is_compared(index, state) || self.busy.swap(true, Ordering::AcqRel) {
             return;
@@ -69,20 +69,20 @@ impl StateHashes {
         let busy = self.busy.clone();
         *self.computing.lock() = Some(tokio::spawn(async move {
             if let Err(error) = offload.run_in_background(work).await {
-                tracing::warn!(%error, "the state could not be hashed");
+                tracing::warn!(%error, "failed to hash the state");
             }
             busy.store(false, Ordering::Release);
         }));
     }
 
-    /// Depends on nothing but the state and its index, so that all servers choose the same ones.
+    /// Depends only on the state and its index, so that all servers choose the same indexes.
     fn is_compared(&self, index: u64, state: &State) -> bool {
         index.is_multiple_of(self.interval)
             && (index / self.interval)
                 .is_multiple_of((state.record_count() / SIZE_PER_INTERVAL).next_power_of_two() as u64)
     }
 
-    /// Index and hash, oldest first.
+    /// Returns recent (index, hash) pairs, oldest first.
     pub(crate) fn recent_hashes(&self) -> Vec<(u64, String)> {
         self.known.lock().iter().cloned().collect()
     }
@@ -91,7 +91,7 @@ impl StateHashes {
     pub(crate) async fn wait_finished(&self) {
         let computing = self.computing.lock().take();
         if let Some(computing) = computing {
-            // It only computes; if it panicked there is no hash.
+            // A panic only means that there is no hash.
             let _ = computing.await;
         }
     }
@@ -108,8 +108,8 @@ pub(crate) struct StateDivergence {
     pub(crate) decided: bool,
 }
 
-/// Compares the servers' hashes. Which server leads does not matter: its own state may be the wrong one. Of several
-/// indexes the one counts at which most servers have a hash.
+/// Compares the servers' hashes. The leader has no special weight, because its own state may be the wrong one. If
+/// several indexes differ, reports the one at which the most servers have a hash.
 pub(crate) fn find_divergence(servers: &[Vec<(u64, String)>]) -> Option<StateDivergence> {
     let mut indexes: BTreeMap<u64, Vec<(usize, &str)>> = BTreeMap::new();
     for (place, known) in servers.iter().enumerate() {
@@ -131,7 +131,7 @@ fn compare_at_index(index: u64, hashes: &[(usize, &str)]) -> Option<StateDiverge
     (!odd.is_empty()).then_some(StateDivergence { index, odd, decided })
 }
 
-/// A hash that is the same for equal states.
+/// Returns a hash that is equal for equal states.
 pub(crate) fn hash_state(state: &State) -> String {
     let mut hasher = Context::new(&SHA256);
     for record in state.records_without_tombstones() {

@@ -1,8 +1,8 @@
 //! The state machine: applies committed entries and publishes the state.
 //!
-//! One writer applies batches to its own copy of the state (a clone costs nothing), publishes it once per batch,
-//! answers the proposers, and then notifies the watches of what changed. Whoever is answered or notified therefore
-//! finds the change already published.
+//! A single writer applies batches to its own copy of the state (clones are cheap), publishes it once per batch,
+//! responds to the proposers, and then notifies the affected watches. A change is therefore always published before any
+//! response or notification about it.
 
 use std::io;
 use std::sync::Arc;
@@ -33,12 +33,12 @@ pub(crate) struct StateMachine {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The newest state, which readers get without a lock; written here alone.
+    /// The latest state, which readers load without a lock. Only the state machine writes it.
     pub(crate) published: Arc<ArcSwap<State>>,
     pub(crate) watches: Arc<TopicWatches>,
-    /// Gets the term of the last applied entry whenever it changes.
+    /// Publishes the term of the last applied entry whenever it changes.
     pub(crate) applied_term: watch::Sender<u64>,
-    /// Gets the index of the last entry in the published state.
+    /// Publishes the index of the last entry in the published state.
     pub(crate) applied_index: watch::Sender<u64>,
     pub(crate) visible_index: VisibleIndex,
     snapshots: Arc<SnapshotStore>,
@@ -48,9 +48,9 @@ pub(crate) struct StateMachine {
     pub(crate) history: Option<HistoryFeed>,
     offload: BlockingPool,
     metrics: ApplyMetrics,
-    /// The state before the last entry; only kept while a fault is planted.
+    /// The state before the last entry. Only retained while a fault is injected.
     before: State,
-    /// Of this server, in tests.
+    /// Faults injected into this server by tests.
     pub(crate) lapse: Lapse,
 }
 
@@ -76,7 +76,7 @@ impl StateMachine {
         }
     }
 
-    /// Applies one entry and gives its result.
+    /// Applies one entry and returns its result.
     async fn apply_entry(&mut self, entry: Entry, batch: &mut BatchEffects) -> Result<ApplyResult, io::Error> {
         let position = entry.log_id.index;
         let index = self.state.index_at(position);
@@ -131,7 +131,7 @@ impl StateMachine {
                 ApplyResult::Nothing
             }
         };
-        // A server that is alone has nobody to compare its state with.
+        // A single server has no peers to compare its state with.
         if self.membership.membership().nodes().nth(1).is_some() {
             self.hashes.hash_if_due(position, &self.state);
         }
@@ -148,7 +148,7 @@ impl StateMachine {
         self.applied_index.send_replace(index);
     }
 
-    /// What [`Fault::AppliedOutOfOrder`] stands for: the last command of a batch is applied first.
+    /// Implements [`Fault::AppliedOutOfOrder`]: the last command of a batch is applied first.
     async fn apply_out_of_order<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<(Entry, Option<ApplyResponder<TypeConfig>>), io::Error>> + Unpin + OptionalSend,
@@ -187,14 +187,14 @@ impl StateMachine {
     }
 }
 
-/// What a batch has changed.
+/// The changes made by a batch.
 #[derive(Debug, Default)]
 struct BatchEffects {
-    /// As often as they were touched.
+    /// The touched topics, including duplicates.
     topics: Vec<Topic>,
     /// The whole state was replaced.
     all_topics: bool,
-    /// What became of what, by entry.
+    /// Changes for the history, by entry.
     changes: Vec<(Index, Vec<Change>)>,
 }
 

@@ -1,5 +1,5 @@
-//! What a replica measures, under the names that Consul's users graph. Handles are found once and kept, since every
-//! write and every call of Raft passes here. Times are in milliseconds.
+//! Replica metrics, under Consul's names. Handles are cached, because every write and Raft call records metrics. Times
+//! are in milliseconds.
 
 pub(crate) mod applying;
 pub(crate) mod elections;

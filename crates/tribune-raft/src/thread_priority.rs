@@ -1,10 +1,10 @@
-//! Threads whose work can wait, and should not have anybody else wait.
+//! Low scheduling priority for background threads.
 
-/// The `nice` value of such threads: everything else on the machine goes first.
+/// The `nice` value of background threads, so that other work takes precedence.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
-/// Lowers the priority of this thread for good, on systems where threads have one of their own.
+/// Permanently lowers the current thread's priority, on systems with per-thread priorities.
 pub fn lower_thread_priority() {
     // Lowering it needs no privilege, so it does not fail.
     #[cfg(target_os = "linux")]

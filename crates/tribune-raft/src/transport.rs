@@ -1,5 +1,4 @@
-//! The transport between servers, as this crate needs it. The program implements it: this crate neither binds nor
-//! dials.
+//! The server-to-server transport interface. The binary implements it; this crate neither binds nor dials.
 
 use std::fmt;
 
@@ -10,16 +9,17 @@ use tribune_core::CallError;
 
 use crate::config::ServerInfo;
 
-/// Longest body of a call or an answer, in bytes; what is longer is refused before it is decoded. Entries and
-/// snapshots are cut to less. A single change is sent as a whole: one that would not fit is not taken into the log.
+/// Maximum size of a request or response body, in bytes. Larger bodies are rejected before decoding. Appends and
+/// snapshots are split into smaller parts. A single change is never split, so one that would not fit is not admitted to
+/// the log.
 pub const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// Carries calls to other servers.
 #[async_trait]
 pub trait RaftTransport: Send + Sync {
-    /// One call to another server: `body` goes to the [`crate::Replica::serve`] of `server`, its answer comes
-    /// back. `server` is what the membership says; its address may be an old one, and an implementor that knows
-    /// a newer one for the id uses that. Must end at `deadline`.
+    /// Delivers `body` to [`crate::Replica::serve`] on `server` and returns the response. `server` comes from the
+    /// membership and its address may be outdated; an implementation that knows a newer address for the id uses that.
+    /// Must return by `deadline`.
     async fn call(
         &self,
         server: &ServerInfo,
@@ -40,34 +40,34 @@ impl fmt::Debug for dyn RaftTransport {
 pub enum RaftMethod {
     /// Append entries to the log.
     AppendEntries,
-    /// The leader's heartbeat; small, frequent, and must not wait behind anything else.
+    /// The leader's heartbeat. Small and frequent; must not be queued behind other calls.
     Heartbeat,
     /// Request a vote.
     Vote,
-    /// Ask whether the server would vote for a candidate.
+    /// Check whether the server would vote for a candidate.
     PreVote,
     /// Transfer leadership to the server.
     TransferLeader,
-    /// Send a chunk of a snapshot; large, must not hold up anything else.
+    /// Send a snapshot chunk. Large; must not block other calls.
     SnapshotChunk,
     /// Forward a proposal to the leader.
     Propose,
-    /// Ask the leader for the read index: up to there a state must have applied the log to be as new as the leader's.
+    /// Request the read index from the leader: the index that must be applied to match the leader's state.
     ReadIndex,
-    /// Ask whom the server follows: its current vote.
+    /// Request the server's current vote.
     CurrentVote,
-    /// Ask the leader's service.
+    /// Call the leader's service.
     AskLeader,
-    /// Have the leader change the membership, or report on it.
+    /// Request a membership change or a progress report from the leader.
     Admin,
-    /// Ask for the hashes of the server's recent states.
+    /// Request the hashes of the server's recent states.
     StateHashes,
-    /// Ask whether the server's disk has space for more.
+    /// Check whether the server has free disk space.
     DiskSpace,
 }
 
 impl RaftMethod {
-    /// All of them.
+    /// All methods.
     pub const ALL: [Self; 13] = [
         Self::AppendEntries,
         Self::Heartbeat,
@@ -103,7 +103,7 @@ impl RaftMethod {
         }
     }
 
-    /// The method with this name.
+    /// Parses a method from its name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|method| method.as_str() == name)
     }
@@ -115,7 +115,7 @@ impl fmt::Display for RaftMethod {
     }
 }
 
-/// The transport of a server without others: every call fails.
+/// The transport of a standalone server. Every call fails.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct NoTransport;
 

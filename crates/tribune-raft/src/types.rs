@@ -1,4 +1,4 @@
-//! openraft's types as they are used here. Nothing outside this crate names them.
+//! The openraft type configuration and aliases, private to this crate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = BoxedErrorSource;
 }
 
-/// Sends the outcome of a proposal to whoever waits for it. The permit is held until there is an outcome, even if
-/// nobody waits any more.
+/// Sends the outcome of a proposal to its caller. The permit is held until there is an outcome, even if the caller has
+/// stopped waiting.
 #[derive(Debug)]
 pub(crate) struct ProposalResponder<T> {
     pub(crate) outcome: oneshot::Sender<T>,
@@ -62,7 +62,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalResponder<T
 
     fn on_complete(self, result: T) {
         drop(self.permit);
-        // Whoever asked may have gone.
+        // The caller may have dropped the receiver.
         let _ = self.outcome.send(result);
     }
 }
@@ -73,8 +73,8 @@ pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, ServerNode>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot in memory: a state that costs nothing to hold. Behind a pointer, for each of openraft's commands is as large
-/// as this, and every write moves several of them.
+/// An in-memory snapshot, which is a cheap clone of the state. Kept behind a pointer because it determines the size of
+/// every openraft command, and each write moves several of them.
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Arc<State>>;
 pub(crate) type CommittedLeaderId = alias::CommittedLeaderIdOf<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -100,7 +100,7 @@ impl fmt::Display for LogProposal {
 /// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum ApplyResult {
-    /// The entry was for Raft itself.
+    /// The entry was internal to Raft.
     Nothing,
     /// The outcome of a command.
     Outcome(CommandOutcome),
@@ -123,7 +123,7 @@ impl From<&ServerInfo> for ServerNode {
 }
 
 impl ServerNode {
-    /// What callers are told of the server; `None` when the entry holds an invalid name or address.
+    /// Converts the entry to its public form. Returns `None` if it has an invalid name or address.
     pub(crate) fn server_info(&self) -> Option<ServerInfo> {
         let name = NodeName::new(self.name.as_str()).ok()?;
         Some(ServerInfo { id: self.id.clone(), name, address: self.address.parse().ok()? })

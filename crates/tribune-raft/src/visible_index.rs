@@ -1,7 +1,8 @@
 //! The highest log index whose effects a client may already have seen through this server.
 //!
-//! A follower can apply an entry before the leader does. If the leader then answered from its own state, a read would go
-//! back in time. So the index is raised before an entry is published or announced as committed, and a read waits for it.
+//! A follower can apply an entry before the leader does. If the leader then served a read from its own state, the read
+//! would go back in time. The index is therefore raised before an entry is published or announced as committed, and
+//! reads wait for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

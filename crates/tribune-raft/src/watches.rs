@@ -1,12 +1,12 @@
-//! Watches on topics, by which blocking queries are woken.
+//! Topic watches, which wake blocking queries.
 //!
-//! A topic has a channel while somebody watches it: created by the first watcher, removed with the last. Watchers
-//! subscribe first and read the state afterwards; the state machine publishes first and notifies afterwards. So no
-//! change is missed, and only watchers of a changed topic are woken.
+//! A topic has a channel only while it is watched: the first watcher creates it and the last removes it. Watchers
+//! subscribe before reading the state, and the state machine publishes before notifying. No change is therefore missed,
+//! and only watchers of a changed topic are woken.
 //!
-//! A changed key only touches its own topic, but it may be watched by any of its prefixes. The watched prefixes are
-//! kept in order beside the channels, so that finding those of a key costs a few look-ups, however many keys and
-//! watchers there are.
+//! A changed key touches only its own topic, but may be watched through any of its prefixes. Watched prefixes are also
+//! stored in a sorted map, so that finding those of a key takes a few lookups regardless of the number of keys and
+//! watchers.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::error::Error;
 /// Shards of the registry, each with its own lock, so that watchers of different topics hardly ever contend.
 const SHARDS: usize = 16;
 
-/// In order, so that a simulation wakes everybody in the same order each time.
+/// Ordered, so that a simulation wakes watchers deterministically.
 type Channels = BTreeMap<Topic, watch::Sender<()>>;
 
 /// All watched topics.
@@ -56,7 +56,7 @@ impl TopicWatches {
         TopicSubscription { watches: self.clone(), topic: topic.clone(), receiver: Some(receiver) }
     }
 
-    /// Wakes the watchers of these topics, and of all prefixes of these keys: once, however often a topic is named. No lock
+    /// Wakes the watchers of these topics and of all prefixes of these keys, once even if a topic is repeated. No lock
     /// is held while they are woken.
     pub(crate) fn notify_topics(&self, touched: &[Topic]) {
         let keys = touched.iter().filter_map(|topic| if let Topic::Key(key) = topic { Some(key) } else { None });
@@ -82,13 +82,13 @@ impl TopicWatches {
         }
     }
 
-    /// Wakes all watchers for the last time: this server is stopping, and nobody is to wait for it.
+    /// Wakes all watchers one last time, because this server is stopping.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.notify_all();
     }
 
-    /// Whether there is nothing to wait for any more.
+    /// Returns whether the watches have been closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
@@ -137,7 +137,7 @@ impl WatchedPrefixes {
         }
     }
 
-    /// Those that any of the keys starts with. Stops as soon as all are found.
+    /// Returns the watched prefixes of any of the keys. Stops as soon as all are found.
     fn matching_any<'a>(&self, keys: impl Iterator<Item = &'a KvKey>) -> BTreeSet<SmolStr> {
         let mut found = BTreeSet::new();
         for key in keys {
@@ -149,8 +149,8 @@ impl WatchedPrefixes {
         found
     }
 
-    /// Those that the key starts with, the longest first: each look-up gives one of them or shows how short the
-    /// next can be at most.
+    /// Collects the watched prefixes of a key, longest first. Each lookup either finds one or bounds the length of the
+    /// next.
     fn collect_matching(&self, key: &str, found: &mut BTreeSet<SmolStr>) {
         let mut candidate = self.greatest_before(Bound::Included(key));
         while let Some(prefix) = candidate {
@@ -182,7 +182,7 @@ impl TopicSubscription {
     /// Waits for the next notification since the subscription or since the last call.
     pub(crate) async fn notified(&mut self) {
         if let Some(receiver) = &mut self.receiver {
-            // The registry keeps the sender as long as this subscription lives, so there is no end to see.
+            // The registry keeps the sender alive as long as this subscription, so the channel cannot close.
             let _ = receiver.changed().await;
         }
     }

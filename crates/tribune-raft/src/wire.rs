@@ -1,6 +1,6 @@
-//! The messages between servers. Every call is a [`RaftEnvelope`] that names the cluster, the sender and the receiver;
-//! calls and replies are types of our own, encoded by [`crate::codec`], so that openraft's requests and responses can
-//! change without a change of the protocol.
+//! Messages between servers. Every call is a [`RaftEnvelope`] that identifies the cluster, the sender and the receiver.
+//! Calls and replies are our own types, encoded by [`crate::codec`], so that changes to openraft's types do not change
+//! the protocol.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -17,13 +17,13 @@ use crate::types::{ApplyResult, LogProposal, Vote};
 /// A call with its sender and receiver.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RaftEnvelope<T> {
-    /// Which cluster the sender belongs to; empty while it belongs to none.
+    /// The sender's cluster id. Empty if it has not joined a cluster.
     pub(crate) cluster: String,
-    /// Of the sender.
+    /// The sender's datacenter.
     pub(crate) datacenter: String,
     /// The sender's id.
     pub(crate) from: String,
-    /// The id of the server it is meant for: an address may have been taken over by another one.
+    /// The intended receiver's id, because an address may have been reassigned to another server.
     pub(crate) to: String,
     /// The call itself.
     pub(crate) payload: T,
@@ -43,7 +43,7 @@ pub(crate) struct AppendEntriesCall {
     /// Whether the receiver has acknowledged `previous` before.
     #[serde(default)]
     pub(crate) was_acknowledged: bool,
-    /// Set if the request is part of a refill, whose responses count for nothing.
+    /// Set if the request is part of a refill, whose responses do not count toward a quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) refill: Option<RefillMark>,
 }
@@ -83,7 +83,7 @@ pub(crate) enum AppendEntriesReply {
 pub(crate) struct VoteCall {
     pub(crate) vote: VoteRecord,
     pub(crate) last: Option<LogIdRecord>,
-    /// The leader itself asked for this election.
+    /// Whether the leader requested this election as part of a transfer.
     pub(crate) transfer: bool,
 }
 
@@ -109,7 +109,8 @@ pub(crate) enum TransferLeaderReply {
     Behind(Option<LogIdRecord>),
 }
 
-/// Install snapshot: one chunk. Chunks come in order; the last one is answered when the snapshot is installed.
+/// Install snapshot: one chunk. Chunks arrive in order; the response to the last is sent once the snapshot is
+/// installed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunkCall {
     pub(crate) vote: VoteRecord,
@@ -119,31 +120,31 @@ pub(crate) struct SnapshotChunkCall {
     pub(crate) offset: u64,
     pub(crate) bytes: Bytes,
     pub(crate) last: bool,
-    /// Bytes of all chunks; 0 from versions that do not tell.
+    /// Total size of all chunks. 0 from versions that do not send it.
     #[serde(default)]
     pub(crate) total_bytes: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SnapshotChunkReply {
-    /// The receiver has this many bytes and wants those behind them.
+    /// The receiver has this many bytes and expects the next chunk at that offset.
     Continue(u64),
     /// The snapshot is installed; the receiver's vote.
     Installed(VoteRecord),
     /// The receiver follows a later leader.
     HigherVote(VoteRecord),
-    /// The snapshot was complete, but is damaged. It must be sent anew.
+    /// The snapshot was complete but damaged, and must be resent.
     Damaged(String),
 }
 
-/// Longest proposal. The messages that carry it to another server add less than the difference.
+/// Maximum proposal size. Leaves room for the overhead of the messages that carry it.
 pub(crate) const PROPOSAL_BYTES_MAX: usize = BODY_BYTES_MAX - (64 << 10);
 
 /// A proposal that is forwarded to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProposeCall {
     pub(crate) proposal: LogProposal,
-    /// How long the proposer still waits.
+    /// How long the proposer will wait, in milliseconds.
     pub(crate) hold_ms: u64,
     /// The token that the proposer has authorized the write with. Earlier versions neither send nor check it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -163,10 +164,10 @@ pub(crate) enum ProposeReply {
     Revoked(TokenRevoked),
 }
 
-/// Read index, asked of the leader.
+/// A read index request to the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ReadIndexCall {
-    /// Whether a majority must confirm that the leader still leads; its lease suffices otherwise.
+    /// Whether a quorum must confirm the leadership. Otherwise the leader's lease is sufficient.
     pub(crate) confirmed: bool,
 }
 
@@ -176,7 +177,7 @@ pub(crate) enum ReadIndexReply {
     NotLeader,
 }
 
-/// Whom a server follows.
+/// A request for a server's current vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CurrentVoteCall;
 
@@ -188,7 +189,7 @@ pub(crate) struct CurrentVoteReply {
     pub(crate) is_recovering: bool,
 }
 
-/// A question to the leader's service.
+/// A request to the leader's service.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AskLeaderCall {
     pub(crate) question: Bytes,
@@ -201,7 +202,7 @@ pub(crate) enum AskLeaderReply {
     NotLeader,
 }
 
-/// A membership change, a transfer of leadership or a report, asked of the leader.
+/// A request to the leader for a membership change, a leadership transfer or a progress report.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum AdminCall {
     AddLearner(ServerInfo),
@@ -219,7 +220,7 @@ pub(crate) enum AdminReply {
     Failed(ClusterAdminError),
 }
 
-/// The hashes of a server's recent states.
+/// A request for the hashes of a server's recent states.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StateHashesCall;
 
@@ -231,7 +232,7 @@ pub(crate) struct StateHashesReply {
     pub(crate) hashes: Vec<(u64, String)>,
 }
 
-/// Whether a server's disk has space for more.
+/// A request to check whether a server has free disk space.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DiskSpaceCall;
 
@@ -244,10 +245,7 @@ pub(crate) struct DiskSpaceReply {
 /// Decodes a body.
 pub(crate) fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
     if body.len() > BODY_BYTES_MAX {
-        return Err(CodecError::Content(format!(
-            "{} bytes are more than the {BODY_BYTES_MAX} one call may hold",
-            body.len()
-        )));
+        return Err(CodecError::Content(format!("body of {} bytes exceeds the limit of {BODY_BYTES_MAX}", body.len())));
     }
     codec::decode(body)
 }

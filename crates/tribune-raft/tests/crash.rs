@@ -1,9 +1,10 @@
-//! A power cut at every moment: whatever was acknowledged is there afterwards, and nothing is there by half.
+//! Simulates a power cut at every point, and checks that acknowledged writes survive and that no write is partially
+//! applied.
 //!
-//! The log runs on a disk of the test that notes every write and sync of its two files. Afterwards the test makes the disks that a
-//! power cut could have left at each sync and before it: of what was not synced, every sector may have its old
-//! content or any written since. Each is opened, and must hold what the log was after some operation, not an
-//! earlier one than the last that had been acknowledged.
+//! The log runs on a test disk that records every write and fsync of its two files. The test then builds the disk
+//! images that a power cut could have left at and before each fsync: every unsynced sector may hold its old content or
+//! any content written since. Each image is opened and must match the log after some operation no earlier than the last
+//! acknowledged one.
 
 use std::collections::BTreeMap;
 use std::io;

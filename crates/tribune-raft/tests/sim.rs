@@ -1,11 +1,11 @@
-//! A whole datacenter in one thread, from one seed: random writes and reads while links are cut, messages are
-//! delayed and lost, servers lose power with what they had not synced, and the membership changes. Every other seed
-//! runs [`incidents`] instead: restarts within a lease, suspended clocks, wiped disks and flipped bits. Each promise has
-//! its own checker; at the end all faults stop and the servers must go on.
+//! A deterministic, single-threaded simulation of a datacenter: random writes and reads under partitions, message delay
+//! and loss, power cuts that lose unsynced data, and membership changes. Every other seed runs [`incidents`] instead:
+//! restarts within a lease, suspended clocks, wiped disks and flipped bits. Each guarantee has its own checker. At the
+//! end all faults are cleared and the servers must make progress.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-raft --test sim` runs that many seeds, each in a process of
-//! its own; `TRIBUNE_SIM_SEED=17` runs one and prints what happens. `TRIBUNE_SIM_FIRST` is the first seed;
-//! `TRIBUNE_SIM_CLIENTS=lock` lets clients of that kind run alone (`catalog`, `chain`, `lock`, `agents`, `undo`).
+//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-raft --test sim` runs that many seeds, each in its own
+//! process; `TRIBUNE_SIM_SEED=17` runs one and prints a trace. `TRIBUNE_SIM_FIRST` is the first seed;
+//! `TRIBUNE_SIM_CLIENTS=lock` runs only that type of client (`catalog`, `chain`, `lock`, `agents`, `undo`).
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod harness;

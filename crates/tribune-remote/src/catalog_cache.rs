@@ -1,8 +1,8 @@
-//! The catalog cache: slices of the states of other nodes, from which DNS answers where there is no catalog. Results of
-//! prepared queries are cached in the same way.
+//! A cache of slices of remote catalog state, used to answer DNS queries without a local catalog. Prepared query
+//! results are cached in the same way.
 //!
-//! An entry is fetched once for all who ask, and then kept fresh by one blocking query while it is in use. While the
-//! other side does not answer the last good slice is used, up to an age.
+//! An entry is fetched once for all callers (single-flight), then refreshed by one blocking query while in use. While
+//! the remote side is unreachable, the last good slice is served up to a maximum age.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::rpc::{
 };
 use crate::wan::forwarder::Forwarder;
 
-/// An entry that was not confirmed for longer than this is stale: the other side does not answer.
+/// Time without confirmation after which an entry is stale and the remote side is presumed unreachable.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(40);
 
 /// How long a client waits for instances sorted by its address before it gets them unsorted.
@@ -40,15 +40,15 @@ const CLIENT_SLICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits of the catalog cache.
 #[derive(Debug, Clone)]
 pub struct CatalogCacheConfig {
-    /// How old a slice may be that is used while the other side does not answer (default 10 minutes).
+    /// Maximum age of a slice served while the remote side is unreachable (default 10 minutes).
     pub stale_max: Duration,
-    /// A slice that nobody asks for is dropped after this time (default 10 minutes).
+    /// Time after which an unused slice is evicted (default 10 minutes).
     pub idle_max: Duration,
-    /// Most slices kept (default 1024).
+    /// Maximum number of cached slices (default 1024).
     pub entries_max: usize,
-    /// Memory for them, in bytes as they are sent (default 64 MiB).
+    /// Maximum total encoded size of the slices, in bytes (default 64 MiB).
     pub bytes_max: usize,
-    /// How long a slice is waited for that is not cached (default 3 seconds).
+    /// Timeout for fetching an uncached slice (default 3 seconds).
     pub fetch_timeout: Duration,
 }
 
@@ -64,13 +64,13 @@ impl Default for CatalogCacheConfig {
     }
 }
 
-/// A part of a datacenter's state: the records of one topic, or what a prepared query found.
+/// Part of a datacenter's state: the records of one topic, or a prepared query's result.
 #[derive(Debug, Clone)]
 pub(crate) struct CatalogSlice {
-    /// From which a blocking question goes on.
+    /// The index for the next blocking query.
     pub(crate) index: Index,
     pub(crate) records: FoundRecords,
-    /// When a prepared query was asked for, from which the next question about it goes on.
+    /// For a prepared query, the result version for the next blocking query.
     version: Option<QueryResultVersion>,
     bytes: usize,
 }
@@ -79,12 +79,12 @@ pub(crate) struct CatalogSlice {
 #[derive(Debug, Clone)]
 pub(crate) struct CachedRecords {
     pub(crate) records: FoundRecords,
-    /// Whether the other side still answers, as far as known.
+    /// Whether the remote side is believed to be reachable.
     pub(crate) is_current: bool,
 }
 
-/// What a slice is of, and who asks for it: callers with different tokens never share one, for what a token allows
-/// elsewhere is not known here.
+/// A slice's subject and the caller's authority. Callers with different tokens never share a slice, because a token's
+/// remote permissions are unknown here.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SliceKey {
     datacenter: DatacenterName,
@@ -95,18 +95,19 @@ pub(crate) struct SliceKey {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum SliceSubject {
     Topic(Topic),
-    /// What the prepared query of this id or name finds. The origin has a client only for a query that sorts by it.
+    /// The result of the prepared query with this ID or name. The origin includes a client only if the query sorts by
+    /// it.
     Query(FoldedName, QueryOrigin),
 }
 
 impl SliceKey {
-    /// The slice that answers questions about `topic`.
+    /// Returns the key of the slice for `topic`.
     pub(crate) fn of_topic(datacenter: &DatacenterName, topic: &Topic, authority: &Authority) -> Self {
         let subject = SliceSubject::Topic(topic.clone());
         Self { datacenter: datacenter.clone(), subject, authority: authority.to_bearer() }
     }
 
-    /// The slice for a DNS question that all clients share; none when no records are needed for it.
+    /// Returns the key of the slice that all clients share for a DNS question, or `None` if it needs no records.
     fn of_subject(
         datacenter: &DatacenterName,
         subject: &DnsSubject,
@@ -122,8 +123,8 @@ impl SliceKey {
         Some(Self { datacenter: datacenter.clone(), subject, authority: authority.to_bearer() })
     }
 
-    /// Returns the key of the client's own slice, if `shared`, the slice of this key, is of a query that sorts by the
-    /// client's address.
+    /// Returns the key of a per-client slice if `shared`, the slice for this key, is from a query that sorts by client
+    /// address.
     fn for_client(&self, shared: &FoundRecords, origin: &QueryOrigin) -> Option<Self> {
         let SliceSubject::Query(name, _) = &self.subject else { return None };
         shared.query.as_ref().filter(|query| query.service.near == NEAR_CLIENT)?;
@@ -135,7 +136,7 @@ impl SliceKey {
     }
 }
 
-/// A cache of slices. Clones are cheap and share everything; dropping the last one ends the tasks that follow entries.
+/// A cache of slices. Clones are cheap and share state; dropping the last one stops the refresh tasks.
 #[derive(Clone)]
 pub struct CatalogCache(Arc<CatalogCacheInner>);
 
@@ -158,10 +159,10 @@ struct SliceTable {
 struct SliceTableEntry {
     slice: CatalogSlice,
     confirmed_at: Instant,
-    /// Whether the last question failed.
+    /// Whether the last refresh failed.
     is_lost: bool,
     last_use: Instant,
-    /// Ends with the entry, together with the blocking query it has open.
+    /// The refresh task. It is aborted, along with its blocking query, when the entry is removed.
     follower: AbortHandle,
 }
 
@@ -173,8 +174,8 @@ impl SliceTable {
         }
     }
 
-    /// Evicts the least recently used slices until there is room. Slices of single clients go first: a client chooses
-    /// its address, and must not be able to evict what the others need during an outage.
+    /// Evicts least recently used slices until the limits hold. Per-client slices go first, because a client chooses
+    /// its address and must not be able to evict slices that others need during an outage.
     fn make_room(&mut self) {
         while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
             let oldest = self.entries.iter().min_by_key(|(key, entry)| (key.is_shared(), entry.last_use));
@@ -193,7 +194,8 @@ impl SliceTable {
     fn update(&mut self, key: &SliceKey, slice: CatalogSlice, now: Instant) {
         let Some(entry) = self.entries.get_mut(key) else { return };
         (entry.confirmed_at, entry.is_lost) = (now, false);
-        // Also if the index is the same: a server of an earlier version leaves changes of permissions out of it.
+        // Replace it even if the index is unchanged, because older servers do not reflect permission changes in the
+        // index.
         self.bytes = self.bytes - entry.slice.bytes + slice.bytes;
         entry.slice = slice;
         self.make_room();
@@ -205,7 +207,7 @@ impl SliceTable {
         }
     }
 
-    /// What there is, to go on from; `None`, and no entry any more, when nobody uses it.
+    /// Returns the position for the next blocking query. Removes the entry and returns `None` if it is idle.
     fn next_request(&mut self, key: &SliceKey, now: Instant) -> Option<KnownSlice> {
         let entry = self.entries.get(key)?;
         if now.saturating_duration_since(entry.last_use) > self.config.idle_max {
@@ -231,7 +233,7 @@ impl SliceTable {
 }
 
 impl Forwarder {
-    /// A catalog cache of other datacenters, for DNS.
+    /// Creates a cache of other datacenters' catalogs, for DNS.
     pub fn catalog_cache(&self, config: CatalogCacheConfig) -> CatalogCache {
         CatalogCache::new(self.datacenter_transport(), config)
     }
@@ -244,7 +246,7 @@ impl CatalogCache {
         Self(Arc::new(CatalogCacheInner { transport, table, single_flight, followers, fetch_timeout }))
     }
 
-    /// The catalog of one datacenter, as far as it can be had from here.
+    /// Returns a view of one datacenter's catalog through this cache.
     pub fn catalog(&self, datacenter: DatacenterName) -> RemoteCatalog {
         RemoteCatalog { datacenter, cache: self.clone() }
     }
@@ -253,12 +255,12 @@ impl CatalogCache {
         &*self.0.transport
     }
 
-    /// The records if they are cached and young enough; neither waits nor asks.
+    /// Returns the cached records without blocking, or `None` if they are missing or too old.
     pub(crate) fn peek(&self, key: &SliceKey) -> Option<CachedRecords> {
         self.0.table.lock().peek(key, Instant::now())
     }
 
-    /// The records, fetched if they are not cached, once for all who ask for them.
+    /// Returns the records, fetching them on a miss. Concurrent callers share one fetch.
     pub(crate) async fn get(&self, key: SliceKey) -> Result<FoundRecords, CallError> {
         if let Some(cached) = self.peek(&key) {
             return Ok(cached.records);
@@ -267,15 +269,15 @@ impl CatalogCache {
         let call = move || async move {
             match inner.upgrade() {
                 Some(inner) => inner.fetch_and_follow(wanted).await,
-                None => Err(CallError::NotSent("the cache is gone".to_owned())),
+                None => Err(CallError::NotSent("the cache was dropped".to_owned())),
             }
         };
         let shared_call = self.0.single_flight.run(&key, JoinPolicy::Any, call);
         let fetched = tokio::time::timeout(self.0.fetch_timeout, shared_call).await;
-        fetched.unwrap_or_else(|_| Err(CallError::Unknown("the answer did not come in time".to_owned())))
+        fetched.unwrap_or_else(|_| Err(CallError::Unknown("timed out waiting for a response".to_owned())))
     }
 
-    /// How many slices are kept, and their bytes.
+    /// Returns the number of cached slices and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let table = self.0.table.lock();
         (table.entries.len(), table.bytes)
@@ -315,14 +317,15 @@ impl RemoteLookup for CatalogCache {
         let Some(own) = key.for_client(&shared, origin) else { return Ok(shared) };
         match tokio::time::timeout(CLIENT_SLICE_TIMEOUT, self.get(own)).await {
             Ok(Ok(sorted)) => Ok(sorted),
-            // Without the client's own slice the instances are still right, only not sorted.
+            // Without the per-client slice, the instances are still correct but unsorted.
             _ => Ok(shared),
         }
     }
 }
 
 impl CatalogCacheInner {
-    /// Only an unknown datacenter is a refusal: whatever else went wrong, there may be such records.
+    /// Fetches a slice and starts refreshing it. Only an unknown datacenter is a rejection; after any other failure the
+    /// records may exist.
     async fn fetch_and_follow(&self, key: SliceKey) -> Result<FoundRecords, CallError> {
         let slice = match fetch_slice(&*self.transport, &key, None).await {
             Ok(Ok(slice)) => slice,
@@ -336,7 +339,7 @@ impl CatalogCacheInner {
         let follower = follow_slice(self.transport.clone(), self.table.clone(), key.clone());
         let mut followers = self.followers.lock();
         while followers.try_join_next().is_some() {}
-        // The follower ends when it finds no entry, so the table stays locked until the entry is in it.
+        // The follower exits if it finds no entry, so hold the lock until the entry is inserted.
         let mut table = self.table.lock();
         let follower = followers.spawn(follower);
         table.insert(key, slice, follower, Instant::now());
@@ -345,16 +348,16 @@ impl CatalogCacheInner {
 }
 
 fn unavailable_error(key: &SliceKey, error: &dyn std::error::Error) -> CallError {
-    tracing::debug!(datacenter = %key.datacenter, wanted = ?key.subject, %error, "a slice could not be fetched");
+    tracing::debug!(datacenter = %key.datacenter, wanted = ?key.subject, %error, "failed to fetch catalog slice");
     CallError::NotSent(error.to_string())
 }
 
-/// Keeps one entry fresh until nobody uses it.
+/// Refreshes one entry until it becomes idle.
 async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<SliceTable>>, key: SliceKey) {
     let (mut pause, mut is_lost) = (BACKOFF_MIN, false);
     loop {
         let Some(known) = table.lock().next_request(&key, Instant::now()) else { return };
-        // Whether the other side answers again is to be known now, not when something changes.
+        // After a failure, do not block, so that recovery is detected immediately.
         let fetched = fetch_slice(&*transport, &key, Some(known).filter(|_| !is_lost)).await;
         is_lost = !matches!(fetched, Ok(Ok(_)));
         match fetched {
@@ -363,12 +366,12 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
                 table.lock().update(&key, slice, Instant::now());
                 tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
             }
-            // The datacenter has gone, or the slice has become too long to be sent again and again.
+            // The datacenter is gone, or the slice has become too large to refresh.
             Err(ForwardError::UnknownDatacenter | ForwardError::Refused(StatusCode::PAYLOAD_TOO_LARGE, _)) => {
                 table.lock().remove(&key);
                 return;
             }
-            // What is kept for a token ends with it.
+            // Drop data cached for a token that no longer exists.
             Err(failure) if failure.is_unknown_token() => {
                 table.lock().remove(&key);
                 return;
@@ -382,16 +385,16 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
     }
 }
 
-/// What is cached, from which the next question goes on.
+/// The cached position from which the next blocking query continues.
 type KnownSlice = (Index, Option<QueryResultVersion>);
 
 type Fetched = Result<Result<CatalogSlice, CallError>, ForwardError>;
 
-/// Asks for what is there now, or for what is newer than `known`.
+/// Fetches the current slice, or waits for one newer than `known`.
 async fn fetch_slice(transport: &dyn DatacenterTransport, key: &SliceKey, known: Option<KnownSlice>) -> Fetched {
     match &key.subject {
         SliceSubject::Topic(topic) => {
-            // A topic that never changed has no index; one is the first there is.
+            // A topic that never changed has no index. The lowest valid index is 1.
             let newer = known.map(|(index, _)| (index.max(Index(1)), QUERY_WAIT));
             let (after, wait) = newer.unwrap_or_default();
             request_slice(transport, key, topic, after, wait, false).await
@@ -402,8 +405,8 @@ async fn fetch_slice(transport: &dyn DatacenterTransport, key: &SliceKey, known:
     }
 }
 
-/// Asks for the slice of a topic: at once, or when it is newer than `after`. Where and on whose authority is that of
-/// the key.
+/// Requests a topic's slice, immediately or once it is newer than `after`. The key supplies the datacenter and
+/// authority.
 pub(crate) async fn request_slice(
     transport: &dyn DatacenterTransport,
     SliceKey { datacenter, authority, .. }: &SliceKey,
@@ -413,7 +416,7 @@ pub(crate) async fn request_slice(
     fresh: bool,
 ) -> Fetched {
     if !topic.is_of_catalog() {
-        return Ok(Err(CallError::Refused(format!("a slice holds only nodes, services and checks, not {topic:?}"))));
+        return Ok(Err(CallError::Refused(format!("a slice contains only nodes, services and checks, not {topic:?}"))));
     }
     let question =
         SliceRequest { topic: topic.clone(), index: after, wait_ms: rpc::wait_ms(wait), fresh, address: None };
@@ -427,7 +430,7 @@ pub(crate) async fn request_slice(
     }))
 }
 
-/// Has a server of a datacenter execute a prepared query, at once or when it finds something else than it did.
+/// Executes a prepared query on a server of a datacenter, immediately or once its result differs from `known`.
 async fn request_query(
     transport: &dyn DatacenterTransport,
     SliceKey { datacenter, authority, .. }: &SliceKey,

@@ -1,9 +1,9 @@
-//! Between datacenters, and between a client agent and its servers: which requests are forwarded, on which way, who
-//! answers them, and which answers are cached.
+//! Request forwarding between datacenters and from client agents to their servers: routing, serving and response
+//! caching.
 //!
-//! [`DcLayer`] is wrapped around the HTTP service of a node and is the only place that looks at `?dc`; handlers
-//! behind it know one datacenter, their own. Requests for others go through a [`Forwarder`]. Transport and discovery
-//! come in as traits of `tribune-net`, so that nothing here opens a socket.
+//! [`DcLayer`] wraps a node's HTTP service and is the only place that inspects `?dc`; the handlers behind it know only
+//! the local datacenter. Requests for other datacenters go through a [`Forwarder`]. Transport and discovery are traits
+//! from `tribune-net`, so this crate opens no sockets.
 //!
 //! ```text
 //!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer
@@ -11,10 +11,10 @@
 //!                            ForwardCache, SingleFlight, CacheRefresher, RepeatedReads
 //! ```
 //!
-//! What is counted: `tribune.wan.attempts_failed` and `tribune.wan.answered` (by datacenter), `tribune.wan.hedged`,
+//! Metrics: `tribune.wan.attempts_failed` and `tribune.wan.answered` (by datacenter), `tribune.wan.hedged`,
 //! `tribune.wan.failed_fast`, `tribune.wan.relayed`, `tribune.wan.refused`, `tribune.wan.cache_hits`,
-//! `tribune.wan.cache_misses`, `tribune.wan.stale_answers` and `tribune.wan.stale_slices` (given because no newer ones
-//! could be had).
+//! `tribune.wan.cache_misses`, and `tribune.wan.stale_answers` and `tribune.wan.stale_slices` (served because no fresh
+//! data was available).
 
 mod forward;
 mod rpc;

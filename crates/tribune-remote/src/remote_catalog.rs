@@ -1,5 +1,5 @@
-//! The catalog of a datacenter for nodes that do not have it: other datacenters for a server, all of them for a client
-//! agent, which asks its servers.
+//! Remote access to a datacenter's catalog. Servers use it for other datacenters; client agents use it for all, through
+//! their servers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::forward::request::RequestKind;
 use crate::forward::target::NodeCall;
 use crate::rpc::{self, CallErrorMessage, SliceRequest, SliceResponse};
 
-/// The catalog of one datacenter. Stale reads are answered from the cache, whose slices are kept fresh while they are
-/// used; everything else is asked for each time.
+/// The catalog of one datacenter. Stale reads are served from the cache, whose slices are refreshed while in use. All
+/// other operations are remote calls.
 #[derive(Clone)]
 pub struct RemoteCatalog {
     pub(crate) datacenter: DatacenterName,
@@ -58,7 +58,7 @@ impl Catalog for RemoteCatalog {
                 Ok(fetched?.records.state)
             }
             ReadConsistency::Consistent => {
-                Err(CallError::Refused("a slice is not confirmed by a majority: ask over HTTP".to_owned()))
+                Err(CallError::Refused("consistent reads of a slice are not supported: use the HTTP API".to_owned()))
             }
         }
     }
@@ -71,7 +71,7 @@ impl Catalog for RemoteCatalog {
         authority: &Authority,
     ) -> Result<Arc<State>, CallError> {
         let until = Instant::now() + wait;
-        // Zero is answered at once; one is the first index there is.
+        // Index 0 returns immediately; 1 is the lowest valid index.
         let mut known = if wait.is_zero() { Index(0) } else { after.max(Index(1)) };
         loop {
             let wait = until.saturating_duration_since(Instant::now());
@@ -81,12 +81,12 @@ impl Catalog for RemoteCatalog {
             if records.state.index_of(topic) > after || Instant::now() >= until {
                 return Ok(records.state);
             }
-            // Whoever asks for a node that does not exist is told of changes of all nodes.
+            // A watch on a nonexistent node wakes on any node change, so keep waiting.
             known = index;
         }
     }
 
-    /// Not cached: any change of the catalog could change the result, and most addresses are asked for only once.
+    /// Not cached: any catalog change could affect the result, and most addresses are looked up only once.
     async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
         // A server of an earlier version ignores the address and returns this topic's slice, which is empty.
         let topic = Topic::Service(FoldedName::new(""));

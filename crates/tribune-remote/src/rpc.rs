@@ -1,5 +1,5 @@
-//! Calls between nodes beside the HTTP API: a slice of the state, the result of a prepared query, a command to be
-//! written, the tallies of services, what a token allows, and a ping. Bodies are msgpack.
+//! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, service summaries,
+//! token resolution, and pings. Bodies are MessagePack.
 
 mod acl_copy;
 mod admission;
@@ -40,17 +40,17 @@ pub use acl_copy::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::call_kind;
 
-/// Longest answer, in bytes; a slice beyond it is refused rather than cut.
+/// Maximum response size in bytes. A larger slice is rejected rather than truncated.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
-/// Within this time an answer that has begun must be here in full.
+/// Timeout for receiving a complete response body.
 const COLLECT_MAX: Duration = Duration::from_secs(30);
-/// Longest wait for something newer.
+/// Maximum wait of a blocking call.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A [`CallError`] as nodes send it to one another: the words that all versions know.
+/// The wire form of a [`CallError`], with variant names that all versions understand.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum CallErrorMessage {
-    /// Nobody leads the datacenter at present.
+    /// The datacenter currently has no leader.
     NoLeader,
     Unknown(String),
     Unavailable(String),
@@ -76,52 +76,53 @@ impl From<CallErrorMessage> for CallError {
     }
 }
 
-/// Nobody leads the datacenter, or this server has nothing to answer from yet.
+/// Returns the error for a datacenter without a leader, or a server that has no state yet.
 pub(crate) fn leaderless_error() -> CallError {
     CallError::NotSent(NO_CLUSTER_LEADER.to_owned())
 }
 
-/// Asks for the records of a topic.
+/// A request for the records of a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SliceRequest {
     pub(crate) topic: Topic,
-    /// Answer only what is newer than this; zero answers at once.
+    /// Blocks until the slice is newer than this index. Zero returns immediately.
     pub(crate) index: Index,
     pub(crate) wait_ms: u64,
-    /// Whether the answer must show every write that was acknowledged before.
+    /// Whether the response must reflect all previously acknowledged writes.
     pub(crate) fresh: bool,
-    /// Asks for the service at this address instead of the topic.
+    /// Requests the service at this address instead of the topic.
     #[serde(default)]
     pub(crate) address: Option<IpAddr>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SliceResponse {
-    /// From which the next question goes on.
+    /// The index for the next blocking call.
     pub(crate) index: Index,
     pub(crate) records: Vec<SnapshotRecord>,
 }
 
-/// Has a prepared query executed.
+/// A request to execute a prepared query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PreparedQueryRequest {
-    /// Its id or name.
+    /// The query's ID or name.
     pub(crate) name: String,
     #[serde(default)]
     pub(crate) origin: QueryOrigin,
-    /// Answer only what differs from this; nothing answers at once.
+    /// Blocks until the result differs from this version. `None` returns immediately.
     pub(crate) known: Option<QueryResultVersion>,
     pub(crate) wait_ms: u64,
 }
 
-/// Tells one result of a query from the next.
+/// Identifies one version of a query's result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QueryResultVersion {
-    /// When something last changed in the datacenter of the query that the result depends on.
+    /// The index of the last relevant change in the query's datacenter.
     pub(crate) index: Index,
-    /// The datacenter that it failed over to, and when the service last changed there.
+    /// The failover datacenter, and the index of the service's last change there.
     pub(crate) elsewhere: Option<(DatacenterName, Index)>,
-    /// When the nodes or coordinates that its order depends on last changed. Earlier versions do not send it.
+    /// The index of the last change to the nodes or coordinates that determine the order. Earlier versions do not send
+    /// it.
     #[serde(default)]
     pub(crate) context: Option<Index>,
 }
@@ -129,9 +130,9 @@ pub(crate) struct QueryResultVersion {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PreparedQueryResponse {
     pub(crate) mark: QueryResultVersion,
-    /// The query, filled in; none when there is no such query.
+    /// The query with its template rendered, or `None` if it does not exist.
     pub(crate) query: Option<PreparedQueryDefinition>,
-    /// Where the instances are.
+    /// The datacenter of the instances.
     pub(crate) datacenter: DatacenterName,
     pub(crate) records: Vec<SnapshotRecord>,
 }
@@ -140,7 +141,7 @@ pub(crate) struct PreparedQueryResponse {
 pub(crate) struct SummaryRequest {
     pub(crate) index: Index,
     pub(crate) wait_ms: u64,
-    /// Whether the datacenter that asks has access control, and shows nobody more than they may see here.
+    /// Whether the calling datacenter enforces ACLs, and so filters the summary by each reader's permissions here.
     #[serde(default)]
     pub(crate) is_guarded: bool,
 }
@@ -148,16 +149,16 @@ pub(crate) struct SummaryRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SummaryResponse {
     pub(crate) index: Index,
-    /// Whether what is not named is not there.
+    /// Whether this is a full summary, so that unlisted services do not exist.
     pub(crate) whole: bool,
     pub(crate) changed: Vec<(ServiceName, InstanceCounts)>,
     pub(crate) gone: Vec<FoldedName>,
 }
 
-/// What the bearer of a token may do.
+/// A token's resolved permissions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AuthorizeResponse {
-    /// There is no access control on the server that was asked.
+    /// The responding server has ACLs disabled.
     Everything,
     /// There is no such token.
     UnknownToken,
@@ -184,7 +185,7 @@ impl AuthorizeResponse {
         }
     }
 
-    /// The authority of whoever bears `secret`.
+    /// Converts the response into the authority for `secret`.
     pub(crate) fn into_authority(self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
         match self {
             Self::Everything => Ok(Authority::Anonymous),
@@ -208,23 +209,23 @@ impl AuthorizeResponse {
 pub(crate) fn encode_message<T: Serialize>(message: &T) -> Result<Bytes, ForwardError> {
     let packed = rmp_serde::to_vec_named(message);
     packed.map(Bytes::from).map_err(|error| {
-        ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, format!("an answer cannot be encoded: {error}"))
+        ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to encode response: {error}"))
     })
 }
 
-/// Decodes a message of another node.
+/// Decodes a message from another node.
 pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForwardError> {
     rmp_serde::from_slice(bytes).map_err(|error| {
-        ForwardError::refused(StatusCode::BAD_REQUEST, format!("a message of another node cannot be decoded: {error}"))
+        ForwardError::refused(StatusCode::BAD_REQUEST, format!("failed to decode message from another node: {error}"))
     })
 }
 
-/// A wait as it stands in messages.
+/// Converts a wait duration to its wire form in milliseconds.
 pub(crate) fn wait_ms(wait: Duration) -> u64 {
     u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Calls a server of a datacenter on behalf of whoever asks. Gives its answer with the length of that in bytes.
+/// Calls a server of a datacenter with the caller's authority. Returns the decoded response and its length in bytes.
 pub(crate) async fn call_server<A: DeserializeOwned>(
     transport: &dyn DatacenterTransport,
     datacenter: &DatacenterName,
@@ -248,12 +249,12 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     let status = response.status();
     let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, COLLECT_MAX).await;
     if !status.is_success() {
-        let text = format!("a server answered {status}: {}", String::from_utf8_lossy(&body.unwrap_or_default()));
+        let text = format!("server responded with {status}: {}", String::from_utf8_lossy(&body.unwrap_or_default()));
         return Err(ForwardError::refused(status, text));
     }
     let unusable = |status, reason: String| match kind {
         RequestKind::Write => ForwardError::OutcomeUnknown(reason),
-        _ => ForwardError::refused(status, format!("the answer of another node cannot be used: {reason}")),
+        _ => ForwardError::refused(status, format!("invalid response from another node: {reason}")),
     };
     let body = body.map_err(|error| match error {
         CollectError::TooLong(_) => {
@@ -265,11 +266,11 @@ pub(crate) async fn send_call<A: DeserializeOwned>(
     Ok((answer, body.len()))
 }
 
-/// Answers the calls of other nodes on a server. Clones are cheap.
+/// Serves calls from other nodes on a server. Clones are cheap.
 #[derive(Clone)]
 pub struct RpcService {
     own: DatacenterName,
-    /// The datacenter that access control is copied from; `None` in that datacenter itself.
+    /// The datacenter that ACLs are replicated from, or `None` in the primary itself.
     primary: Option<DatacenterName>,
     /// Records the admission of datacenters that present a replication token.
     admission_writer: Option<Arc<dyn AdmissionWriter>>,
@@ -277,13 +278,13 @@ pub struct RpcService {
     catalog: Arc<dyn Catalog>,
     forwarder: Option<Forwarder>,
     query_executor: PreparedQueryExecutor,
-    /// The last long slices: what many wait for is encoded once.
+    /// The most recent large slices, so that one with many waiters is encoded once.
     shared_slices: Arc<SharedSlices>,
 }
 
 impl RpcService {
-    /// The service of a server in datacenter `own`. With a forwarder, questions of this datacenter's agents about
-    /// other datacenters are passed on.
+    /// Creates the service for a server in datacenter `own`. With a forwarder, it forwards local agents' calls for
+    /// other datacenters.
     pub fn new(
         authorizer: Arc<dyn Authorizer>,
         own: DatacenterName,
@@ -304,20 +305,20 @@ impl RpcService {
         }
     }
 
-    /// The same in a datacenter that copies access control from `primary`, unless that is its own name: it gives none of
-    /// it to others.
+    /// Sets the primary datacenter for ACL replication. Unless that is the local datacenter, this service then rejects
+    /// replication requests.
     #[must_use]
     pub fn with_primary(self, primary: DatacenterName) -> Self {
         Self { primary: Some(primary).filter(|primary| *primary != self.own), ..self }
     }
 
-    /// Has prepared queries executed by this executor; without, they find only what is in this datacenter.
+    /// Sets the prepared query executor. The default one does not fail over to other datacenters.
     #[must_use]
     pub fn with_query_executor(self, executor: PreparedQueryExecutor) -> Self {
         Self { query_executor: executor, ..self }
     }
 
-    /// Whether requests are authorized at all.
+    /// Returns whether ACLs are enabled.
     pub fn has_access_control(&self) -> bool {
         self.authorizer.default_policy().is_some()
     }
@@ -333,13 +334,13 @@ impl RpcService {
         self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted)
     }
 
-    /// Answers a call from a node of this datacenter.
+    /// Serves a call from a node of this datacenter.
     pub async fn answer_call(
         &self,
         request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static>>,
     ) -> Response<RemoteBody> {
         let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) else {
-            let text = format!("no such request between nodes: {}", request.uri().path());
+            let text = format!("unknown node-to-node call: {}", request.uri().path());
             return ForwardError::refused(StatusCode::NOT_FOUND, text).to_peer();
         };
         if call.is_between_datacenters() {
@@ -366,7 +367,7 @@ impl RpcService {
         answered.unwrap_or_else(|failure| failure.to_peer())
     }
 
-    /// Answers a server of another datacenter from this one. `via` lists the datacenters that the call has passed; the
+    /// Serves a call from a server of another datacenter. `via` lists the datacenters that the call has passed; the
     /// gateway has verified the last one against its certificate.
     pub(crate) async fn answer_datacenter(
         &self,
@@ -381,8 +382,8 @@ impl RpcService {
         }
     }
 
-    /// Answers from this datacenter. Whoever the other node asks for is known by their token: its certificate alone
-    /// opens nothing.
+    /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants
+    /// nothing.
     ///
     /// Boxed here, so that it is compiled in this crate.
     pub(crate) fn answer_locally<'a>(
@@ -453,7 +454,7 @@ impl RpcService {
         if index > Index(0) {
             state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
         }
-        // A caller that knows more than this server has followed another one: it gets everything.
+        // A caller that is ahead of this server was following another one, so send a full summary.
         let known = Some(index).filter(|index| *index <= state.index());
         let changes = known.and_then(|index| state.instance_counts_after(index, caller));
         let whole = changes.is_none() || index == Index(0);
@@ -463,7 +464,7 @@ impl RpcService {
     }
 }
 
-/// The answer to somebody who is not authorized.
+/// Builds the response for a caller that failed authorization.
 fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardError> {
     match error {
         AuthorizeError::Call(error) => result_response(Err::<(), _>(error)),
@@ -471,12 +472,12 @@ fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardE
     }
 }
 
-/// For a node of this datacenter that asks for what servers of other datacenters are trusted with, here or through here.
+/// Returns the error for a local node that makes or forwards a call reserved for servers of other datacenters.
 fn agent_refusal() -> ForwardError {
-    ForwardError::refused(StatusCode::FORBIDDEN, "this is answered for servers of other datacenters only")
+    ForwardError::refused(StatusCode::FORBIDDEN, "this call is available only to servers of other datacenters")
 }
 
-/// An answer, marked when it is that there is no leader.
+/// Encodes a result, marking the response as leaderless if there is no leader.
 fn result_response<T: Serialize>(answer: Result<T, CallError>) -> Result<Response<RemoteBody>, ForwardError> {
     let is_leaderless = matches!(answer, Err(CallError::NotSent(_)));
     let response = encoded_response(answer.map_err(CallErrorMessage::from))?;
@@ -489,7 +490,7 @@ fn encoded_response<T: Serialize>(answer: T) -> Result<Response<RemoteBody>, For
 
 fn bounded_response(bytes: Bytes) -> Result<Response<RemoteBody>, ForwardError> {
     if bytes.len() > ANSWER_BYTES_MAX {
-        let text = format!("the answer would be {} bytes, more than the {ANSWER_BYTES_MAX} allowed", bytes.len());
+        let text = format!("the response would be {} bytes, more than the {ANSWER_BYTES_MAX} allowed", bytes.len());
         return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     Ok(Response::new(full_body(bytes)))

@@ -1,4 +1,4 @@
-//! What a client agent asks the servers of its datacenter.
+//! A client agent's access to the servers of its datacenter.
 
 pub(crate) mod authorizer;
 mod server_transport;
@@ -25,10 +25,10 @@ use crate::uplink::server_transport::ServerTransport;
 use crate::uplink::token_aware_transport::TokenAwareTransport;
 use crate::wan::dc_layer::remote_datacenter;
 
-/// How long an uncached DNS question waits for servers that pause: just under the five seconds of resolvers.
+/// Time that an uncached DNS query waits for paused servers: just under the five-second timeout of resolvers.
 const SLICE_FETCH_TIMEOUT: Duration = Duration::from_millis(4500);
 
-/// A client agent's access to its servers. Clones are cheap and share everything.
+/// A client agent's access to its servers. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct Uplink {
     node: NodeName,
@@ -39,8 +39,8 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// The uplink of the agent `node` in datacenter `own`, whose servers discovery names as gateways of `own`. Answers
-    /// about the catalog and health are kept for when no server can be reached.
+    /// Creates the uplink of agent `node` in datacenter `own`. Discovery must report its servers as the gateways of
+    /// `own`. Catalog and health responses are cached for use when no server is reachable.
     pub fn new(
         (own, node): (DatacenterName, NodeName),
         transport: Arc<dyn NodeTransport>,
@@ -51,7 +51,7 @@ impl Uplink {
         Self::build(node, servers.clone(), servers, Arc::new(NoAccessControl), config)
     }
 
-    /// The same for a datacenter with ACLs.
+    /// Like `new`, for a datacenter with ACLs.
     pub fn with_access_control(
         (own, node): (DatacenterName, NodeName),
         transport: Arc<dyn NodeTransport>,
@@ -78,12 +78,12 @@ impl Uplink {
         Self { node, transport: servers, fetcher, catalogs: CatalogCache::new(transport, catalog_config), authorizer }
     }
 
-    /// Whether a request is for another datacenter, and not for this agent whatever datacenter it names.
+    /// Returns whether a request targets another datacenter. Agent-local endpoints never do.
     pub fn is_for_remote(&self, uri: &Uri) -> bool {
         remote_datacenter(&self.transport.own, uri).is_some()
     }
 
-    /// Answers a request of the API as a server does.
+    /// Serves an API request as a server would.
     pub async fn answer<B>(&self, request: Request<B>) -> Response<RemoteBody>
     where
         B: Body<Data = bytes::Bytes>,
@@ -105,22 +105,22 @@ impl Uplink {
         }
     }
 
-    /// The catalog of this datacenter, as its servers have it.
+    /// Returns this datacenter's catalog, read through its servers.
     pub fn catalog(&self) -> RemoteCatalog {
         self.catalogs.catalog(self.transport.own.clone())
     }
 
-    /// The catalogs of this and all other datacenters, for DNS.
+    /// Returns the catalog cache for all datacenters, for DNS.
     pub fn catalog_cache(&self) -> CatalogCache {
         self.catalogs.clone()
     }
 
-    /// Returns the authorizer for the clients of this agent, which asks the servers.
+    /// Returns the authorizer for this agent's clients, which queries the servers.
     pub fn authorizer(&self) -> Arc<dyn Authorizer> {
         self.authorizer.clone()
     }
 
-    /// When anything last came from a server; `None` when nothing ever did.
+    /// Returns the time of the last contact with a server, or `None` if there was none.
     pub fn last_contact(&self) -> Option<Instant> {
         self.transport.last_contact(&self.transport.own)
     }

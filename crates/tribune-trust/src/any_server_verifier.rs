@@ -1,11 +1,11 @@
-//! No verification at all, for whoever asks for that.
+//! A server certificate verifier for clients that opt out of verification.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Accepts any certificate, of any kind: those of old devices too, whose keys are too short for others. Nor is a signature
-/// verified: whoever stands between would have a key of his own.
+/// Accepts any certificate, including those of old devices whose keys are too short for other verifiers. Handshake
+/// signatures are not verified either, because a man in the middle could use its own key anyway.
 #[derive(Debug)]
 pub struct AnyServerVerifier;
 

@@ -1,7 +1,7 @@
-//! Whom a client of TLS trusts: one answer for health checks, the command line, nodes, and whoever fetches keys.
+//! TLS client trust, shared by health checks, the CLI, nodes and the JWT key fetcher.
 //!
-//! [`TrustedCertificates`] are those of this host or of a configuration, and a [`ServerVerifier`] judges servers by them.
-//! Who is behind a genuine certificate, a server of which datacenter say, is not asked here.
+//! [`TrustedCertificates`] holds the host's or the configured roots, and a [`ServerVerifier`] verifies servers against
+//! them. Authorizing the holder of a valid certificate, for example by its datacenter, is out of scope.
 
 mod any_server_verifier;
 mod server_verifier;

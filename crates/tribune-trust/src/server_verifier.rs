@@ -1,4 +1,4 @@
-//! Whether a server is who it is said to be: its certificate is genuine, valid now and bears its name.
+//! Server certificate verification: the chain of trust, the validity period and the name.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
 use crate::trusted_authority::{CertificateUse, is_trusted_authority};
 
-/// Judges servers by trusted certificates.
+/// Verifies servers against trusted certificates.
 #[derive(Debug)]
 pub struct ServerVerifier {
     pub(crate) chain: Arc<WebPkiServerVerifier>,

@@ -1,5 +1,5 @@
-//! Certificates that are marked as those of a CA and shown by a server or a client. Many tools mark every certificate so:
-//! `openssl req -x509` for one.
+//! Support for server and client certificates that are marked as CA certificates. Many tools, such as `openssl req
+//! -x509`, mark every certificate that way.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error};
@@ -7,10 +7,10 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 use x509_parser::parse_x509_certificate;
 
-/// What the library says of them. It has looked at their time before, and at nothing else.
+/// webpki's error for such certificates. At that point it has checked only their validity period.
 const REFUSED_AS_AUTHORITY: &str = "CaUsedAsEndEntity";
 
-/// Who shows a certificate.
+/// The role of the peer that presents a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateUse {
     /// A server.
@@ -19,8 +19,9 @@ pub enum CertificateUse {
     Client,
 }
 
-/// Whether a certificate is genuine nevertheless that was refused as one of a CA: it is trusted itself, or a trusted one
-/// has signed it. Its holder could issue himself another for the same names that nobody would refuse.
+/// Returns whether a certificate that was rejected for being a CA certificate should be accepted anyway, because it is
+/// trusted itself or signed by a trusted one. Its holder could issue itself an acceptable certificate for the same
+/// names.
 pub fn is_trusted_authority<'a>(
     refused: &Error,
     (certificate, shown_by): (&CertificateDer<'_>, CertificateUse),
@@ -45,7 +46,7 @@ fn has_signed(authority: &CertificateDer<'_>, certificate: &X509Certificate<'_>)
     let is_weak = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&certificate.signature_algorithm.algorithm);
     authority.subject().as_raw() == certificate.issuer().as_raw()
         && authority.is_ca()
-        // Which names it may vouch for is looked at for ordinary certificates only.
+        // Name constraints are enforced only for ordinary certificates.
         && matches!(authority.name_constraints(), Ok(None))
         && !is_weak
         && certificate.verify_signature(Some(authority.public_key())).is_ok()

@@ -1,4 +1,4 @@
-//! The certificates that are trusted without anybody's signature: those of the host, or those that a configuration names.
+//! Trust anchors from the host or from the configuration.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use rustls::pki_types::CertificateDer;
 
 use crate::server_verifier::ServerVerifier;
 
-/// Certificates that count without anybody's signature.
+/// A set of trust anchors.
 #[derive(Debug, Clone)]
 pub struct TrustedCertificates {
     roots: RootCertStore,
-    /// The same as a whole, for servers that show one of them.
+    /// The complete certificates, for servers that present one of them directly.
     certificates: Vec<CertificateDer<'static>>,
 }
 
@@ -23,12 +23,12 @@ impl Default for TrustedCertificates {
 }
 
 impl TrustedCertificates {
-    /// Those that the host trusts (`SSL_CERT_FILE` and `SSL_CERT_DIR` say where they are).
+    /// Loads the host's trusted certificates. `SSL_CERT_FILE` and `SSL_CERT_DIR` specify their location.
     pub fn of_host() -> Self {
         Self::from_host(rustls_native_certs::load_native_certs().certs)
     }
 
-    /// The same, read already. A host without any trusts the public ones that are built into the program.
+    /// Uses already loaded host certificates. If there are none, falls back to the public roots built into the binary.
     pub fn from_host(certificates: impl IntoIterator<Item = CertificateDer<'static>>) -> Self {
         let mut trusted = Self::default();
         if trusted.add(certificates) == 0 {
@@ -37,7 +37,7 @@ impl TrustedCertificates {
         trusted
     }
 
-    /// Adds what can be used of these, and says how many that are.
+    /// Adds the usable certificates and returns their number.
     pub fn add(&mut self, certificates: impl IntoIterator<Item = CertificateDer<'static>>) -> usize {
         let before = self.certificates.len();
         for certificate in certificates {
@@ -48,12 +48,12 @@ impl TrustedCertificates {
         self.certificates.len() - before
     }
 
-    /// Whether nobody is trusted.
+    /// Returns whether there are no trust anchors.
     pub fn is_empty(&self) -> bool {
         self.roots.is_empty()
     }
 
-    /// What judges servers by them. Fails when there are none.
+    /// Builds a server verifier from the certificates. Fails if there are none.
     pub fn into_verifier(self) -> Result<ServerVerifier, VerifierBuilderError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(self.roots), provider).build()?;

@@ -1,5 +1,5 @@
-//! Serves the pages over an agent that runs elsewhere, to work on them without building the whole program:
-//! `cargo run -p tribune-ui --example preview -- http://127.0.0.1:8500 127.0.0.1:8600`.
+//! Serves the web UI against a separately running agent, for UI development without building the whole binary: `cargo
+//! run -p tribune-ui --example preview -- http://127.0.0.1:8500 127.0.0.1:8600`.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -11,7 +11,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let agent = arguments.next().unwrap_or_else(|| "http://127.0.0.1:8500".to_owned());
     let own = arguments.next().unwrap_or_else(|| "127.0.0.1:8600".to_owned());
-    // There is one provider in the whole workspace.
+    // The workspace uses a single rustls crypto provider.
     drop(rustls::crypto::ring::default_provider().install_default());
     let client = reqwest::Client::new();
     let about: serde_json::Value = client.get(format!("{agent}/v1/agent/self")).send().await?.json().await?;

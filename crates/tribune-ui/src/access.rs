@@ -1,4 +1,4 @@
-//! Access control: who may do what, why something is refused, and what a changed policy would change.
+//! ACL pages: tokens and policies, explanations of access decisions, and previews of policy changes.
 
 mod rights;
 
@@ -19,13 +19,13 @@ use crate::layout::{Content, Tab};
 use crate::parts::{Pages, copyable, counted};
 use crate::visit::{Visit, see_other};
 
-/// Lines of one page.
+/// Number of rows per page.
 const PAGE_LINES: usize = 100;
-/// What can be asked about.
+/// Resource types offered by the permission check form.
 const RESOURCES: [&str; 10] =
     ["service", "key", "node", "session", "event", "query", "agent", "operator", "keyring", "acl"];
 
-/// A policy, role or the like, as others refer to it.
+/// A reference to a policy or role.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct Link {
@@ -49,13 +49,13 @@ struct ListedToken {
 }
 
 impl ListedToken {
-    /// What people call it.
+    /// Returns the description, or the accessor ID if there is none.
     fn name(&self) -> &str {
         if self.description.is_empty() { &self.accessor_id } else { &self.description }
     }
 }
 
-/// A policy; lists have no rules.
+/// A policy. List responses omit `rules`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ListedPolicy {
@@ -95,7 +95,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         section {
             h2 { "Tokens" }
             table.list {
-                thead { tr { th { "Token" } th.wide { "Accessor" } th { "Its rights come from" } th.wide { "Ends" } } }
+                thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th.wide { "Expires" } } }
                 tbody { @for token in &tokens[pages.range()] { (token_line(visit, token, &roles)) } }
             }
             (pages.links(visit))
@@ -116,10 +116,11 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
 fn switched_off() -> Content {
     let body = html! {
         section.empty {
-            h1 { "Access control is off" }
-            p { "Whoever reaches this agent may read and change everything. Switch it on in the configuration of all servers:" }
+            h1 { "ACLs are disabled" }
+            p { "Anyone who can reach this agent can read and change everything. Enable ACLs in the configuration \
+                 of every server:" }
             (copyable("acl { enabled = true default_policy = \"deny\" }"))
-            p { "Then make the first tokens, and give the agents theirs:" }
+            p { "Then create the initial tokens and assign the agent tokens:" }
             (copyable("tribune acl setup"))
         }
     };
@@ -128,7 +129,7 @@ fn switched_off() -> Content {
 
 async fn own_rights_only(visit: &Visit) -> Content {
     let body = html! {
-        div.heading { h1 { "Access" } p.muted { "Your token may not read those of others." } }
+        div.heading { h1 { "Access" } p.muted { "Your token does not have permission to list other tokens." } }
         (question(visit, &[]))
         (rights::of_reader(visit).await)
         p { a.button href=(visit.login_link()) { "Log in with another token" } }
@@ -142,7 +143,7 @@ fn token_line(visit: &Visit, token: &ListedToken, roles: &BTreeMap<String, Token
         tr data-key={ "token " (token.accessor_id) } {
             td {
                 a.row-link href=(link) {
-                    // The accessor stands beside it; on a phone its beginning tells which one it is.
+                    // The accessor ID has its own column, which is hidden on phones, so show a prefix.
                     @if token.description.is_empty() { (token.accessor_id.chars().take(8).collect::<String>()) "…" }
                     @else { (token.description) }
                 }
@@ -155,14 +156,14 @@ fn token_line(visit: &Visit, token: &ListedToken, roles: &BTreeMap<String, Token
     }
 }
 
-/// A form that asks whether a token may do something.
+/// Renders the form that checks whether a token has a permission.
 fn question(visit: &Visit, tokens: &[ListedToken]) -> Markup {
     html! {
         section {
-            h2 { "What may a token do?" }
+            h2 { "Check a permission" }
             form.question method="post" action=(visit.link(&["access-why"])) {
                 (visit.form_token.field())
-                "May " select name="token" aria-label="Token" {
+                "Can " select name="token" aria-label="Token" {
                     option value="" { "my token" }
                     @for token in tokens {
                         option value=(token.accessor_id) { (token.name()) }
@@ -171,13 +172,13 @@ fn question(visit: &Visit, tokens: &[ListedToken]) -> Markup {
                 " " select name="access" aria-label="Access" { @for access in ["read", "write", "list"] { option { (access) } } }
                 " " select name="resource" aria-label="Resource" { @for resource in RESOURCES { option { (resource) } } }
                 " " input name="name" placeholder="name" aria-label="Name" spellcheck="false";
-                " " button { "Ask" }
+                " " button { "Check" }
             }
         }
     }
 }
 
-/// Why something is allowed or not.
+/// The explanation of an access decision.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Explanation {
@@ -216,7 +217,7 @@ pub(crate) async fn explain(visit: Visit, body: Bytes) -> Response {
         let (_, answer) = visit.api.send(http::Method::POST, path, asked.to_string().into()).await?;
         let why: Explanation = serde_json::from_slice(&answer).unwrap_or_default();
         let asked = format!("{resource}:{access} {name}");
-        Ok(Content::new(Tab::Access, "Why", explanation(&visit, &asked, &why)))
+        Ok(Content::new(Tab::Access, "Permission check", explanation(&visit, &asked, &why)))
     };
     let content = content.await;
     visit.respond(content).await
@@ -225,20 +226,20 @@ pub(crate) async fn explain(visit: Visit, body: Bytes) -> Response {
 fn explanation(visit: &Visit, asked: &str, why: &Explanation) -> Markup {
     let source = |by: &GrantedBy| {
         let policy = by.policy.as_ref().map(|link| link.name.clone()).or_else(|| by.templated_policy.clone());
-        let role = by.role.as_ref().map(|role| format!(", which it has by the role {}", role.name));
+        let role = by.role.as_ref().map(|role| format!(", through role {}", role.name));
         format!("{}{}", policy.unwrap_or_default(), role.unwrap_or_default())
     };
     html! {
-        nav.path aria-label="Where you are" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
-        div.heading { h1 { @if why.allowed { "Yes" } @else { "No" } } p.muted { code { (asked) } } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
+        div.heading { h1 { @if why.allowed { "Allowed" } @else { "Denied" } } p.muted { code { (asked) } } }
         @if why.rule.is_empty() {
-            p { "No rule says anything about it, so the default policy decides: " strong { (why.default_policy) } "." }
+            p { "No rule matches, so the default policy applies: " strong { (why.default_policy) } "." }
         } @else {
-            p { "This rule decides:" }
+            p { "Matching rule:" }
             (copyable(&why.rule))
-            @for by in &why.granted_by { p.muted { "From the policy " (source(by)) "." } }
+            @for by in &why.granted_by { p.muted { "From policy " (source(by)) "." } }
         }
-        p { "To have it the other way round, " @if why.change.replace.is_some() { "change the rule to" } @else { "add the rule" } ":" }
+        p { "To reverse this decision, " @if why.change.replace.is_some() { "change the rule to" } @else { "add the rule" } ":" }
         (copyable(&why.change.add))
     }
 }
@@ -252,9 +253,9 @@ async fn policy_content(visit: &Visit) -> Result<Content, ApiFailure> {
     let policy =
         visit.api.get_current::<ListedPolicy>(ApiTarget::new("/v1/acl/policy").segment(visit.name())).await?.value;
     let body = html! {
-        nav.path aria-label="Where you are" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
         div.heading { h1 { (policy.name) } p.muted { (policy.description) } }
-        (policy_form(visit, &policy, "Look at what changes", false))
+        (policy_form(visit, &policy, "Preview changes", false))
     };
     Ok(Content::new(Tab::Access, &policy.name, body))
 }
@@ -268,12 +269,12 @@ fn policy_form(visit: &Visit, policy: &ListedPolicy, action: &str, is_confirmed:
             @if is_confirmed { input type="hidden" name="confirmed" value="1"; }
             textarea name="rules" rows="16" spellcheck="false" aria-label="Rules" { "\n" (policy.rules) }
             button.primary { (action) }
-            a href=(visit.link(&["access"])) { "Leave it as it is" }
+            a href=(visit.link(&["access"])) { "Cancel" }
         }
     }
 }
 
-/// What one token would gain and lose.
+/// The permissions that one token would gain and lose.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct TokenRightsChange {
@@ -284,7 +285,7 @@ struct TokenRightsChange {
     lost: Vec<String>,
 }
 
-/// Shows what a changed policy would change, and stores it when that was seen.
+/// Previews the effect of a policy change, and saves the policy once the user has confirmed.
 pub(crate) async fn save_policy(visit: Visit, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
@@ -307,7 +308,7 @@ pub(crate) async fn save_policy(visit: Visit, body: Bytes) -> Response {
     };
     match done.await {
         Ok(None) => see_other(&visit.link(&["access"])),
-        Ok(Some(page)) => visit.respond(Ok(Content::new(Tab::Access, "Change of a policy", page))).await,
+        Ok(Some(page)) => visit.respond(Ok(Content::new(Tab::Access, "Policy change preview", page))).await,
         Err(failure) => visit.respond(Err(failure)).await,
     }
 }
@@ -319,9 +320,9 @@ fn policy_preview(
     warnings: Option<&ApiFailure>,
 ) -> Markup {
     html! {
-        div.heading { h1 { (policy.name) } p.muted { "Nothing is stored yet." } }
-        @if let Some(warnings) = warnings { p.notice.warn { strong { "Is this meant so? " } (warnings.text) } }
-        @if changes.is_empty() { p { "No token would be allowed more or less than now." } } @else {
+        div.heading { h1 { (policy.name) } p.muted { "Not saved yet." } }
+        @if let Some(warnings) = warnings { p.notice.warn { strong { "Possible mistake: " } (warnings.text) } }
+        @if changes.is_empty() { p { "No token would gain or lose permissions." } } @else {
             table.list {
                 thead { tr { th { "Token" } th { "Gains" } th { "Loses" } } }
                 tbody { @for change in changes {

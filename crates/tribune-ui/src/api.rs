@@ -1,5 +1,5 @@
-//! The questions that pages ask: the agent's own HTTP API, asked without a connection and with the token of whoever
-//! looks. A page can therefore show and do nothing that its reader could not.
+//! An in-process client for the agent's HTTP API. Every request carries the user's token, so a page cannot show or do
+//! anything that the user could not do through the API.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use tribune_api::headers::TOKEN;
 use crate::login_sessions::LoginSession;
 use crate::turns::{PageTurn, ReaderAddress};
 
-/// What these questions call themselves.
+/// The `User-Agent` of these requests.
 pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");
-/// How long a page that is followed waits for news. Proxies end silent requests after a minute.
+/// Wait time of the blocking queries behind live pages. Proxies close idle requests after a minute.
 pub(crate) const FOLLOW_WAIT: &str = "50s";
-/// How old what is known of another datacenter may be when it cannot be asked: better than nothing.
+/// `Cache-Control` value that accepts week-old cached data if a remote datacenter is unreachable.
 const STALE_ANSWERS: HeaderValue = HeaderValue::from_static("max-age=1, stale-if-error=604800");
-/// What stays readable in a path.
+/// Characters that are percent-encoded in URLs.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync;
 
-/// The HTTP API that pages are made from.
+/// The HTTP API from which pages are rendered.
 #[derive(Clone)]
 pub struct Api(Arc<AnswerRequest>);
 
 impl Api {
-    /// The API that answers by `answer`. Requests have a path and no host.
+    /// Creates an API that handles requests by calling `answer`. Request URIs have a path but no host.
     pub fn new(answer: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static) -> Self {
         Self(Arc::new(answer))
     }
@@ -44,32 +44,32 @@ impl fmt::Debug for Api {
     }
 }
 
-/// The API as one reader may use it, about one datacenter.
+/// The API scoped to one user and one datacenter.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiSession {
     pub(crate) api: Api,
     pub(crate) token: Option<HeaderValue>,
-    /// The session that the token belongs to.
+    /// The login session that the token belongs to.
     pub(crate) login: Option<LoginSession>,
     pub(crate) datacenter: String,
-    /// Whether that is another one than the agent's.
+    /// Whether `datacenter` differs from the agent's.
     pub(crate) is_remote: bool,
-    /// Who looks, for whom everything is asked.
+    /// The address of the user on whose behalf requests are made.
     pub(crate) reader: ReaderAddress,
     pub(crate) turn: Arc<PageTurn>,
 }
 
-/// An answer and how current it is.
+/// A decoded response and its freshness.
 #[derive(Debug)]
 pub(crate) struct ApiAnswer<T> {
     pub(crate) value: T,
-    /// Changes when the answer may have changed.
+    /// Changes whenever the response may have changed.
     pub(crate) index: u64,
-    /// How old it is, where it was kept because the datacenter cannot be reached.
+    /// Age of the response, if it was served from the cache because the datacenter is unreachable.
     pub(crate) age: Option<Duration>,
 }
 
-/// Why a question has no answer.
+/// A failed API request.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct ApiFailure {
@@ -77,7 +77,7 @@ pub(crate) struct ApiFailure {
     pub(crate) text: String,
 }
 
-/// A path of the API with its parameters.
+/// An API path with its query parameters.
 #[derive(Debug, Clone)]
 pub(crate) struct ApiTarget(String);
 
@@ -86,7 +86,7 @@ impl ApiTarget {
         Self(route.to_owned())
     }
 
-    /// Adds a name as the last segment.
+    /// Appends `name` as a path segment.
     pub(crate) fn segment(mut self, name: &str) -> Self {
         self.0.push('/');
         self.0.push_str(&escape(name));
@@ -104,30 +104,31 @@ impl ApiTarget {
     }
 }
 
-/// A name as it stands in a path or as the value of a parameter.
+/// Percent-encodes `name` for use as a path segment or parameter value.
 pub(crate) fn escape(name: &str) -> String {
     utf8_percent_encode(name, ESCAPED).to_string()
 }
 
 impl ApiSession {
-    /// What any server knows, also without a leader; of a datacenter that cannot be reached, what is known from before.
+    /// Performs a stale read, which works without a leader. Returns cached data for an unreachable remote datacenter.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
         self.get_current(path.parameter(if self.is_remote { "cached" } else { "stale" }, "")).await
     }
 
-    /// The answer with every change that was ever confirmed.
+    /// Performs a read that reflects every acknowledged write.
     pub(crate) async fn get_current<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
         let (headers, body) = self.send(Method::GET, path, Bytes::new()).await?;
         let value = serde_json::from_slice(&body).map_err(|error| ApiFailure {
             status: StatusCode::BAD_GATEWAY,
-            text: format!("the answer cannot be read: {error}"),
+            text: format!("failed to decode the API response: {error}"),
         })?;
         let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
         let age = number(AGE.as_str()).map(Duration::from_secs);
         Ok(ApiAnswer { value, index: number("x-consul-index").unwrap_or_default(), age })
     }
 
-    /// The answer as soon as it differs from that at `known`, or what there is after a while.
+    /// Blocks until the result changes from index `known` or the wait time elapses. Does not block if `known` is
+    /// `None`.
     pub(crate) async fn follow<T: DeserializeOwned>(
         &self,
         path: ApiTarget,
@@ -142,24 +143,24 @@ impl ApiSession {
         }
     }
 
-    /// The answer, or nothing where the reader may not see it or there is none.
+    /// Returns the result, or the default value if the request fails, for example because access is denied.
     pub(crate) async fn get_or_default<T: DeserializeOwned + Default>(&self, path: ApiTarget) -> T {
         match self.get(path).await {
             Ok(answer) => answer.value,
             Err(failure) => {
-                tracing::debug!(%failure, "a part of a page is missing");
+                tracing::debug!(%failure, "failed to load part of a UI page");
                 T::default()
             }
         }
     }
 
-    /// Whether the datacenter has a leader. An answer that was kept from before does not count.
+    /// Returns whether the datacenter has a leader. An old cached response does not count.
     pub(crate) async fn ask_leader(&self) -> bool {
         let answer = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
         answer.is_ok_and(|answer| !answer.value.is_empty() && answer.age.is_none_or(|age| age < Duration::from_secs(2)))
     }
 
-    /// Changes something; returns what was answered.
+    /// Sends a `PUT` request and returns the response body.
     pub(crate) async fn put(&self, path: ApiTarget, body: impl Into<Bytes>) -> Result<Bytes, ApiFailure> {
         Ok(self.send(Method::PUT, path, body.into()).await?.1)
     }
@@ -197,7 +198,7 @@ impl ApiSession {
         Err(ApiFailure { status: head.status, text })
     }
 
-    /// A session can end while its request waits for a body or for a change.
+    /// Fails if the login session has ended, which can happen while a request waits for its body or for a change.
     fn require_active_login(&self) -> Result<(), ApiFailure> {
         if self.login.as_ref().is_none_or(LoginSession::is_active) {
             return Ok(());

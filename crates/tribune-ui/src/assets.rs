@@ -1,4 +1,4 @@
-//! The stylesheet, the script and the icon. They are part of the program, so that pages need nothing from elsewhere.
+//! The stylesheet, script and icon. They are embedded in the binary, so pages load no external resources.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
@@ -14,14 +14,14 @@ const STYLE: &str = include_str!("assets/style.css");
 const SCRIPT: &str = include_str!("assets/live.js");
 const ICON: &str = include_str!("assets/icon.svg");
 
-/// Changes with every file, so that browsers may keep them for ever.
+/// A hash of all assets, which lets browsers cache them indefinitely.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     (STYLE, SCRIPT, ICON).hash(&mut hasher);
     format!("{:x}", hasher.finish())
 });
 
-/// The address of a file below the content path.
+/// Returns the URL of an asset, relative to the content path.
 pub(crate) fn asset_path(name: &str) -> String {
     format!("assets/{name}?v={}", *VERSION)
 }

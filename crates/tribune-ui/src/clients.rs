@@ -1,4 +1,4 @@
-//! Who asks for services: their programs, how often, and whether they wait for changes.
+//! The clients that query each service: their programs, query rates and watches.
 
 use std::collections::HashMap;
 
@@ -10,28 +10,28 @@ use crate::parts::{counted, lasting};
 use crate::visit::Visit;
 
 const ROUTE: &str = "/v1/tribune/clients";
-/// Clients that a page shows.
+/// Maximum number of clients shown on a page.
 const SHOWN_MAX: usize = 12;
 
-/// How often each service is asked for, by its name in lower case; nothing where the reader may not know.
+/// Returns queries per second by lowercase service name. Omits data that the user cannot read.
 pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
     let all: ClientsBody = api.get_or_default(ApiTarget::new(ROUTE)).await;
     all.services.into_iter().map(|service| (service.service, service.per_second)).collect()
 }
 
-/// Who asks for one service.
+/// Returns the clients that query a service.
 pub(crate) async fn of_service(api: &ApiSession, name: &str) -> Vec<ServiceClientBody> {
     let asked: ClientsBody = api.get_or_default(ApiTarget::new(ROUTE).parameter("service", name)).await;
     asked.services.into_iter().flat_map(|service| service.clients).collect()
 }
 
-/// The part of a service's page that tells who asks for it.
+/// Renders the clients section of a service page.
 pub(crate) fn section(visit: &Visit, clients: &[ServiceClientBody]) -> Markup {
     html! {
         section {
-            h2 { "Who asks" }
+            h2 { "Clients" }
             @if clients.is_empty() {
-                p.muted { "Nobody has asked the servers for it since they started." }
+                p.muted { "The servers have received no queries for this service since they started." }
             } @else {
                 table.list.clients { tbody {
                     @for client in clients.iter().take(SHOWN_MAX) { (line(visit, client)) }
@@ -57,7 +57,7 @@ fn line(visit: &Visit, client: &ServiceClientBody) -> Markup {
     }
 }
 
-/// How often something happens, as people say it; nothing when that is less than once a minute.
+/// Formats a rate for display. Returns an empty string below one per minute.
 pub(crate) fn rate_text(per_second: f64) -> String {
     match per_second {
         rate if rate >= 10.0 => format!("{rate:.0}/s"),

@@ -1,4 +1,4 @@
-//! Times as people say them.
+//! Human-readable durations.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// How long something has lasted, in its two largest units. `assets/live.js` counts on in the same words.
+/// Formats a duration with its two largest units. `assets/live.js` uses the same format.
 pub(crate) fn duration_text(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let two = |large: u64, unit: &str, small: u64, part: &str| match seconds % large / small {
@@ -23,7 +23,7 @@ pub(crate) fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// The time since then; none when that is in the future.
+/// Returns the time from `since` to `now`, or zero if `since` is in the future.
 pub(crate) fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(now.duration_since(since)).unwrap_or_default()
 }

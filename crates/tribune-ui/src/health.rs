@@ -1,4 +1,4 @@
-//! Instances with their checks, as the health answers of the API have them, and since when a check has failed.
+//! Instances and checks as returned by the health API, and the times at which checks started failing.
 
 use std::collections::HashMap;
 
@@ -9,17 +9,17 @@ use tribune_api::history::StatusSinceBody;
 use crate::api::{ApiSession, ApiTarget};
 use crate::parts::{Condition, shortened};
 
-/// The check that says whether the agent of a node is there.
+/// ID of the check that reports whether a node's agent is reachable.
 pub(crate) const LIVENESS_CHECK: &str = "serfHealth";
-/// The beginning of the check that keeps an instance out of service; the instance's id follows.
+/// Prefix of an instance's maintenance check ID. The instance ID follows.
 pub(crate) const INSTANCE_MAINTENANCE: &str = "_service_maintenance:";
 
-/// Whether this check is there to keep a node or an instance out of service.
+/// Returns whether the check marks a node or instance as in maintenance.
 pub(crate) fn is_maintenance_check(check_id: &str) -> bool {
     check_id == "_node_maintenance" || check_id.starts_with(INSTANCE_MAINTENANCE)
 }
 
-/// What somebody said when they took something out of service; nothing where only the program has spoken.
+/// Returns the operator's reason for maintenance, or an empty string if the notes are the default text.
 fn maintenance_reason(notes: &str) -> &str {
     if notes.starts_with("Maintenance mode is enabled for this ") { "" } else { notes.trim() }
 }
@@ -40,7 +40,7 @@ pub(crate) struct CheckEntry {
     pub(crate) service_name: String,
 }
 
-/// What runs on a node.
+/// A service instance on a node.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ServiceEntry {
@@ -55,7 +55,7 @@ pub(crate) struct ServiceEntry {
     pub(crate) meta: HashMap<String, String>,
 }
 
-/// A node without what is on it.
+/// A node without its services and checks.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NodeEntry {
@@ -76,7 +76,7 @@ pub(crate) struct InstanceEntry {
     pub(crate) checks: Vec<CheckEntry>,
 }
 
-/// An empty list of the API may be null.
+/// Deserializes `null` as the default value, because the API may return it for an empty list.
 pub(crate) fn null_is_empty<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -90,17 +90,17 @@ impl CheckEntry {
         Condition::of_status(&self.status)
     }
 
-    /// What it is called; what every agent brings along is said in plain words.
+    /// Returns the display name. Built-in checks get a descriptive one.
     pub(crate) fn title(&self) -> &str {
         match (self.is_liveness(), self.condition()) {
             (true, Condition::Passing) => "Agent is reachable",
-            (true, _) => "Agent cannot be reached",
-            _ if self.is_maintenance() => "Taken out of service",
+            (true, _) => "Agent is unreachable",
+            _ if self.is_maintenance() => "In maintenance",
             _ => &self.name,
         }
     }
 
-    /// All that it has to say beyond its title.
+    /// Returns the check's output or maintenance reason.
     pub(crate) fn details(&self) -> &str {
         match self.is_liveness() {
             true => "",
@@ -109,12 +109,12 @@ impl CheckEntry {
         }
     }
 
-    /// The first line of that which says something, or nothing.
+    /// Returns the first non-blank line of the details, or an empty string.
     pub(crate) fn first_line(&self) -> &str {
         self.details().lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default()
     }
 
-    /// Why it is as it is, in one line of bearable length.
+    /// Returns the reason for the status as one truncated line.
     pub(crate) fn reason(&self) -> String {
         match self.first_line() {
             "" => self.title().to_owned(),
@@ -122,39 +122,39 @@ impl CheckEntry {
         }
     }
 
-    /// How much it matters that it is as it is: what people do on purpose is no failure.
+    /// Returns the severity for display. Maintenance is deliberate, so it counts as a warning.
     pub(crate) fn urgency(&self) -> Condition {
         if self.is_maintenance() { Condition::Warning } else { self.condition() }
     }
 
-    /// Its state as a part of a sentence.
+    /// Returns the status as a sentence fragment.
     pub(crate) fn state_words(&self) -> &'static str {
-        if self.is_maintenance() { "taken out of service" } else { self.condition().name() }
+        if self.is_maintenance() { "in maintenance" } else { self.condition().name() }
     }
 
-    /// Whether it says that the agent of the node is there.
+    /// Returns whether this is the agent liveness check.
     pub(crate) fn is_liveness(&self) -> bool {
         self.check_id == LIVENESS_CHECK
     }
 
-    /// Whether somebody took the node or the instance out of service by hand.
+    /// Returns whether this is a node or instance maintenance check.
     pub(crate) fn is_maintenance(&self) -> bool {
         is_maintenance_check(&self.check_id)
     }
 }
 
 impl InstanceEntry {
-    /// As its worst check.
+    /// Returns the status of the worst check.
     pub(crate) fn condition(&self) -> Condition {
         self.checks.iter().map(CheckEntry::condition).max().unwrap_or(Condition::Passing)
     }
 
-    /// How much it matters, which is less where somebody has taken it out of service.
+    /// Returns the severity for display, which is lower for an instance in maintenance.
     pub(crate) fn urgency(&self) -> Condition {
         self.worst_check().map_or(Condition::Passing, CheckEntry::urgency)
     }
 
-    /// The check that says most about why it is not well.
+    /// Returns the failing check that best explains why the instance is unhealthy.
     pub(crate) fn worst_check(&self) -> Option<&CheckEntry> {
         let sick = self.checks.iter().filter(|check| check.condition() != Condition::Passing);
         sick.max_by_key(|check| {
@@ -162,12 +162,12 @@ impl InstanceEntry {
         })
     }
 
-    /// Its own address, else its node's.
+    /// Returns the instance's address, falling back to the node's.
     pub(crate) fn address_without_port(&self) -> &str {
         if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
     }
 
-    /// Where clients reach it.
+    /// Returns the address that clients connect to, including the port if there is one.
     pub(crate) fn address(&self) -> String {
         let own = self.address_without_port();
         match (self.service.port, own.contains(':')) {
@@ -178,7 +178,7 @@ impl InstanceEntry {
     }
 }
 
-/// When checks that fail turned so, by node and id.
+/// The time of each failing check's last status change, keyed by node and check ID.
 #[derive(Debug, Default)]
 pub(crate) struct FailingSince(HashMap<(String, String), Timestamp>);
 

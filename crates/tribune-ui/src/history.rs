@@ -1,4 +1,4 @@
-//! What happened: the newest first, of everything or of one service, node or key.
+//! The change history, newest first, optionally filtered by service, node or key.
 
 use std::collections::HashMap;
 
@@ -14,27 +14,27 @@ use crate::layout::{Content, Tab};
 use crate::parts::{Condition, shortened};
 use crate::visit::Visit;
 
-/// Lines of one page.
+/// Number of rows per page.
 const PAGE_LINES: usize = 100;
-/// Lines on pages that are about something else.
+/// Number of rows in the history section of other pages.
 const RECENT_LINES: usize = 12;
-/// Nodes of a service whose own history is looked at.
+/// Maximum number of nodes whose history is merged into that of a service.
 const NODES_MAX: usize = 8;
-/// Changes of a node that are looked through for those of the node itself.
+/// Number of changes per node that are scanned for node-level changes.
 const NODE_LINES: usize = 50;
 
-/// A part of the history.
+/// One page of the history.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PastChanges {
-    /// Where the history goes on.
+    /// Cursor from which to continue.
     pub(crate) cursor: String,
-    /// Where older changes begin, if there may be some.
+    /// Cursor for older changes, if there may be any.
     older: Option<String>,
     pub(crate) changes: Vec<ChangeEntry>,
 }
 
-/// Something that happened. What does not apply is empty.
+/// One change. Fields that do not apply are empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ChangeEntry {
@@ -55,7 +55,7 @@ pub(crate) struct ChangeEntry {
     to: String,
     output: String,
     pub(crate) key: String,
-    /// In base64.
+    /// Base64-encoded.
     pub(crate) value: Option<String>,
     session_name: String,
     session: String,
@@ -85,7 +85,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         div.heading { h1 { "History" } }
         (filters(visit))
         @if page.changes.is_empty() {
-            section.empty { h2 { "Nothing happened" } p.muted { "Not here, and not as long as the history goes back." } }
+            section.empty { h2 { "No changes" } p.muted { "The retained history has no matching changes." } }
         } @else {
             (change_list(visit, &page.changes))
         }
@@ -98,7 +98,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     Ok(if older.is_some() { content } else { content.following(page.cursor, answer.age) })
 }
 
-/// Waits until something happens behind the cursor, but no longer than that.
+/// Blocks until there is a change after the cursor `known`, or until `wait` elapses.
 pub(crate) async fn wait_for_change(
     api: &ApiSession,
     known: &str,
@@ -109,7 +109,7 @@ pub(crate) async fn wait_for_change(
     // Stale, so that pages stay live while there is no leader.
     let path = with_filters(path, chosen).parameter("wait", wait).parameter("stale", "");
     let waited = api.turn.pause(api.get::<PastChanges>(path)).await;
-    // What is gone is no reason not to show what there is.
+    // An expired cursor should not prevent rendering the current state.
     waited.map(drop).or_else(|failure| if failure.status == http::StatusCode::GONE { Ok(()) } else { Err(failure) })
 }
 
@@ -121,13 +121,13 @@ fn with_filters(path: ApiTarget, chosen: &[(&str, &str)]) -> ApiTarget {
     chosen.iter().fold(path, |path, (name, value)| path.parameter(name, value))
 }
 
-/// The last changes of something, for a page about it; none where they cannot be had.
+/// Returns the most recent matching changes, or an empty list if the request fails.
 pub(crate) async fn recent(visit: &Visit, chosen: &[(&str, &str)]) -> Vec<ChangeEntry> {
     let page: PastChanges = visit.api.get_or_default(with_filters(newest(RECENT_LINES), chosen)).await;
     page.changes
 }
 
-/// The last changes of a service and of the nodes that it runs on or ran on, for it falls with them.
+/// Returns the most recent changes to a service and to its current and former nodes, because node failures affect it.
 pub(crate) async fn recent_of_service(visit: &Visit, name: &str, nodes: &[&str]) -> Vec<ChangeEntry> {
     let mut changes = recent(visit, &[("service", name)]).await;
     let mut known: Vec<&str> = Vec::new();
@@ -147,11 +147,11 @@ pub(crate) async fn recent_of_service(visit: &Visit, name: &str, nodes: &[&str])
     changes
 }
 
-/// Since when datacenters have been cut off from this one, by their names.
+/// Returns the time at which each partitioned datacenter became unreachable, keyed by name.
 pub(crate) async fn cut_since(api: &ApiSession) -> HashMap<String, Timestamp> {
     let path = with_filters(newest(PAGE_LINES), &[("kind", "datacenter")]);
     let page: PastChanges = api.get_or_default(path).await;
-    // The newest comes first, and decides.
+    // Changes are sorted newest first, so the first entry per datacenter wins.
     let mut last: HashMap<String, ChangeEntry> = HashMap::new();
     for change in page.changes {
         last.entry(change.datacenter.clone()).or_insert(change);
@@ -160,7 +160,7 @@ pub(crate) async fn cut_since(api: &ApiSession) -> HashMap<String, Timestamp> {
     last.into_iter().filter_map(|(datacenter, change)| Some((datacenter, change.time?))).collect()
 }
 
-/// The last changes on the page of something, with the way to all of them.
+/// Renders the history section of a page, with a link to the full history.
 pub(crate) fn section(visit: &Visit, changes: &[ChangeEntry], chosen: &[(&str, &str)]) -> Markup {
     let parameters: Vec<_> =
         chosen.iter().map(|(name, value)| format!("{name}={}", crate::api::escape(value))).collect();
@@ -168,10 +168,10 @@ pub(crate) fn section(visit: &Visit, changes: &[ChangeEntry], chosen: &[(&str, &
         section {
             h2 { "History" }
             @if changes.is_empty() {
-                p.muted { "Nothing happened as long as the history goes back." }
+                p.muted { "No changes in the retained history." }
             } @else {
                 (change_list(visit, changes))
-                p { a href={ (visit.link(&["history"])) "?" (parameters.join("&")) } { "All of it" } }
+                p { a href={ (visit.link(&["history"])) "?" (parameters.join("&")) } { "View all" } }
             }
         }
     }
@@ -191,12 +191,12 @@ fn filters(visit: &Visit) -> Markup {
     let chosen = visit.query.get("kind").unwrap_or_default();
     html! {
         form.filters {
-            // The page of a key leads here; who looks for keys rather begins with a folder.
+            // Key pages link here with `key`. Otherwise, filtering by prefix is more useful.
             @let keys: &[&str] = if visit.query.get_non_empty("key").is_some() { &["key"] } else { &["prefix"] };
             @for name in ["service", "node"].iter().chain(keys).copied() {
                 input type="search" name=(name) value=[visit.query.get(name)] spellcheck="false"
-                    placeholder={ @if name == "prefix" { "Keys below" } @else { "Of one " (name) } }
-                    aria-label={ @if name == "prefix" { "Keys below" } @else { "Of one " (name) } };
+                    placeholder={ @if name == "prefix" { "Key prefix" } @else { "Filter by " (name) } }
+                    aria-label={ @if name == "prefix" { "Key prefix" } @else { "Filter by " (name) } };
             }
             @if !chosen.is_empty() { input type="hidden" name="kind" value=(chosen); }
             button.hidden { "Filter" }
@@ -209,7 +209,7 @@ fn filters(visit: &Visit) -> Markup {
     }
 }
 
-/// Changes as a list with their times, a heading for each day.
+/// Renders changes with their times, grouped by day.
 pub(crate) fn change_list(visit: &Visit, changes: &[ChangeEntry]) -> Markup {
     let day_of = |time: Timestamp| time.strftime("%A, %-d %B").to_string();
     let today = day_of(visit.now);
@@ -237,7 +237,7 @@ pub(crate) fn change_list(visit: &Visit, changes: &[ChangeEntry]) -> Markup {
 }
 
 impl ChangeEntry {
-    /// Whether it touched all that runs on a node: the node went, or one of its own checks turned.
+    /// Returns whether the change affects every instance on a node: the node was removed or a node-level check changed.
     fn concerns_whole_node(&self) -> bool {
         match self.kind.as_str() {
             "node" => self.what == "removed",
@@ -255,7 +255,7 @@ impl ChangeEntry {
         is_maintenance_check(&self.check_id)
     }
 
-    /// Colour says only whether something got better or worse.
+    /// Color only indicates whether the change is an improvement or a degradation.
     fn condition(&self) -> Sign {
         match (self.kind.as_str(), self.what.as_str()) {
             ("check", "removed") if self.is_maintenance() => Sign::Of(Condition::Passing),
@@ -288,39 +288,39 @@ impl ChangeEntry {
                 " " (self.what) " on " (node())
                 @if !self.reason.is_empty() { ": " (self.reason) }
             },
-            "leader" => html! { (node()) " leads" },
+            "leader" => html! { (node()) " became leader" },
             "datacenter" => html! {
                 "Datacenter " a href=(visit.link_in(&self.datacenter, &[])) { (self.datacenter) } " was " (self.what)
             },
-            _ => html! { "What happened before is not known here" },
+            _ => html! { "Gap in the history: earlier changes are unavailable" },
         }
     }
 
     fn check_sentence(&self, visit: &Visit) -> Markup {
         let subject = self.subject(visit);
         if self.is_maintenance() {
-            let became = if self.to.is_empty() { "is back in service" } else { "was taken out of service" };
+            let became = if self.to.is_empty() { "left maintenance" } else { "entered maintenance" };
             return html! { (subject) " " (became) };
         }
         if self.check_id == LIVENESS_CHECK {
-            return html! { "The agent of " (subject) " " (liveness_words(&self.from, &self.to)) };
+            return html! { "Agent on " (subject) " " (liveness_words(&self.from, &self.to)) };
         }
         html! {
             (subject) " "
             @if self.service.is_empty() && !self.to.is_empty() { (self.check_name) ": " }
             @match (self.from.is_empty(), self.to.is_empty()) {
-                (_, true) => { "is no longer checked: " (self.check_name) },
+                (_, true) => { "check removed: " (self.check_name) },
                 (true, _) => { "is " strong.(Condition::of_status(&self.to).class()) { (self.to) } },
                 _ => { (self.from) " → " strong.(Condition::of_status(&self.to).class()) { (self.to) } },
             }
-            // That something works again needs no explanation.
+            // A recovery needs no output.
             @if let Some(line) = self.output.lines().map(str::trim).find(|line| !line.is_empty())
                 && !["", "passing"].contains(&self.to.as_str())
             { " " span.output { (shortened(line)) } }
         }
     }
 
-    /// The instance, or the node where it belongs to none.
+    /// Links to the instance, or to the node for a node-level change.
     fn subject(&self, visit: &Visit) -> Markup {
         html! {
             @if self.service.is_empty() {
@@ -332,7 +332,7 @@ impl ChangeEntry {
     }
 }
 
-/// The sign in front of a change.
+/// The status icon in front of a change.
 enum Sign {
     Neutral,
     Of(Condition),
@@ -349,19 +349,19 @@ impl Sign {
 
 fn verb(what: &str) -> &'static str {
     match what {
-        "added" => "came",
-        "removed" => "went",
-        // The catalog tells that a registration differs, not in what.
-        _ => "was registered anew",
+        "added" => "was registered",
+        "removed" => "was deregistered",
+        // The catalog records that a registration changed, but not which fields.
+        _ => "was updated",
     }
 }
 
-/// What became of the check that every agent has.
+/// Describes a transition of the agent liveness check.
 fn liveness_words(from: &str, to: &str) -> &'static str {
     match (from, to) {
-        (_, "") => "is no longer watched",
+        (_, "") => "is no longer monitored",
         ("", "passing") => "is reachable",
         (_, "passing") => "is reachable again",
-        _ => "cannot be reached",
+        _ => "is unreachable",
     }
 }

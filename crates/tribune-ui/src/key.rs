@@ -1,5 +1,4 @@
-//! One key: its value as people read it, who holds it, what it was before, and the way to change it without undoing what
-//! somebody else has just done.
+//! The key page: the value, lock holder and earlier values, and check-and-set edits that preserve concurrent changes.
 
 use std::time::Duration;
 
@@ -18,22 +17,22 @@ use crate::layout::{Content, Tab};
 use crate::parts::{counted, lasting};
 use crate::visit::{Visit, see_other};
 
-/// Bytes of a value that are shown as such; the rest is in the download.
+/// Maximum number of bytes in a hex dump. The full value is available in the export.
 const HEX_BYTES_MAX: usize = 2048;
-/// Lines around a difference.
+/// Number of context lines in a diff.
 const CONTEXT_LINES: usize = 3;
-/// How long a small difference is looked for; after that a larger one must do.
+/// Time limit for finding a minimal diff. After that, a larger diff is used.
 const DIFFERENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Most bytes of a value in lines: depth makes them long.
+/// Maximum size of pretty-printed JSON, which grows quickly with nesting depth.
 const LINES_BYTES_MAX: usize = 1 << 20;
 
-/// A key as the API has it.
+/// A key as returned by the API.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct KeyEntry {
     pub(crate) key: String,
     pub(crate) flags: u64,
-    /// In base64; `None` for an empty one.
+    /// Base64-encoded, or `None` if the value is empty.
     pub(crate) value: Option<String>,
     modify_index: u64,
     session: Option<String>,
@@ -49,7 +48,7 @@ fn decode(value: Option<&str>) -> Vec<u8> {
     STANDARD.decode(value.unwrap_or_default()).unwrap_or_default()
 }
 
-/// The page of a key, or of one that shall be written.
+/// Renders the page for a key, which may not exist yet.
 pub(crate) async fn content(visit: &Visit, name: &str) -> Result<Content, ApiFailure> {
     let found = find(visit, name).await?;
     if visit.query.has_flag("edit") {
@@ -66,8 +65,8 @@ pub(crate) async fn content(visit: &Visit, name: &str) -> Result<Content, ApiFai
                 (actions(visit, entry))
             }
             None => section.empty {
-                h2 { "There is no such key" }
-                p { a.button href="?edit" { "Write it" } }
+                h2 { "Key not found" }
+                p { a.button href="?edit" { "Create key" } }
             }
         }
         (past_values(visit, name, &changes))
@@ -78,7 +77,7 @@ pub(crate) async fn content(visit: &Visit, name: &str) -> Result<Content, ApiFai
 
 async fn find(visit: &Visit, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
     let path = ApiTarget::new("/v1/kv").segment(name);
-    // Without a leader nothing is written, and what any server has is better than nothing.
+    // Without a leader no writes happen, so fall back to a stale read.
     let found = match visit.api.ask_leader().await {
         true => visit.api.get_current::<Vec<KeyEntry>>(path).await,
         false => visit.api.get(path).await,
@@ -94,12 +93,12 @@ fn surrounded(visit: &Visit, name: &str, body: &Markup) -> Markup {
     html! { (path(visit, name)) div.heading { h1 { (last_part(name)) } } (body) }
 }
 
-/// The folders above a key, each a link.
+/// Renders breadcrumb links to the key's parent folders.
 pub(crate) fn path(visit: &Visit, name: &str) -> Markup {
     let above = name.trim_end_matches('/');
     let folders: Vec<&str> = above.match_indices('/').map(|(at, _)| &above[..=at]).collect();
     html! {
-        nav.path aria-label="Where you are" {
+        nav.path aria-label="Breadcrumb" {
             @if !name.is_empty() { a rel=[folders.is_empty().then_some("up")] href=(visit.link(&["kv"])) { "Keys" } }
             @for folder in &folders {
                 " / " a rel=[(Some(folder) == folders.last()).then_some("up")] href=(visit.link_below("kv", folder)) { (last_part(folder)) }
@@ -108,13 +107,13 @@ pub(crate) fn path(visit: &Visit, name: &str) -> Markup {
     }
 }
 
-/// What follows the last slash that is not at the end.
+/// Returns the last path segment, ignoring trailing slashes.
 pub(crate) fn last_part(name: &str) -> &str {
     let name = name.trim_end_matches('/');
     name.rsplit('/').next().filter(|part| !part.is_empty()).unwrap_or(name)
 }
 
-/// The value as text, JSON in lines, or bytes.
+/// Renders the value as text, pretty-printed JSON or a hex dump.
 fn value_view(visit: &Visit, entry: &KeyEntry) -> Markup {
     let bytes = entry.bytes();
     let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
@@ -126,19 +125,19 @@ fn value_view(visit: &Visit, entry: &KeyEntry) -> Markup {
             @if entry.flags != 0 { ", flags " (entry.flags) }
             @if structure.is_some() {
                 ", shown as "
-                @if is_raw { a href=(visit.link_with("as", "")) { "written" } } @else { "JSON, or " a href=(visit.link_with("as", "text")) { "as written" } }
+                @if is_raw { "raw text · " a href=(visit.link_with("as", "")) { "view as JSON" } } @else { "JSON · " a href=(visit.link_with("as", "text")) { "view raw" } }
             }
         }
         @match (structure, text) {
             (Some(lines), _) if !is_raw => pre.value { (lines) },
-            (_, Some("")) => p.muted { "It is empty." },
+            (_, Some("")) => p.muted { "The value is empty." },
             (_, Some(text)) => pre.value { (text) },
             _ => pre.value { (hex_lines(&bytes)) },
         }
     }
 }
 
-/// JSON with a line for each field, in the order in which it was written; `None` for what is none, or would be too long.
+/// Pretty-prints JSON, preserving field order. Returns `None` if the text is not JSON or the result is too large.
 fn json_in_lines(text: &str) -> Option<String> {
     let mut lines = vec![0; LINES_BYTES_MAX];
     let mut left = lines.as_mut_slice();
@@ -214,25 +213,25 @@ fn actions(visit: &Visit, entry: &KeyEntry) -> Markup {
 fn edit_form(visit: &Visit, name: &str, entry: Option<&KeyEntry>, value: &str) -> Markup {
     html! {
         @if entry.is_some_and(|entry| str::from_utf8(&entry.bytes()).is_err()) {
-            p.notice.warn { "This value is no text: saving it from here would spoil it. Use " code { "tribune kv put" } "." }
+            p.notice.warn { "This value is binary, and saving it here would corrupt it. Use " code { "tribune kv put" } "." }
         } @else {
             form.edit method="post" action=(visit.link_below("kv-save", name)) {
                 (visit.form_token.field())
                 input type="hidden" name="index" value=(entry.map_or(0, |entry| entry.modify_index));
                 textarea name="value" rows="20" spellcheck="false" aria-label="Value" autofocus { "\n" (value) }
-                button.primary { "Look at the difference" }
-                a href=(visit.link_below("kv", name)) { "Leave it as it is" }
+                button.primary { "Preview changes" }
+                a href=(visit.link_below("kv", name)) { "Cancel" }
             }
         }
     }
 }
 
-/// Shows the difference first, and saves when that was seen, unless somebody else has changed the key meanwhile.
+/// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
 pub(crate) async fn save(visit: Visit, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         let fields = visit.form_token.accept(&body)?;
-        // Browsers send line ends as mail has them.
+        // Browsers submit line breaks as CRLF.
         let value = fields.get("value").unwrap_or_default().replace("\r\n", "\n");
         let index = fields.get("index").unwrap_or("0");
         if fields.has_flag("confirmed") {
@@ -258,8 +257,8 @@ fn confirmation(visit: &Visit, name: &str, now: Option<&KeyEntry>, value: &str, 
     html! {
         @if has_moved {
             p.notice.warn role="alert" {
-                strong { "Somebody has changed this key meanwhile. " }
-                "Below is what saving would do to their value."
+                strong { "This key was modified while you were editing it. " }
+                "The diff below is against the current value."
             }
         }
         (difference(&String::from_utf8_lossy(&old), value))
@@ -268,21 +267,21 @@ fn confirmation(visit: &Visit, name: &str, now: Option<&KeyEntry>, value: &str, 
             input type="hidden" name="confirmed" value="1";
             input type="hidden" name="index" value=(now.map_or(0, |entry| entry.modify_index));
             details {
-                summary { "Change it once more" }
+                summary { "Continue editing" }
                 textarea name="value" rows="16" spellcheck="false" aria-label="Value" { "\n" (value) }
             }
             button.primary { "Save" }
-            a href=(visit.link_below("kv", name)) { "Leave it as it is" }
+            a href=(visit.link_below("kv", name)) { "Cancel" }
         }
     }
 }
 
-/// What differs, line by line, with a few lines around it.
+/// Renders a line diff with context.
 fn difference(old: &str, new: &str) -> Markup {
     let diff = TextDiff::configure().timeout(DIFFERENCE_TIMEOUT).diff_lines(old, new);
     let groups = diff.grouped_ops(CONTEXT_LINES);
     html! {
-        @if groups.is_empty() { p.muted { "There is no difference." } }
+        @if groups.is_empty() { p.muted { "No changes." } }
         @for group in &groups {
             pre.difference {
                 @for change in group.iter().flat_map(|operation| diff.iter_changes(operation)) {
@@ -297,7 +296,7 @@ fn difference(old: &str, new: &str) -> Markup {
     }
 }
 
-/// What the key was before, with the way back.
+/// Renders the key's earlier values, each with a restore button.
 fn past_values(visit: &Visit, name: &str, changes: &[ChangeEntry]) -> Markup {
     let texts: Vec<_> = changes
         .iter()
@@ -315,7 +314,7 @@ fn past_values(visit: &Visit, name: &str, changes: &[ChangeEntry]) -> Markup {
                         form method="post" action=(visit.link_below("kv-save", name)) {
                             (visit.form_token.field())
                             input type="hidden" name="value" value=(text);
-                            button { "Go back to this" }
+                            button { "Restore this value" }
                         }
                     }
                 }
@@ -338,14 +337,14 @@ pub(crate) async fn delete(visit: Visit, body: Bytes) -> Response {
     }
 }
 
-/// Writes the value under another name, and removes the old one when it is renamed.
+/// Copies the value to another key. A rename also deletes the original.
 pub(crate) async fn copy(visit: Visit, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let to = fields.get("to").unwrap_or_default().trim().trim_start_matches('/').to_owned();
         let Some(entry) = find(&visit, &name).await? else { return Err(changed_meanwhile()) };
-        // Only a key that does not exist: what is there is not overwritten by a slip of the pen.
+        // Index 0 only creates the key, so a typo cannot overwrite an existing one.
         let mut operations = vec![serde_json::json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
             "Value": entry.value.clone().unwrap_or_default(), "Flags": entry.flags}})];
         if fields.get("do") == Some("rename") {
@@ -353,7 +352,7 @@ pub(crate) async fn copy(visit: Visit, body: Bytes) -> Response {
             operations.push(delete);
         }
         let written = visit.api.put(ApiTarget::new("/v1/txn"), serde_json::json!(operations).to_string()).await;
-        let text = format!("{to} exists already, or {name} was changed meanwhile");
+        let text = format!("{to} already exists, or {name} was modified concurrently");
         written.map_err(|failure| match failure.status {
             StatusCode::CONFLICT => ApiFailure { text, ..failure },
             _ => failure,
@@ -367,7 +366,7 @@ pub(crate) async fn copy(visit: Visit, body: Bytes) -> Response {
 }
 
 fn changed_meanwhile() -> ApiFailure {
-    let text = "somebody has changed the key meanwhile: look at it again".to_owned();
+    let text = "the key was modified concurrently: reload it and try again".to_owned();
     ApiFailure { status: StatusCode::CONFLICT, text }
 }
 
@@ -379,7 +378,7 @@ mod tests {
     fn the_difference_shows_what_is_lost_and_what_comes() {
         let shown = difference("a\nb\nc\n", "a\n<b>\nc\n").into_string();
         assert!(shown.contains("<del>− b\n</del>") && shown.contains("<ins>+ &lt;b&gt;\n</ins>"), "{shown}");
-        assert!(difference("a", "a").into_string().contains("no difference"));
+        assert!(difference("a", "a").into_string().contains("No changes"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The tree of keys, a folder at a time, and the search through all of it.
+//! The KV browser: folder listings, search, export and import.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use crate::parts::{Pages, copyable, counted};
 use crate::session::Reader;
 use crate::visit::{Visit, see_other};
 
-/// Lines of one page.
+/// Number of rows per page.
 const PAGE_LINES: usize = 200;
-/// Operations of one transaction; more are refused by the API.
+/// Maximum number of operations that the API accepts in one transaction.
 const TRANSACTION_OPERATIONS_MAX: usize = 64;
 
 /// A key as `tribune kv export` writes it and `tribune kv import` reads it.
@@ -26,12 +26,12 @@ struct KeyFileEntry {
     key: String,
     #[serde(default)]
     flags: u64,
-    /// In base64.
+    /// Base64-encoded.
     #[serde(default)]
     value: String,
 }
 
-/// A folder where the path ends in a slash or is empty, else a key.
+/// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
 pub(crate) async fn show(visit: Visit) -> Response {
     let content = match visit.name() {
         name if name.is_empty() || name.ends_with('/') => folder(&visit, name).await,
@@ -48,7 +48,7 @@ async fn folder(visit: &Visit, prefix: &str) -> Result<Content, ApiFailure> {
         None => visit.api.get_current::<Vec<String>>(path).await,
         known => visit.api.follow(path, known).await,
     };
-    // An empty tree has no answer.
+    // The API returns 404 for an empty prefix.
     let (names, version) = match answer {
         Ok(answer) => (answer.value, Some((answer.index, answer.age))),
         Err(failure) if failure.status == StatusCode::NOT_FOUND => (Vec::new(), None),
@@ -80,28 +80,28 @@ async fn folder(visit: &Visit, prefix: &str) -> Result<Content, ApiFailure> {
     })
 }
 
-/// Why there are none: nothing was found, nothing is there, or the reader may not see it.
+/// Renders the empty state: no search results, no keys, or no permission to read them.
 async fn nothing(visit: &Visit, prefix: &str, searched: Option<&str>) -> Markup {
     let is_open = matches!(Reader::find(&visit.api).await, Reader::Everybody);
     html! {
         section.empty {
             @if let Some(text) = searched {
-                h2 { "Nothing found" }
+                h2 { "No results" }
                 @if visit.query.has_flag("values") { p { "No key here has “" (text) "” in its name or value." } }
                 @else {
-                    p { "No key here has “" (text) "” in its name. " a href=(visit.link_with("values", "on")) { "Search in values too" } }
+                    p { "No key here has “" (text) "” in its name. " a href=(visit.link_with("values", "on")) { "Search values too" } }
                 }
             } @else {
                 h2 { "No keys yet" }
-                p { "Write one, and it is here:" }
+                p { "Create one with:" }
                 (copyable(&format!("tribune kv put {prefix}name value")))
             }
-            @if !is_open { p.muted { "Are there some that you cannot see? Your token may not be allowed to read them." } }
+            @if !is_open { p.muted { "Keys that your token cannot read are not shown." } }
         }
     }
 }
 
-/// The keys whose name, or if that is wanted whose value, holds the text in any letter case.
+/// Returns the keys whose name, or optionally value, contains `text`, ignoring case.
 async fn search(visit: &Visit, prefix: &str, names: Vec<String>, text: &str) -> Result<Vec<String>, ApiFailure> {
     let wanted = text.to_lowercase();
     let is_named = |name: &str| name.to_lowercase().contains(&wanted);
@@ -117,9 +117,9 @@ async fn search(visit: &Visit, prefix: &str, names: Vec<String>, text: &str) -> 
 fn search_form(visit: &Visit) -> Markup {
     html! {
         form.filters {
-            input type="search" name="search" value=[visit.query.get("search")] placeholder="Search below here"
-                aria-label="Search below here" spellcheck="false";
-            label { input type="checkbox" name="values" checked[visit.query.has_flag("values")]; "in values too" }
+            input type="search" name="search" value=[visit.query.get("search")] placeholder="Search this folder"
+                aria-label="Search this folder" spellcheck="false";
+            label { input type="checkbox" name="values" checked[visit.query.has_flag("values")]; "Include values" }
             button { "Search" }
         }
     }
@@ -143,10 +143,10 @@ fn actions(visit: &Visit, prefix: &str) -> Markup {
                 form method="post" action=(visit.link(&["kv-open"])) {
                     (visit.form_token.field())
                     input type="hidden" name="prefix" value=(prefix);
-                    label { "Name, below " code { @if prefix.is_empty() { "/" } @else { (prefix) } }
+                    label { "Name, relative to " code { @if prefix.is_empty() { "/" } @else { (prefix) } }
                         input name="name" required spellcheck="false" placeholder="folder/name";
                     }
-                    button { "Write its value" }
+                    button { "Continue" }
                 }
             }
             details {
@@ -154,17 +154,17 @@ fn actions(visit: &Visit, prefix: &str) -> Markup {
                 p { a download href={ (visit.link(&["kv-export"])) "?prefix=" (crate::api::escape(prefix)) } { "Export as JSON" } }
                 form method="post" action=(visit.link(&["kv-import"])) {
                     (visit.form_token.field())
-                    label { "What was exported, here or by consul kv export"
+                    label { "JSON from this page or from consul kv export"
                         textarea name="keys" rows="6" required spellcheck="false" {}
                     }
-                    button { "Import: keys that exist are overwritten" }
+                    button { "Import and overwrite existing keys" }
                 }
             }
         }
     }
 }
 
-/// Leads to the page where a new key gets its value.
+/// Redirects to the edit page for a new key.
 pub(crate) async fn open(visit: Visit, body: Bytes) -> Response {
     match visit.form_token.accept(&body) {
         Ok(fields) => {
@@ -175,7 +175,7 @@ pub(crate) async fn open(visit: Visit, body: Bytes) -> Response {
     }
 }
 
-/// All keys below a prefix as a file.
+/// Exports all keys under a prefix as a JSON file.
 pub(crate) async fn export(visit: Visit) -> Response {
     let prefix = visit.query.get("prefix").unwrap_or_default();
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
@@ -195,14 +195,14 @@ pub(crate) async fn export(visit: Visit) -> Response {
     crate::visit::secure(response)
 }
 
-/// Writes keys that were exported before.
+/// Imports previously exported keys.
 pub(crate) async fn import(visit: Visit, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();
         let keys: Vec<KeyFileEntry> = serde_json::from_str(text).map_err(|error| ApiFailure {
             status: StatusCode::BAD_REQUEST,
-            text: format!("this is no export of keys: {error}"),
+            text: format!("invalid key export: {error}"),
         })?;
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
             let write =

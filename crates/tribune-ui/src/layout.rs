@@ -1,4 +1,4 @@
-//! What all pages have around them: where one is, where one can go, and whether the datacenter can be written to.
+//! The layout shared by all pages: header, navigation, availability notices and error pages.
 
 use std::time::Duration;
 
@@ -12,52 +12,52 @@ use crate::duration_text::duration_text;
 use crate::session::Reader;
 use crate::visit::Visit;
 
-/// Answers that are older than this were kept because a datacenter cannot be reached.
+/// A response older than this was served from the cache because its datacenter is unreachable.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(15);
 
 const NOT_LOGGED_IN: &str = "You are not logged in";
 
-/// A page without its surroundings.
+/// A page without the shared layout.
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) title: String,
     pub(crate) tab: Tab,
     pub(crate) body: Markup,
-    /// Tells the answer that the page follows from the next one; `None` where it does not change by itself.
+    /// Version of the data that a live page was rendered from, or `None` for a static page.
     pub(crate) version: Option<String>,
-    /// How old the answers are.
+    /// Age of the cached data, if any.
     pub(crate) age: Option<Duration>,
-    /// Whether the browser looks again after a moment, since nothing can be waited for.
+    /// Whether the browser polls for updates because no blocking query is available.
     is_polled: bool,
 }
 
 impl Content {
-    /// A page that does not change by itself.
+    /// Creates a static page.
     pub(crate) fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Self {
         Self { title: title.into(), tab, body, version: None, age: None, is_polled: false }
     }
 
-    /// The same, to be shown anew when the answer it was made from changes.
+    /// Makes the page live: it is rendered again when `version` changes.
     pub(crate) fn following(self, version: impl ToString, age: Option<Duration>) -> Self {
         Self { version: Some(version.to_string()), age, ..self }
     }
 
-    /// The same, to be shown anew every few seconds.
+    /// Makes the browser refresh the page every few seconds.
     pub(crate) fn polled(self) -> Self {
         Self { is_polled: true, ..self }
     }
 }
 
-/// What every page says around its own content.
+/// The data that the shared layout needs.
 #[derive(Debug)]
 pub(crate) struct Surroundings {
-    /// All datacenters, the nearest first.
+    /// All datacenters, nearest first.
     pub(crate) datacenters: Vec<String>,
     pub(crate) has_leader: bool,
     pub(crate) reader: Reader,
 }
 
-/// The sections that every page leads to.
+/// The top-level navigation tabs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Overview,
@@ -80,7 +80,7 @@ const TABS: [(Tab, &str, &[&str]); 7] = [
     (Tab::Access, "Access", &["access"]),
 ];
 
-/// The whole page.
+/// Renders the complete HTML document.
 pub(crate) fn document(visit: &Visit, content: &Content, around: &Surroundings) -> Markup {
     let base = &visit.site.config.content_path;
     html! {
@@ -96,7 +96,7 @@ pub(crate) fn document(visit: &Visit, content: &Content, around: &Surroundings) 
                 script src={ (base) (asset_path("live.js")) } defer {}
             }
             body data-now=(visit.now) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
-                a.skip href="#main" { "Skip to the content" }
+                a.skip href="#main" { "Skip to content" }
                 (header(visit, content.tab, around))
                 main #main {
                     (notices(visit, content.age, around.has_leader))
@@ -130,7 +130,7 @@ fn header(visit: &Visit, open: Tab, around: &Surroundings) -> Markup {
     }
 }
 
-/// Who looks, and the way to be somebody else. Without access control everybody is alike.
+/// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
 fn reader_link(visit: &Visit, reader: &Reader) -> Markup {
     let login = visit.login_link();
     html! {
@@ -153,7 +153,7 @@ fn mark() -> Markup {
     }
 }
 
-/// Leads to the same section of another datacenter.
+/// Renders the datacenter switcher.
 fn datacenter_menu(visit: &Visit, datacenters: &[String]) -> Markup {
     let current = &visit.api.datacenter;
     html! {
@@ -172,19 +172,19 @@ fn datacenter_menu(visit: &Visit, datacenters: &[String]) -> Markup {
     }
 }
 
-/// What a reader must know before they believe what is below.
+/// Renders a warning if the page's data may be stale.
 fn notices(visit: &Visit, age: Option<Duration>, has_leader: bool) -> Markup {
     let age = age.filter(|age| *age > CURRENT_AGE_MAX);
     html! {
         @if let Some(age) = age {
             p.notice.warn role="status" {
-                strong { (visit.api.datacenter) " cannot be reached. " }
-                "This is what it said " (duration_text(age)) " ago."
+                strong { (visit.api.datacenter) " is unreachable. " }
+                "Showing cached data from " (duration_text(age)) " ago."
             }
         } @else if !has_leader && !visit.api.is_remote {
             p.notice.bad role="status" {
                 strong { "No leader. " }
-                "Reads go on with what is known; writes fail until most of the servers are back."
+                "Reads may be stale, and writes fail until a quorum of servers is available."
             }
         }
     }
@@ -193,15 +193,15 @@ fn notices(visit: &Visit, age: Option<Duration>, has_leader: bool) -> Markup {
 fn key_help() -> Markup {
     const KEYS: [(&str, &str); 6] = [
         ("/", "search"),
-        ("j  k", "next and previous line"),
-        ("Enter", "open it"),
-        ("1 – 7", "sections"),
-        ("u", "one level up"),
-        ("?", "this help"),
+        ("j  k", "next or previous row"),
+        ("Enter", "open the selected row"),
+        ("1 – 7", "switch section"),
+        ("u", "go up one level"),
+        ("?", "show this help"),
     ];
     html! {
-        dialog #keys aria-label="Keys" {
-            h2 { "Keys" }
+        dialog #keys aria-label="Keyboard shortcuts" {
+            h2 { "Keyboard shortcuts" }
             dl {
                 @for (key, about) in KEYS {
                     dt { kbd { (key) } }
@@ -213,13 +213,13 @@ fn key_help() -> Markup {
     }
 }
 
-/// In place of services when there are none, which no datacenter is without: the reader may not see them. `None` where
-/// everybody may see everything.
+/// Renders a login prompt in place of an empty service list. Every datacenter has services, so an empty list means that
+/// the user cannot read them. Returns `None` if ACLs are disabled.
 pub(crate) async fn unreadable(visit: &Visit) -> Option<Markup> {
     let (title, advice) = match Reader::find(&visit.api).await {
         Reader::Everybody => return None,
-        Reader::Anonymous => (NOT_LOGGED_IN, "Pages show what a token may read, and without one that is nothing here."),
-        Reader::Named(_) => ("Your token may read nothing here", "Log in with one whose policies allow it."),
+        Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
+        Reader::Named(_) => ("Your token has no read access here", "Log in with a token whose policies grant it."),
     };
     Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(visit)) } })
 }
@@ -228,20 +228,20 @@ fn login_button(visit: &Visit) -> Markup {
     html! { p { a.button.primary href=(visit.login_link()) { "Log in" } } }
 }
 
-/// A page in place of one that cannot be shown: what is wrong, and what to do next.
+/// Renders an error page that states the problem and the next step.
 pub(crate) fn failure(visit: &Visit, failure: &ApiFailure) -> Content {
     let (title, advice) = match failure.status {
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if visit.api.token.is_none() => {
-            (NOT_LOGGED_IN, "This page needs a token that may see it.")
+            (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
         }
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => {
-            ("Not for this token", "Log in with a token that may see this.")
+            ("Access denied", "Log in with a token that has the required permission.")
         }
-        StatusCode::NOT_FOUND => ("Not here", "It may have gone, or be in another datacenter."),
+        StatusCode::NOT_FOUND => ("Not found", "It may have been removed, or it may be in another datacenter."),
         StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE => {
-            ("No answer", "The page tries again by itself.")
+            ("Temporarily unavailable", "This page retries automatically.")
         }
-        _ => ("That did not work", "Go back and try again."),
+        _ => ("Request failed", "Go back and try again."),
     };
     let is_refused = matches!(failure.status, StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED);
     let body = html! {
@@ -256,6 +256,6 @@ pub(crate) fn failure(visit: &Visit, failure: &ApiFailure) -> Content {
 }
 
 pub(crate) async fn not_found(visit: Visit) -> Response {
-    let text = "there is no such page".to_owned();
+    let text = "page not found".to_owned();
     visit.respond(Err(ApiFailure { status: StatusCode::NOT_FOUND, text })).await
 }

@@ -1,13 +1,13 @@
-//! The web interface. Pages are made here, on the server, from the answers of the agent's own HTTP API; a browser needs
-//! no script to read and use them, and with script they are live.
+//! The web UI. Pages are rendered on the server from the agent's own HTTP API. They work without JavaScript, and update
+//! live with it.
 //!
 //! ```text
-//!   browser ──▶ visit (who looks, where, what is known) ──▶ a page's module ──▶ layout ──▶ HTML
+//!   browser ──▶ visit (user, datacenter, known version) ──▶ a page's module ──▶ layout ──▶ HTML
 //!                                                             │
-//!                                                             └──▶ api: /v1/… with the reader's own token
+//!                                                             └──▶ api: /v1/… with the user's own token
 //! ```
 //!
-//! Each page has a module of its own. Read the modules in this order.
+//! Each page has its own module. Read the modules in this order.
 
 mod api;
 mod duration_text;
@@ -50,28 +50,28 @@ pub use api::Api;
 pub use login_sessions::LoginSessions;
 pub use turns::ReaderAddress;
 
-/// What the interface needs to know of its agent.
+/// The agent settings that the web UI needs.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The path it is served at, with a slash at both ends (`ui_config.content_path`).
+    /// The path at which the UI is served, with a leading and a trailing slash (`ui_config.content_path`).
     pub content_path: String,
     /// The agent's datacenter.
     pub datacenter: String,
-    /// The agent's node.
+    /// The agent's node name.
     pub node: String,
-    /// The domain that DNS answers for, without dots at its ends.
+    /// The DNS domain, without leading or trailing dots.
     pub dns_domain: String,
-    /// The port that DNS answers on, where one was chosen.
+    /// The DNS port, if one is configured.
     pub dns_port: Option<u16>,
-    /// Whether DNS leaves out instances that need attention (`dns_config.only_passing`).
+    /// Whether DNS omits instances in the warning state (`dns_config.only_passing`).
     pub dns_only_passing: bool,
-    /// The sessions of readers who have logged in.
+    /// The sessions of logged-in users.
     pub sessions: LoginSessions,
-    /// How long a login lasts (`ui_config.session_ttl`).
+    /// Lifetime of a login session (`ui_config.session_ttl`).
     pub session_ttl: Duration,
 }
 
-/// What all pages share.
+/// State shared by all pages.
 #[derive(Debug)]
 struct Site {
     config: Config,
@@ -82,13 +82,13 @@ struct Site {
 }
 
 impl Site {
-    /// The path as the browser has it: that of a nested router begins below the content path.
+    /// Returns the path that the browser requested. A nested router strips the content path from the URI.
     fn full_path(&self, uri: &Uri) -> String {
         format!("{}{}", self.config.content_path.trim_end_matches('/'), uri.path())
     }
 }
 
-/// The pages, below [`Config::content_path`].
+/// Returns a router that serves the UI under [`Config::content_path`].
 pub fn router(api: Api, config: Config) -> Router {
     let base = config.content_path.clone();
     let cookie_name = session::cookie_name(&config);

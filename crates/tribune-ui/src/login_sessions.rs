@@ -1,4 +1,4 @@
-//! The sessions of readers who have logged in.
+//! The sessions of logged-in users.
 //!
 //! Browsers send a cookie to every port of a host, so the cookie must not be the token. It holds a session id and the
 //! token, sealed with AES-GCM under a key that exists only in this process and only as long as the session. Logging out,
@@ -18,10 +18,10 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::time::Instant;
 
-/// Most sessions of one token, so that nobody can log the holders of other tokens out by logging in repeatedly.
+/// Maximum number of sessions per token, so that repeated logins cannot evict the sessions of other tokens.
 const SESSIONS_PER_TOKEN_MAX: usize = 64;
 
-/// Most sessions of an agent. Beyond either limit, the session that expires first is ended.
+/// Maximum number of sessions per agent. At either limit, the session that expires first is evicted.
 const SESSIONS_MAX: usize = 4096;
 
 /// Each key seals one message, so the nonce can be constant.

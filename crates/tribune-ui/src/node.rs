@@ -1,4 +1,4 @@
-//! One node: what runs on it, and what its checks say.
+//! The node page: its service instances and checks.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::parts::{Condition, counted, lasting, tag_list};
 use crate::service::check_list;
 use crate::visit::{Visit, see_other};
 
-/// A node with what runs on it.
+/// A node with its service instances.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NodeContent {
@@ -37,7 +37,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     let checks = visit.api.follow::<Vec<CheckEntry>>(path, visit.known.as_deref()).await?;
     let found = visit.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
     let Some(NodeContent { node, services }) = found.value else {
-        let text = format!("{} has no node {name} that you may see", visit.api.datacenter);
+        let text = format!("datacenter {} has no node {name} visible to your token", visit.api.datacenter);
         return Err(ApiFailure { status: StatusCode::NOT_FOUND, text });
     };
     let about = [("node", name)];
@@ -51,20 +51,20 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     let is_ill = own.first().is_some_and(|check| check.condition() == Condition::Critical);
     let instances = instances(&node, services, &checks);
     let body = html! {
-        nav.path aria-label="Where you are" { a rel="up" href=(visit.link(&["nodes"])) { "Nodes" } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["nodes"])) { "Nodes" } }
         div.heading {
             h1 { (worst.sign()) (node.node) }
             p.muted { code { (node.address) } " · " (counted(instances.len(), "instance", "instances")) }
         }
         @if removable == Some(Removable::AgentIsGone) {
-            div.notice.bad { p { strong { "Its agent does not answer." } } (remove_for_good(visit, &node.node, instances.len())) }
+            div.notice.bad { p { strong { "This node's agent is not responding." } } (remove_for_good(visit, &node.node, instances.len())) }
         }
         section {
-            h2 { "Checks of the node" }
-            @if own.is_empty() { p.muted { "Nobody checks it." } } @else { (check_list(&own, &since, visit)) }
+            h2 { "Node checks" }
+            @if own.is_empty() { p.muted { "No node checks." } } @else { (check_list(&own, &since, visit)) }
             @if removable == Some(Removable::HasNoAgent) {
                 details open[is_ill] {
-                    summary { "It has no agent, so it stays here until somebody removes it" }
+                    summary { "This node has no agent and stays registered until it is removed" }
                     (remove_for_good(visit, &node.node, instances.len()))
                 }
             }
@@ -76,7 +76,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Nodes, name, body).following(index, age))
 }
 
-/// What runs on the node, the worst first. Nobody reaches an instance whose node is gone: it is as ill as its node.
+/// Returns the node's instances, worst first. Each includes the node's checks, because it fails when the node does.
 fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks: &[CheckEntry]) -> Vec<InstanceEntry> {
     let (of_node, of_instances): (Vec<_>, Vec<_>) = checks.iter().partition(|check| check.service_id.is_empty());
     let instance = |service: ServiceEntry| {
@@ -91,7 +91,7 @@ fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks:
 
 fn instance_table(visit: &Visit, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
     html! {
-        @if instances.is_empty() { p.muted { "Nothing runs here." } } @else {
+        @if instances.is_empty() { p.muted { "No service instances." } } @else {
             table.list.stacked {
                 tbody { @for instance in instances { (instance_line(visit, instance, since)) } }
             }
@@ -103,9 +103,9 @@ fn instance_line(visit: &Visit, instance: &InstanceEntry, since: &FailingSince) 
     let service = &instance.service;
     let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
     let state = match instance.worst_check() {
-        None => html! { span.muted { (counted(own.len(), "check passes", "checks pass")) } },
+        None => html! { span.muted { (counted(own.len(), "check passing", "checks passing")) } },
         Some(check) if check.service_id.is_empty() => {
-            html! { (failing_state(visit, check, since)) " " span.output { "with its node" } }
+            html! { (failing_state(visit, check, since)) " " span.output { "due to a node check" } }
         }
         Some(check) => trouble(visit, check, since, ""),
     };
@@ -122,12 +122,12 @@ fn instance_line(visit: &Visit, instance: &InstanceEntry, since: &FailingSince) 
     }
 }
 
-/// What a check that does not pass means, since when, and what it says; of whom, where that is not clear.
+/// Renders a failing check's status, duration and output. A non-empty `subject` prefixes the output.
 pub(crate) fn trouble(visit: &Visit, check: &CheckEntry, since: &FailingSince, subject: &str) -> Markup {
     let said = if check.first_line().is_empty() { &check.name } else { check.first_line() };
     html! {
         (failing_state(visit, check, since))
-        // That an agent is gone says it all.
+        // The output of the liveness check adds no information.
         @if !check.is_liveness() {
             " " span.output { @if !subject.is_empty() && subject != said { (subject) ": " } (said) }
         }
@@ -136,7 +136,7 @@ pub(crate) fn trouble(visit: &Visit, check: &CheckEntry, since: &FailingSince, s
 
 fn failing_state(visit: &Visit, check: &CheckEntry, since: &FailingSince) -> Markup {
     let state = match check.condition() {
-        Condition::Critical if check.is_liveness() => "gone",
+        Condition::Critical if check.is_liveness() => "unreachable",
         _ => check.state_words(),
     };
     html! {
@@ -159,7 +159,7 @@ fn metadata(node: &NodeEntry) -> Markup {
     }
 }
 
-/// Why a node can be removed so that it stays away. An agent that runs would bring it back.
+/// The reason why a node can be removed permanently. A running agent would register it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Removable {
     AgentIsGone,
@@ -176,29 +176,29 @@ impl Removable {
     }
 }
 
-/// The form that removes the node, and what goes with it.
+/// Renders the form that removes the node, and describes the consequences.
 fn remove_for_good(visit: &Visit, node: &str, instances: usize) -> Markup {
     html! {
         form method="post" action=(visit.link(&["nodes", node, "remove"])) {
             (visit.form_token.field())
             p {
-                "If it is gone for good, remove it. "
-                @if instances > 0 { "With it go " (counted(instances, "instance", "instances")) ", which applications are then no longer told of, and " }
-                @else { "With it go " }
-                "the locks that are held from it."
+                "Remove this node if it is permanently gone. "
+                @if instances > 0 { "This deregisters " (counted(instances, "instance", "instances")) " from service discovery and " }
+                @else { "This " }
+                "releases the locks that the node holds."
             }
-            button.danger { "Remove it" }
+            button.danger { "Remove node" }
         }
     }
 }
 
-/// Removes a node whose agent is gone from the members, and with that from the catalog.
+/// Removes a failed node from the gossip pool, which also removes it from the catalog.
 pub(crate) async fn remove(visit: Visit, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         visit.form_token.accept(&body)?;
         let members: Vec<MemberBody> = visit.api.get_or_default(ApiTarget::new("/v1/agent/members")).await;
-        // What never had an agent is in the catalog only.
+        // A node without an agent exists only in the catalog.
         if members.iter().any(|member| member.name == name) {
             let path = ApiTarget::new("/v1/agent/force-leave").segment(&name).parameter("prune", "");
             return visit.api.put(path, Bytes::new()).await;

@@ -1,4 +1,4 @@
-//! All nodes: why some need attention, and the others at one look.
+//! The node list: unhealthy nodes with their failing checks, and a compact grid of all nodes.
 
 use std::collections::HashMap;
 
@@ -14,11 +14,11 @@ use crate::node::trouble;
 use crate::parts::{Condition, Pages, counted};
 use crate::visit::Visit;
 
-/// Cells of one page.
+/// Number of grid cells per page.
 const PAGE_CELLS: usize = 2000;
-/// As long as there are no more than these, a line for each says more than a cell.
+/// Maximum number of table rows. With more nodes than this, the page also shows a grid.
 const LINES_MAX: usize = 60;
-/// Cells that have room for their names; of more, the pointer tells them.
+/// Maximum number of cells labeled with node names. Larger grids show names on hover.
 const NAMED_MAX: usize = 400;
 
 pub(crate) async fn show(visit: Visit) -> Response {
@@ -54,7 +54,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         }
         @if nodes.is_empty() { (nothing(visit, all)) }
         @if !lines.is_empty() { (table(visit, &lines, &troubles)) }
-        @if sick > LINES_MAX && has_cells { p.muted { "The " (sick - LINES_MAX) " others have their colour below." } }
+        @if sick > LINES_MAX && has_cells { p.muted { (sick - LINES_MAX) " more are highlighted below." } }
         @if has_cells { (cells(visit, &nodes[pages.range()])) (pages.links(visit)) }
     };
     Ok(Content::new(Tab::Nodes, "Nodes", body).following(answer.index, answer.age))
@@ -67,8 +67,8 @@ fn condition_of(node: &NodeSummary) -> Condition {
 fn nothing(visit: &Visit, all: usize) -> Markup {
     html! {
         section.empty {
-            @if all == 0 { h2 { "No nodes" } p.muted { "There is none that you may see." } }
-            @else { h2 { "None of them" } p { a href=(visit.link(&["nodes"])) { "Show all nodes" } } }
+            @if all == 0 { h2 { "No nodes" } p.muted { "No nodes are visible to your token." } }
+            @else { h2 { "No matching nodes" } p { a href=(visit.link(&["nodes"])) { "Show all nodes" } } }
         }
     }
 }
@@ -77,11 +77,11 @@ pub(crate) fn table(visit: &Visit, nodes: &[&NodeSummary], troubles: &NodeTroubl
     html! {
         table.list.stacked {
             thead { tr {
-                th.sign-column { span.hidden { "Condition" } }
+                th.sign-column { span.hidden { "Status" } }
                 th { "Node" }
                 th { "Address" }
                 th.wide { "Instances" }
-                th.fill { "What is wrong" }
+                th.fill { "Problem" }
             } }
             tbody { @for node in nodes { (line(visit, node, &troubles.of(visit, &node.node))) } }
         }
@@ -116,13 +116,13 @@ fn cells(visit: &Visit, nodes: &[NodeSummary]) -> Markup {
     }
 }
 
-/// The checks that do not pass, by the names of their nodes.
+/// Failing checks, keyed by node name.
 pub(crate) struct NodeTroubles {
     checks: HashMap<String, Vec<CheckEntry>>,
     since: FailingSince,
 }
 
-/// How much a check says about why a node is not well: a dead host explains all, and its own disk more than an instance.
+/// Ranks a check as the cause of a node's failure: by status, then liveness before node checks before service checks.
 fn weight(check: &CheckEntry) -> (Condition, bool, bool) {
     (check.condition(), check.check_id == LIVENESS_CHECK, check.service_id.is_empty())
 }

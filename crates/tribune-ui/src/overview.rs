@@ -1,4 +1,4 @@
-//! The first page: what needs attention here, how the other datacenters are reached, and what changed last.
+//! The overview page: current problems, connectivity to other datacenters, and recent changes.
 
 mod causes;
 
@@ -26,26 +26,26 @@ use crate::visit::{Visit, see_other};
 
 use causes::{Causes, SickNode};
 
-/// Sick services that are shown here; the page of all has the rest.
+/// Maximum number of unhealthy services shown. The services page lists the rest.
 const SICK_MAX: usize = 10;
-/// How long another datacenter may take to answer. The page does not wait longer for one that is cut off.
+/// Timeout for probing a datacenter, so that an unreachable one does not delay the page.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
-/// How often the situation is looked at before the browser asks again, each time for a second.
+/// Number of one-second polls for changes before the browser must send a new request.
 const LOOKS_MAX: usize = 45;
-/// What the members of a pool say of one that is there.
+/// The gossip status of a live member.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
 
-/// The pages of each datacenter.
+/// The top-level pages of a datacenter.
 const SECTIONS: [&str; 6] = ["services", "nodes", "kv", "history", "servers", "access"];
 
-/// Leads to the agent's own datacenter.
+/// Redirects to the agent's own datacenter.
 pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
     see_other(&format!("{}{}", site.config.content_path, escape(&site.config.datacenter)))
 }
 
 pub(crate) async fn show(visit: Visit) -> Response {
-    // Who types the address of a page may forget the datacenter.
+    // A hand-typed URL may omit the datacenter.
     let named = &visit.api.datacenter;
     if SECTIONS.contains(&named.as_str()) && !visit.datacenters().await.contains(named) {
         return see_other(&visit.link_in(&visit.site.config.datacenter, &[named]));
@@ -54,7 +54,7 @@ pub(crate) async fn show(visit: Visit) -> Response {
     visit.respond(content).await
 }
 
-/// What tells whether anything is new. It is little, so that a page that somebody has open costs next to nothing.
+/// The data used to detect changes. It is small, so that an open page costs almost nothing.
 struct Signs {
     links: Vec<ReachedDatacenter>,
     changes: Vec<history::ChangeEntry>,
@@ -78,7 +78,7 @@ fn last_cursor(changes: &[history::ChangeEntry]) -> &str {
 async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     let is_known = |signs: &Signs| visit.known.as_deref() == Some(signs.version.as_str());
     let mut signs = Signs::read(visit).await;
-    // A link that is cut is no change in the catalog.
+    // A network partition does not change the catalog, so poll.
     for _ in 0..LOOKS_MAX {
         if !is_known(&signs) {
             break;
@@ -126,13 +126,13 @@ async fn page(visit: &Visit, mut services: Vec<ServiceSummary>, signs: Signs) ->
     }
 }
 
-/// One thing that is wrong, in a few words.
+/// A short description of one problem.
 struct Trouble {
     condition: Condition,
     words: Markup,
 }
 
-/// Everything that is wrong, the worst first.
+/// Returns all current problems, worst first.
 fn troubles(
     visit: &Visit,
     sick: &[&ServiceSummary],
@@ -150,10 +150,10 @@ fn troubles(
         let condition = if tolerance.is_some_and(|more| more > 0) { Condition::Warning } else { Condition::Critical };
         let rest = match tolerance {
             None => String::new(),
-            Some(0) => ": no further one may fail".to_owned(),
-            Some(more) => format!(": {more} more may fail"),
+            Some(0) => ": the cluster cannot tolerate another failure".to_owned(),
+            Some(more) => format!(": the cluster can tolerate {more} more"),
         };
-        add(condition, html! { (subject) " " (names.join(", ")) " " (verb) " gone" (rest) });
+        add(condition, html! { (subject) " " (names.join(", ")) " " (verb) " down" (rest) });
     }
     let critical: Vec<_> = sick.iter().filter(|it| causes.urgency_of(it) == Condition::Critical).collect();
     match (&critical[..], sick) {
@@ -166,7 +166,7 @@ fn troubles(
     let worst = nodes.iter().map(|node| node.check.urgency()).max().unwrap_or(Condition::Warning);
     match (&nodes[..], nodes.len() + causes.nodes_left_out) {
         ([], _) => {}
-        ([node], 1) if node.is_gone() => add(worst, html! { "Node " (node.node()) " is gone" }),
+        ([node], 1) if node.is_gone() => add(worst, html! { "Node " (node.node()) " is unreachable" }),
         ([node], 1) => add(worst, html! { "Node " (node.node()) " needs attention" }),
         (_, all) => add(worst, html! { (grouped(all)) " nodes need attention" }),
     }
@@ -176,7 +176,7 @@ fn troubles(
             continue;
         }
         let since = cuts.get(&link.name).map(|since| html! { " for " (lasting(*since, visit.now)) });
-        add(Condition::Warning, html! { (link.name) " is cut off" (since.unwrap_or_default()) });
+        add(Condition::Warning, html! { (link.name) " unreachable" (since.unwrap_or_default()) });
     }
     troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.condition));
     troubles
@@ -185,7 +185,7 @@ fn troubles(
 fn headline(troubles: &[Trouble]) -> Markup {
     html! {
         @match troubles {
-            [] => h1 { (Condition::Passing.sign()) "All services are well" },
+            [] => h1 { (Condition::Passing.sign()) "All services are healthy" },
             [first, others @ ..] => {
                 h1 { (first.condition.sign()) span { (first.words) } }
                 @for other in others { p.also { (other.condition.sign()) span { (other.words) } } }
@@ -194,7 +194,7 @@ fn headline(troubles: &[Trouble]) -> Markup {
     }
 }
 
-/// How many more servers may fail, where one is gone and the reader may know it.
+/// Returns how many more server failures the cluster tolerates, if a server is down and the user can read that.
 async fn failure_tolerance(visit: &Visit, causes: &Causes) -> Option<usize> {
     if !causes.nodes.iter().any(|node| node.is_gone() && node.is_server()) {
         return None;
@@ -203,7 +203,7 @@ async fn failure_tolerance(visit: &Visit, causes: &Causes) -> Option<usize> {
     (!state.servers.is_empty()).then_some(state.failure_tolerance)
 }
 
-/// What needs attention: services by what they say themselves, then nodes with all that they take along.
+/// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
 fn sick_list(visit: &Visit, sick: &[&ServiceSummary], causes: &Causes, services: &[ServiceSummary]) -> Markup {
     html! {
         ul.sick {
@@ -235,7 +235,7 @@ fn sick_list(visit: &Visit, sick: &[&ServiceSummary], causes: &Causes, services:
     }
 }
 
-/// A node that is sick, how many services run there, and which of them have nothing else left.
+/// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
 fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Markup {
     const NAMED_MAX: usize = 5;
     let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.services.contains(&it.name);
@@ -248,7 +248,7 @@ fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Mar
             div {
                 a.row-link href=(visit.link(&["nodes", node.node()])) { (node.node()) }
                 " " span.(condition.class()) {
-                    @if node.is_gone() { "gone" } @else { (node.check.state_words()) }
+                    @if node.is_gone() { "unreachable" } @else { (node.check.state_words()) }
                     @if let Some(since) = node.since { " for " (lasting(since, visit.now)) }
                 }
                 @match affected[..] {
@@ -259,7 +259,7 @@ fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Mar
                 @if !node.is_gone() { div.output.one-line { (node.check.reason()) } }
                 @if !lost.is_empty() {
                     div {
-                        "Nothing is left of "
+                        "No healthy instances of "
                         @for (at, service) in lost.iter().take(NAMED_MAX).enumerate() {
                             @if at > 0 { ", " }
                             a href=(visit.link(&["services", &service.name])) { (service.name) }
@@ -272,7 +272,7 @@ fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Mar
     }
 }
 
-/// Since when datacenters have been cut off, where one does not answer and the history tells.
+/// Returns when each unreachable datacenter became unreachable, as far as the history records it.
 async fn cut_since(visit: &Visit, links: &[ReachedDatacenter]) -> HashMap<String, Timestamp> {
     if links.iter().all(|link| link.round_trip.is_some()) {
         return HashMap::new();
@@ -280,13 +280,13 @@ async fn cut_since(visit: &Visit, links: &[ReachedDatacenter]) -> HashMap<String
     history::cut_since(&visit.own_api()).await
 }
 
-/// Another datacenter, or this one, as it is seen from here.
+/// A datacenter's reachability from this agent.
 #[derive(Debug)]
 struct ReachedDatacenter {
     name: String,
     servers: usize,
     servers_alive: usize,
-    /// How long a question takes there and back; `None` without an answer.
+    /// Round-trip time of a request, or `None` if there was no response.
     round_trip: Option<Duration>,
 }
 
@@ -323,12 +323,12 @@ async fn datacenter_links(visit: &Visit) -> Vec<ReachedDatacenter> {
         ReachedDatacenter { name: name.to_owned(), servers, servers_alive, round_trip }
     });
     let mut links = join_all(links).await;
-    // The own one first; the others by name, so that nothing moves while one looks.
+    // The local datacenter comes first. The rest stay sorted by name, so that the order is stable across updates.
     links.sort_by_key(|link| link.name != visit.site.config.datacenter);
     links
 }
 
-/// The datacenters, each with the line to it from here.
+/// Renders the datacenters and the link to each.
 fn map(visit: &Visit, links: &[ReachedDatacenter]) -> Markup {
     let own = &visit.site.config.datacenter;
     html! {
@@ -355,8 +355,8 @@ fn map(visit: &Visit, links: &[ReachedDatacenter]) -> Markup {
 fn distance(link: &ReachedDatacenter, own: &str) -> String {
     match link.round_trip {
         None if link.name == *own => "no leader".to_owned(),
-        None => "cut off".to_owned(),
-        Some(_) if link.name == *own => "here".to_owned(),
+        None => "unreachable".to_owned(),
+        Some(_) if link.name == *own => "local".to_owned(),
         Some(time) if time < Duration::from_millis(10) => format!("{:.1} ms", time.as_secs_f64() * 1000.0),
         Some(time) => format!("{} ms", time.as_millis()),
     }

@@ -1,4 +1,4 @@
-//! What several pages show in the same way: states, times, shares of instances.
+//! Components shared by several pages: status icons, durations, health bars and pagination.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use crate::duration_text::{duration_text, elapsed};
 use crate::visit::Visit;
 
-/// How well something is. Each has a colour and a shape, for those who do not see the one.
+/// A health status. Each has both a color and a shape, so that color-blind users can tell them apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Condition {
     Passing,
@@ -17,7 +17,7 @@ pub(crate) enum Condition {
 }
 
 impl Condition {
-    /// As the API names it; what is unknown is critical, for nobody has vouched for it.
+    /// Parses an API status. An unknown status counts as critical.
     pub(crate) fn of_status(status: &str) -> Self {
         match status {
             "passing" => Self::Passing,
@@ -34,7 +34,7 @@ impl Condition {
         }
     }
 
-    /// Its class in the stylesheet.
+    /// Returns the CSS class.
     pub(crate) fn class(self) -> &'static str {
         match self {
             Self::Passing => "ok",
@@ -43,7 +43,7 @@ impl Condition {
         }
     }
 
-    /// A dot, a triangle or a cross.
+    /// Renders a dot, a triangle or a cross.
     pub(crate) fn sign(self) -> Markup {
         let shape = match self {
             Self::Passing => html! { circle cx="8" cy="8" r="4.5" {} },
@@ -54,11 +54,11 @@ impl Condition {
     }
 }
 
-/// How many of all are well, as a bar.
+/// Renders a bar that shows the share of instances in each status.
 pub(crate) fn share_bar(passing: usize, warning: usize, critical: usize) -> Markup {
     const WIDTH: usize = 100;
     let all = (passing + warning + critical).max(1);
-    // One sick instance of a thousand is seen too.
+    // The minimum width keeps one unhealthy instance in a thousand visible.
     let width = |part: usize| if part == 0 { 0 } else { (part * WIDTH / all).max(3) };
     let (bad, warn) = (width(critical), width(warning));
     html! {
@@ -70,19 +70,19 @@ pub(crate) fn share_bar(passing: usize, warning: usize, critical: usize) -> Mark
     }
 }
 
-/// How long something has lasted, with the moment it began on hover. The script counts on.
+/// Renders the time elapsed since `since`, with the start time on hover. The script keeps it up to date.
 pub(crate) fn lasting(since: Timestamp, now: Timestamp) -> Markup {
     html! {
         time datetime=(since) title=(since.strftime("%Y-%m-%d %H:%M:%S UTC")) { (duration_text(elapsed(since, now))) }
     }
 }
 
-/// The number and the right form of the word.
+/// Formats a count with the singular or plural noun.
 pub(crate) fn counted(count: usize, one: &str, many: &str) -> String {
     format!("{} {}", grouped(count), if count == 1 { one } else { many })
 }
 
-/// A number in groups of three digits.
+/// Formats a number with thousands separators.
 pub(crate) fn grouped(number: usize) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -95,7 +95,7 @@ pub(crate) fn grouped(number: usize) -> String {
     text
 }
 
-/// The tags of something, of which a few say enough.
+/// Renders the first few tags and a count of the rest.
 pub(crate) fn tag_list(tags: &[String]) -> Markup {
     const SHOWN_MAX: usize = 4;
     let more = tags.len().saturating_sub(SHOWN_MAX);
@@ -107,7 +107,7 @@ pub(crate) fn tag_list(tags: &[String]) -> Markup {
     }
 }
 
-/// The part of a long list that one page shows.
+/// Pagination state for a long list.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pages {
     page: usize,
@@ -116,7 +116,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// The page that is asked for, of `all` lines.
+    /// Returns the requested page of a list with `all` rows.
     pub(crate) fn of(visit: &Visit, all: usize, lines: usize) -> Self {
         let last = all.saturating_sub(1) / lines;
         let page = visit.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1);
@@ -128,7 +128,7 @@ impl Pages {
         start..(start + self.lines).min(self.all)
     }
 
-    /// Leads to the pages before and after this one, if there are any.
+    /// Renders links to the previous and next pages, if there are any.
     pub(crate) fn links(&self, visit: &Visit) -> Markup {
         let range = self.range();
         let link = |page: usize| visit.link_with("page", &page.to_string());
@@ -144,17 +144,17 @@ impl Pages {
     }
 }
 
-/// One word of a command, as a POSIX shell reads it back. Names come from strangers: nothing in them may run.
+/// Quotes one argument for a POSIX shell. Names are untrusted, so nothing in them may execute.
 pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.,/:@%+=".contains(it);
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
     }
-    // Terminals obey control characters within quotes too.
+    // Terminals interpret control characters even inside quotes.
     format!("'{}'", text.replace(char::is_control, "?").replace('\'', r"'\''"))
 }
 
-/// The beginning of a line that may be very long.
+/// Truncates a long line and appends an ellipsis.
 pub(crate) fn shortened(line: &str) -> String {
     const CHARACTERS_MAX: usize = 160;
     match line.char_indices().nth(CHARACTERS_MAX) {
@@ -163,7 +163,7 @@ pub(crate) fn shortened(line: &str) -> String {
     }
 }
 
-/// Text in a box that is copied with one press.
+/// Renders a text box with a copy button.
 pub(crate) fn copyable(text: &str) -> Markup {
     html! { div.copyable { pre { code { (text) } } button type="button" data-copy { "Copy" } } }
 }

@@ -1,4 +1,4 @@
-//! One search for everything that has a name or an address.
+//! Global search across services, instances, nodes and keys.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -13,13 +13,12 @@ use crate::parts::Condition;
 use crate::services;
 use crate::visit::{Visit, see_other};
 
-/// Lines of each kind; whoever has more types on.
+/// Maximum number of results shown per kind.
 const LINES_MAX: usize = 20;
-/// Instances that are asked for: more than are shown, since those of a service that is found are left out.
+/// Number of instances to request. It exceeds the number shown, because instances of matching services are omitted.
 const INSTANCES_MAX: &str = "50";
 
-/// Leads to the only thing that has this name, else to a list. An instance has no page of its own: its line says where
-/// it is and how well.
+/// Redirects to the only match, or lists all matches. Instances have no page of their own, so they are always listed.
 pub(crate) async fn show(visit: Visit) -> Response {
     let wanted = visit.query.get("q").unwrap_or_default().trim().to_lowercase();
     let found = search(&visit, &wanted).await;
@@ -34,7 +33,7 @@ pub(crate) async fn show(visit: Visit) -> Response {
     visit.respond(Ok(Content::new(Tab::None, "Search", page))).await
 }
 
-/// An instance whose id or address was searched for.
+/// An instance whose ID or address matches the search.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct FoundInstance {
@@ -105,7 +104,7 @@ async fn search(visit: &Visit, wanted: &str) -> Found {
     let holds = |text: &str| text.to_lowercase().contains(wanted);
     services.retain(|service| holds(&service.name) || service.tags.iter().any(|tag| holds(tag)));
     nodes.retain(|node| holds(&node.node) || has_address(&node.address, wanted));
-    // An instance says nothing new where its service is found, or its node by its address.
+    // Omit an instance if its service matches, or if its node matches by address.
     let is_on =
         |node: &NodeSummary, instance: &FoundInstance| node.node == instance.node && node.address.starts_with(wanted);
     instances.retain(|it| !holds(&it.service) && !nodes.iter().any(|node| is_on(node, it)));
@@ -113,7 +112,7 @@ async fn search(visit: &Visit, wanted: &str) -> Found {
     Found { services, instances, nodes, keys }
 }
 
-/// Whether this is the address that was typed, as far as it was typed. What has a port is complete.
+/// Returns whether `typed` is a prefix of `address`. Input with a port must match the whole host.
 fn has_address(address: &str, typed: &str) -> bool {
     let is_host = |(host, _): (&str, &str)| host.trim_matches(['[', ']']) == address;
     address.starts_with(typed) || typed.rsplit_once(':').is_some_and(is_host)
@@ -123,7 +122,7 @@ fn page(visit: &Visit, wanted: &str, found: &Found, troubles: &NodeTroubles) -> 
     let Found { services, instances, nodes, keys } = found;
     let is_empty = services.is_empty() && instances.is_empty() && nodes.is_empty() && keys.is_empty();
     html! {
-        div.heading { h1 { "Found for “" (wanted) "”" } }
+        div.heading { h1 { "Results for “" (wanted) "”" } }
         (section("Services", services, |shown| lines(shown, |it| services::line(visit, it, &html! {}))))
         (section("Nodes", nodes, |shown| nodes::table(visit, &shown.iter().collect::<Vec<_>>(), troubles)))
         (section("Instances", instances, |shown| lines(shown, |it| it.line(visit))))
@@ -132,21 +131,21 @@ fn page(visit: &Visit, wanted: &str, found: &Found, troubles: &NodeTroubles) -> 
         })))
         @if is_empty {
             section.empty {
-                h2 { "Nothing" }
-                p.muted { "No service, node or key has that in its name, and no instance or node in its address." }
+                h2 { "No results" }
+                p.muted { "No service, node or key name matches, and no instance or node address." }
             }
         }
     }
 }
 
-/// The first of what was found of one kind.
+/// Renders the first results of one kind.
 fn section<T>(name: &str, found: &[T], table: impl Fn(&[T]) -> Markup) -> Markup {
     html! {
         @if !found.is_empty() {
             section {
                 h2 { (name) }
                 (table(&found[..found.len().min(LINES_MAX)]))
-                @if found.len() > LINES_MAX { p.muted { (found.len() - LINES_MAX) " more: type on" } }
+                @if found.len() > LINES_MAX { p.muted { (found.len() - LINES_MAX) " more. Refine the search to see them." } }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The servers of a datacenter: who leads, how far the others are behind, how many may fail, and what ends soon.
+//! The servers page: Raft roles, replication lag, failure tolerance and certificate expiry.
 
 use axum::response::Response;
 use jiff::Timestamp;
@@ -15,17 +15,17 @@ use crate::layout::{Content, Tab};
 use crate::parts::{Condition, copyable, counted, lasting};
 use crate::visit::Visit;
 
-/// When the certificate of a member ends, in seconds since 1970, as it tells the others.
+/// Gossip tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 const CERTIFICATE_END_TAG: &str = "tls_ends";
-/// The version of its program.
+/// Gossip tag with a member's Tribune version.
 const VERSION_TAG: &str = "tribune";
-/// What members say of one that is there.
+/// The gossip status of a live member.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
-/// Certificates that end sooner need somebody's attention.
+/// Certificates that expire in fewer days than this are highlighted.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
 
-/// What the agent says of itself.
+/// The relevant part of `/v1/agent/self`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct OwnAgent {
@@ -52,7 +52,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         visit.api.get_or_default::<OwnAgent>(ApiTarget::new("/v1/agent/self")),
         FailingSince::load(&visit.api),
     );
-    // Without a leader nobody makes a report; whoever may not read it is told.
+    // The autopilot state requires a leader and read access. Show the error if it is unavailable.
     let (state, refused) = match state {
         Ok(answer) => (answer.value, None),
         Err(failure) => (AutopilotState::default(), Some(failure)),
@@ -66,22 +66,22 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         }
         table.list {
             thead { tr {
-                th.sign-column { span.hidden { "Condition" } }
+                th.sign-column { span.hidden { "Status" } }
                 th { "Server" }
                 th { "Role" }
-                th.wide { "Behind" }
+                th.wide { "Lag" }
                 th.wide { "Version" }
-                th.wide { "Certificate ends" }
+                th.wide { "Certificate expires" }
             } }
             tbody { @for server in &servers { (line(visit, server, &state, &since)) } }
         }
-        @if let Some(refused) = refused { p.muted { "Roles are not known: " (refused.text) } }
+        @if let Some(refused) = refused { p.muted { "Roles are unavailable: " (refused.text) } }
         (versions(&agents))
         (gossip_keys(&pools))
         (log(&own))
         section {
             h2 { "Snapshot" }
-            p { "Everything the servers know, in one file, for the day that somebody needs it:" }
+            p { "To back up the servers' entire state to a file:" }
             (copyable("tribune snapshot save backup.snap"))
         }
     };
@@ -92,9 +92,9 @@ fn tolerance(state: &AutopilotState, servers: usize) -> String {
     let all = counted(servers, "server", "servers");
     match state.failure_tolerance {
         _ if state.servers.is_empty() => all,
-        0 if servers == 1 => format!("{all}: when it fails, nothing can be written"),
-        0 => format!("{all}; no further one may fail"),
-        more => format!("{all}, of which {more} may fail"),
+        0 if servers == 1 => format!("{all}; writes fail if it goes down"),
+        0 => format!("{all}; cannot tolerate a failure"),
+        more => format!("{all}; failure tolerance: {more}"),
     }
 }
 
@@ -113,9 +113,9 @@ fn line(visit: &Visit, member: &MemberBody, state: &AutopilotState, since: &Fail
             td {
                 @match report.map(|report| report.status.as_str()) {
                     _ if condition == Condition::Critical => span.bad { (gone(visit, &member.name, since)) },
-                    Some("leader") => strong { "leads" },
-                    Some("voter") => "votes",
-                    Some(_) => "does not vote",
+                    Some("leader") => strong { "leader" },
+                    Some("voter") => "voter",
+                    Some(_) => "non-voter",
                     None => "–",
                 }
             }
@@ -126,10 +126,10 @@ fn line(visit: &Visit, member: &MemberBody, state: &AutopilotState, since: &Fail
     }
 }
 
-/// That a server is not there, and since when if the catalog has seen it go.
+/// Renders that a server is down, and for how long if the catalog records it.
 fn gone(visit: &Visit, node: &str, since: &FailingSince) -> Markup {
     let check = CheckEntry { node: node.to_owned(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
-    html! { "gone" @if let Some(since) = since.of(&check) { " for " (lasting(since, visit.now)) } }
+    html! { "down" @if let Some(since) = since.of(&check) { " for " (lasting(since, visit.now)) } }
 }
 
 fn behind(report: Option<&AutopilotServer>, furthest: u64) -> Markup {
@@ -137,7 +137,7 @@ fn behind(report: Option<&AutopilotServer>, furthest: u64) -> Markup {
         @match report {
             Some(report) if report.status == "leader" => "",
             Some(report) => {
-                @match furthest.saturating_sub(report.last_index) { 0 => "nothing", lag => (entries(lag)) }
+                @match furthest.saturating_sub(report.last_index) { 0 => "none", lag => (entries(lag)) }
             },
             None => "",
         }
@@ -157,7 +157,7 @@ fn certificate_end(member: &MemberBody, now: Timestamp) -> Markup {
     html! {
         @match end {
             None => span.muted { "no TLS" },
-            Some(end) if end < now => span.bad { "ended " (lasting(end, now)) " ago" },
+            Some(end) if end < now => span.bad { "expired " (lasting(end, now)) " ago" },
             Some(end) => {
                 @let is_soon = end.as_second() - now.as_second() < CERTIFICATE_DAYS_MIN * 86_400;
                 span.warn[is_soon] title=(end) { "in " (duration_text(elapsed(now, end))) }
@@ -166,7 +166,7 @@ fn certificate_end(member: &MemberBody, now: Timestamp) -> Markup {
     }
 }
 
-/// How many agents have each version, for whoever upgrades.
+/// Renders the number of agents per version, if versions differ.
 fn versions(agents: &[&MemberBody]) -> Markup {
     let mut all: Vec<&str> = agents.iter().map(|agent| version(agent)).collect();
     all.sort_unstable();
@@ -175,21 +175,21 @@ fn versions(agents: &[&MemberBody]) -> Markup {
         @if groups.len() > 1 {
             section {
                 h2 { "Versions" }
-                p.muted { "An upgrade is under way, or was forgotten." }
+                p.muted { "Agents run different versions. An upgrade is in progress or incomplete." }
                 dl.pairs { @for (version, count) in groups { dt { (version) } dd { (counted(count, "agent", "agents")) } } }
             }
         }
     }
 }
 
-/// What the agent that makes this page writes to its log, and how to see more of it.
+/// Renders the serving agent's log level and the command for streaming more detail.
 fn log(own: &OwnAgent) -> Markup {
     let LogSettings { node_name, log_level } = &own.debug_config;
     html! {
         @if !log_level.is_empty() {
             section {
                 h2 { "Log" }
-                p { (node_name) " logs from level " (log_level) " on. To see more of it now, without a restart:" }
+                p { (node_name) " logs at level " (log_level) ". To stream debug logs without a restart:" }
                 (copyable("tribune monitor -log-level=debug"))
             }
         }
@@ -205,12 +205,12 @@ fn gossip_keys(pools: &[KeyringPool]) -> Markup {
                 h2 { "Gossip keys" }
                 table.list { tbody {
                     @for (pool, key, count) in rows {
-                        // The beginning tells keys apart, and opens nothing.
+                        // A short prefix identifies a key without disclosing it.
                         tr {
                             td.one-piece { code { (key.chars().take(6).collect::<String>()) "…" } }
-                            td.one-piece { @if pool.wan { "between datacenters" } @else { (pool.datacenter) } }
+                            td.one-piece { @if pool.wan { "WAN" } @else { (pool.datacenter) } }
                             td.one-piece { "on " (count) " of " (counted(pool.num_nodes, "node", "nodes")) }
-                            td.rest { @if pool.primary_keys.contains_key(key) { "in use" } }
+                            td.rest { @if pool.primary_keys.contains_key(key) { "primary" } }
                         }
                     }
                 } }

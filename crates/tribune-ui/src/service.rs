@@ -1,4 +1,4 @@
-//! One service: its instances, why the sick ones are sick, and what applications are told about it now.
+//! The service page: its instances, their failing checks, and the current DNS and HTTP results.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -17,9 +17,9 @@ use crate::layout::{Content, Tab};
 use crate::parts::{Condition, Pages, copyable, counted, lasting, shell_word, tag_list};
 use crate::visit::{Visit, see_other};
 
-/// Lines of one page.
+/// Number of rows per page.
 const PAGE_LINES: usize = 100;
-/// Instances in what applications are told; more look alike.
+/// Maximum number of instances in the DNS preview.
 const TOLD_MAX: usize = 8;
 
 pub(crate) async fn show(visit: Visit) -> Response {
@@ -39,14 +39,14 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
         history::recent_of_service(visit, name, &nodes),
         clients::of_service(&visit.api, name)
     );
-    // A service whose last instance went is looked for most of all.
+    // Show a service without instances if it has history: that is when users are most likely to look for it.
     if instances.is_empty() && changes.is_empty() && visit.known.is_none() {
-        let text = format!("{} has no instance of {name} that you may see", visit.api.datacenter);
+        let text = format!("datacenter {} has no instance of {name} visible to your token", visit.api.datacenter);
         return Err(ApiFailure { status: StatusCode::NOT_FOUND, text });
     }
     let pages = Pages::of(visit, instances.len(), PAGE_LINES);
     let body = html! {
-        nav.path aria-label="Where you are" { a rel="up" href=(visit.link(&["services"])) { "Services" } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["services"])) { "Services" } }
         (heading(name, &instances))
         (instance_list(visit, &instances[pages.range()], &since))
         (pages.links(visit))
@@ -65,7 +65,7 @@ fn heading(name: &str, instances: &[InstanceEntry]) -> Markup {
             h1 { (worst.sign()) (name) }
             p.muted {
                 @match (passing, instances.len()) {
-                    (_, 0) => "No instance now",
+                    (_, 0) => "No instances",
                     (_, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
                     (_, all) => { (passing) " of " (all) " passing" },
                 }
@@ -82,7 +82,7 @@ fn all_tags(instances: &[InstanceEntry]) -> Vec<String> {
     tags
 }
 
-/// Each instance on a line, or on a few where the screen is small; what is wrong with it has the whole width.
+/// Renders one row per instance, wrapped on small screens. Check details use the full width.
 fn instance_list(visit: &Visit, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
     html! {
         ul.instances {
@@ -107,10 +107,10 @@ fn instance_list(visit: &Visit, instances: &[InstanceEntry], since: &FailingSinc
     }
 }
 
-/// One line that says why an instance is as it is.
+/// Renders a one-line summary of an instance's health.
 fn why(instance: &InstanceEntry, since: &FailingSince, visit: &Visit) -> Markup {
     let Some(check) = instance.worst_check() else {
-        return html! { span.muted { (counted(instance.checks.len(), "check passes", "checks pass")) } };
+        return html! { span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) } };
     };
     html! {
         span.(check.urgency().class()) {
@@ -121,7 +121,7 @@ fn why(instance: &InstanceEntry, since: &FailingSince, visit: &Visit) -> Markup 
     }
 }
 
-/// Checks with all that they said.
+/// Renders checks with their full output.
 pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Visit) -> Markup {
     html! {
         ul.checks {
@@ -136,12 +136,12 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Vi
     }
 }
 
-/// Takes an instance out of service and back: with a button where this agent runs it or none does, else with the command
-/// for the agent that does, which alone decides about it.
+/// Renders the maintenance control: a button if the instance belongs to this agent or has no agent, and otherwise the
+/// command to run on the agent that owns it.
 fn maintenance(visit: &Visit, instance: &InstanceEntry) -> Markup {
     let (service, node) = (&instance.service, &instance.node);
     let is_out = instance.checks.iter().any(|check| check.is_maintenance() && check.service_id == service.id);
-    let word = if is_out { "Put back into service" } else { "Take out of service" };
+    let word = if is_out { "Disable maintenance" } else { "Enable maintenance" };
     let is_own = is_own(visit, instance);
     let has_agent = instance.checks.iter().any(CheckEntry::is_liveness);
     let switch = if is_out { "-disable" } else { "-enable" };
@@ -164,12 +164,12 @@ fn maintenance(visit: &Visit, instance: &InstanceEntry) -> Markup {
     }
 }
 
-/// Whether the agent that makes the page runs it.
+/// Returns whether the instance belongs to the agent that serves this page.
 fn is_own(visit: &Visit, instance: &InstanceEntry) -> bool {
     visit.site.config.node == instance.node.node && visit.api.datacenter == visit.site.config.datacenter
 }
 
-/// For whoever has just mended something, and would not wait for the next round.
+/// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
 fn run_checks(visit: &Visit, instance: &InstanceEntry) -> Markup {
     html! {
         form method="post" action=(visit.link(&["services", &instance.service.service, "checks"])) {
@@ -180,7 +180,7 @@ fn run_checks(visit: &Visit, instance: &InstanceEntry) -> Markup {
     }
 }
 
-/// Has this agent run the checks of one of its instances now.
+/// Runs the checks of one of this agent's instances immediately.
 pub(crate) async fn run_checks_now(visit: Visit, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
@@ -189,7 +189,7 @@ pub(crate) async fn run_checks_now(visit: Visit, body: Bytes) -> Response {
         for check in checks.values().filter(|check| check.service_id == id) {
             let path = ApiTarget::new("/v1/agent/check/run").segment(&check.check_id);
             match visit.api.put(path, Bytes::new()).await {
-                // It reports by itself.
+                // A TTL check cannot be run, because the application reports its status.
                 Err(failure) if failure.status == StatusCode::NOT_FOUND => {}
                 ran => drop(ran?),
             }
@@ -202,7 +202,7 @@ pub(crate) async fn run_checks_now(visit: Visit, body: Bytes) -> Response {
     }
 }
 
-/// Takes an instance out of service, or back into it.
+/// Enables or disables maintenance mode for an instance.
 pub(crate) async fn set_maintenance(visit: Visit, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
@@ -212,7 +212,7 @@ pub(crate) async fn set_maintenance(visit: Visit, body: Bytes) -> Response {
             return set_catalog_maintenance(&visit.api, node, id, enable).await;
         }
         let path = ApiTarget::new("/v1/agent/service/maintenance").segment(id);
-        let path = path.parameter("enable", if enable { "true" } else { "false" }).parameter("reason", "web interface");
+        let path = path.parameter("enable", if enable { "true" } else { "false" }).parameter("reason", "web UI");
         visit.api.put(path, Bytes::new()).await
     };
     match done.await {
@@ -221,7 +221,7 @@ pub(crate) async fn set_maintenance(visit: Visit, body: Bytes) -> Response {
     }
 }
 
-/// The same for an instance without an agent: the check that an agent would register.
+/// Sets maintenance mode for an instance without an agent, through the check that an agent would register.
 async fn set_catalog_maintenance(api: &ApiSession, node: &str, id: &str, enable: bool) -> Result<Bytes, ApiFailure> {
     let check_id = format!("{INSTANCE_MAINTENANCE}{id}");
     if !enable {
@@ -229,13 +229,13 @@ async fn set_catalog_maintenance(api: &ApiSession, node: &str, id: &str, enable:
         return api.put(ApiTarget::new("/v1/catalog/deregister"), body.to_string()).await;
     }
     let check = json!({"CheckID": check_id, "Name": "Service Maintenance Mode", "ServiceID": id, "Status": "critical",
-        "Notes": "web interface"});
-    // The address must be there, and is not looked at.
+        "Notes": "web UI"});
+    // The address is required but ignored.
     let body = json!({"Node": node, "Address": "unchanged", "SkipNodeUpdate": true, "Check": check});
     api.put(ApiTarget::new("/v1/catalog/register"), body.to_string()).await
 }
 
-/// What DNS and the API answer at this moment.
+/// Renders what DNS and the HTTP API currently return for the service.
 fn told_now(visit: &Visit, name: &str, instances: &[InstanceEntry]) -> Markup {
     let config = &visit.site.config;
     let worst = if config.dns_only_passing { Condition::Passing } else { Condition::Warning };
@@ -252,7 +252,7 @@ fn told_now(visit: &Visit, name: &str, instances: &[InstanceEntry]) -> Markup {
     let request = format!("curl {}", shell_word(&address));
     html! {
         section {
-            h2 { "What applications are told now" }
+            h2 { "Current discovery results" }
             div.columns {
                 div {
                     (copyable(&question))
@@ -270,11 +270,11 @@ fn told_now(visit: &Visit, name: &str, instances: &[InstanceEntry]) -> Markup {
 fn dns_lines(instances: &[&InstanceEntry]) -> String {
     let mut text = String::new();
     for instance in instances.iter().take(TOLD_MAX) {
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "{:<6} {}", instance.service.port, instance.address_without_port());
     }
     match instances.len() {
-        0 => text.push_str("no instance: the name does not exist (NXDOMAIN)"),
+        0 => text.push_str("no instances (NXDOMAIN)"),
         all if all > TOLD_MAX => text.push_str(&format!("… and {} more", all - TOLD_MAX)),
         _ => {}
     }

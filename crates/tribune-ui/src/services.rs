@@ -1,4 +1,4 @@
-//! All services, the sick ones first.
+//! The service list, unhealthy services first.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use crate::layout::{self, Content, Tab};
 use crate::parts::{Condition, Pages, counted, grouped, lasting, share_bar, tag_list};
 use crate::visit::Visit;
 
-/// Lines of one page: what a person looks through, and little enough to come at once.
+/// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
 
 pub(crate) async fn show(visit: Visit) -> Response {
@@ -54,7 +54,7 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Services, "Services", body).following(answer.index, answer.age))
 }
 
-/// How well a service is: as its worst instance.
+/// Returns the status of the service's worst instance.
 pub(crate) fn condition_of(service: &ServiceSummary) -> Condition {
     match (service.critical, service.warning) {
         (0, 0) => Condition::Passing,
@@ -73,12 +73,12 @@ fn is_selected(service: &ServiceSummary, wanted: &str, status: &str) -> bool {
     has_status && (is_named(&service.name) || service.tags.iter().any(|tag| is_named(tag)))
 }
 
-/// By how bad it is, unless names or sizes are asked for. Equal ones stay in the order of their names.
+/// Sorts by severity, unless `order` selects name or instance count. Ties stay in name order.
 pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
     match order {
         "name" => {}
         "instances" => services.sort_by_key(|service| std::cmp::Reverse(service.instances())),
-        // Of two that are critical, the one that has fewer instances left.
+        // Within a status, the service with the smaller share of usable instances comes first.
         _ => services.sort_by(|a, b| {
             let left = |it: &ServiceSummary| (it.passing + it.warning) * 1000 / it.instances().max(1);
             condition_of(b).cmp(&condition_of(a)).then(left(a).cmp(&left(b)))
@@ -94,7 +94,7 @@ fn filters(visit: &Visit) -> Markup {
             input type="search" name="filter" value=[visit.query.get("filter")] placeholder="Filter by name or tag"
                 aria-label="Filter by name or tag" spellcheck="false" data-live;
             @if !chosen.is_empty() { input type="hidden" name="status" value=(chosen); }
-            div.choice role="group" aria-label="Condition" {
+            div.choice role="group" aria-label="Status" {
                 @for (status, name) in STATUSES {
                     a href=(visit.link_with("status", status)) aria-current=[(status == chosen).then_some("true")] { (name) }
                 }
@@ -108,10 +108,10 @@ pub(crate) fn nothing(visit: &Visit, all: usize) -> Markup {
         section.empty {
             @if all == 0 {
                 h2 { "No services yet" }
-                p { "Register one, and it is here within a second:" }
+                p { "Register one, and it appears here within a second:" }
                 (crate::parts::copyable("tribune services register -name=web -port=8080"))
             } @else {
-                h2 { "None of them" }
+                h2 { "No matching services" }
                 p { a href=(visit.link(&["services"])) { "Show all services" } }
             }
         }
@@ -126,11 +126,11 @@ fn table(visit: &Visit, services: &[ServiceSummary], rates: &HashMap<String, f64
     html! {
         table.list {
             thead { tr {
-                th.sign-column { (heading("", "")) span.hidden { "Condition" } }
+                th.sign-column { (heading("", "")) span.hidden { "Status" } }
                 th { (heading("name", "Service")) }
                 th { (heading("instances", "Instances")) }
                 th.wide { "Since" }
-                th.wide { "Asked for" }
+                th.wide { "Queries" }
                 th.wide.fill { "Tags" }
             } }
             tbody {
@@ -143,7 +143,7 @@ fn table(visit: &Visit, services: &[ServiceSummary], rates: &HashMap<String, f64
     }
 }
 
-/// One service: how well it is, how many of its instances pass, and since when it is sick; then other cells, and its tags.
+/// Renders a service row: status, passing instances, time unhealthy, the cells in `more`, and tags.
 pub(crate) fn line(visit: &Visit, service: &ServiceSummary, more: &Markup) -> Markup {
     let condition = condition_of(service);
     let since = service.since.as_deref().and_then(|since| since.parse().ok());

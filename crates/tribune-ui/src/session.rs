@@ -23,15 +23,15 @@ use crate::{Config, Site};
 
 /// The cookie in which earlier versions stored the token itself.
 const TOKEN_COOKIE: &str = "tribune_token";
-/// Name of the field that every form of ours carries.
+/// Name of the hidden field that carries the CSRF token.
 const FORM_FIELD: &str = "form_token";
 
-/// A secret of this process, from which each reader's forms have a token.
+/// A per-process secret from which CSRF tokens are derived.
 #[derive(Debug, Default)]
 pub(crate) struct FormSecret(RandomState);
 
-/// What the forms of one reader carry. Other sites can send forms here, but cannot read it in our pages, and nobody learns
-/// that of another reader from their own.
+/// A session's CSRF token. Other sites can submit forms but cannot read the token from our pages, and one session's
+/// token reveals nothing about another's.
 #[derive(Clone)]
 pub(crate) struct FormToken(String);
 
@@ -42,7 +42,7 @@ impl fmt::Debug for FormToken {
 }
 
 impl FormSecret {
-    /// The token for forms of this session, or of readers without one.
+    /// Returns the CSRF token for a session, or the one for anonymous users.
     pub(crate) fn token_for(&self, login: Option<&LoginSession>) -> FormToken {
         let part = |number: u8| self.0.hash_one((number, login.map(|login| login.id)));
         FormToken(format!("{:016x}{:016x}", part(0), part(1)))
@@ -50,19 +50,19 @@ impl FormSecret {
 }
 
 impl FormToken {
-    /// The field for a form.
+    /// Renders the hidden form field.
     pub(crate) fn field(&self) -> Markup {
         html! { input type="hidden" name=(FORM_FIELD) value=(self.0); }
     }
 
-    /// The fields of a form that was sent from one of our pages.
+    /// Parses a submitted form. Fails with 409 if its CSRF token does not match.
     pub(crate) fn accept(&self, body: &Bytes) -> Result<QueryParameters, ApiFailure> {
         let text = str::from_utf8(body).ok();
         let fields = text.and_then(|text| QueryParameters::parse(text).ok()).unwrap_or_default();
         if fields.get(FORM_FIELD) == Some(self.0.as_str()) {
             return Ok(fields);
         }
-        let text = "this form is too old: open the page again and repeat it".to_owned();
+        let text = "this form has expired: reload the page and try again".to_owned();
         Err(ApiFailure { status: StatusCode::CONFLICT, text })
     }
 }
@@ -93,7 +93,7 @@ fn cookie_values<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Ite
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// What the agent says of a token.
+/// The relevant part of `/v1/acl/token/self`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct OwnToken {
@@ -102,17 +102,17 @@ struct OwnToken {
     description: String,
 }
 
-/// The accessor of the token that stands for whoever shows none.
+/// Accessor ID of the anonymous token.
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
-/// Who looks at a page.
+/// The user who is viewing a page.
 #[derive(Debug)]
 pub(crate) enum Reader {
-    /// There is no access control.
+    /// ACLs are disabled.
     Everybody,
-    /// Somebody without a token that is known.
+    /// A user without a valid token.
     Anonymous,
-    /// The bearer of a token, by its description.
+    /// A user with a token, identified by its description.
     Named(String),
 }
 
@@ -150,11 +150,11 @@ fn login_form(visit: &Visit, own: Option<OwnToken>, error: Option<&str>) -> Mark
                 }
             } @else {
                 h1 { "Log in" }
-                p { "Pages show what the token may read. The login ends after " (duration_text(visit.site.config.session_ttl)) ", or when the browser is closed." }
+                p { "You will see what the token can read. The session expires after " (duration_text(visit.site.config.session_ttl)) ", or when you close the browser." }
                 form method="post" action={ (base) "login" } {
                     (visit.form_token.field())
                     input type="hidden" name="from" value=[visit.query.get("from")];
-                    label { "Secret ID of a token"
+                    label { "Token secret ID"
                         input type="password" name="token" autocomplete="off" required autofocus;
                     }
                     @if let Some(error) = error { p.bad role="alert" { (error) } }
@@ -191,7 +191,7 @@ pub(crate) async fn log_in(visit: Visit, headers: HeaderMap, body: Bytes) -> Res
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.
 async fn start_session(visit: &Visit, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
     let Some(token) = HeaderValue::from_str(secret).ok().filter(|token| !token.is_empty()) else {
-        return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "no token has such a secret ID".to_owned() });
+        return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "invalid token secret ID".to_owned() });
     };
     let api = ApiSession { token: Some(token), login: None, ..visit.api.clone() };
     let own = api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await?.value;
@@ -200,7 +200,7 @@ async fn start_session(visit: &Visit, headers: &HeaderMap, secret: &str) -> Resu
     let (config, browser) = (&visit.site.config, (!is_proxied).then_some(api.reader.0));
     config.sessions.start(secret, &own.accessor_id, browser, config.session_ttl).ok_or_else(|| ApiFailure {
         status: StatusCode::INTERNAL_SERVER_ERROR,
-        text: "the system provided no randomness for a session: try again".to_owned(),
+        text: "failed to generate a session key: try again".to_owned(),
     })
 }
 
@@ -216,7 +216,7 @@ pub(crate) async fn log_out(visit: Visit, headers: HeaderMap, body: Bytes) -> Re
 
 fn redirect_with_cookie((site, to): (&Site, &str), headers: &HeaderMap, value: &str, more: &str) -> Response {
     let base = &site.config.content_path;
-    // Browsers name the page that sends a form.
+    // Browsers send the page's origin with a form submission.
     let is_secure = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let secure_flag = if is_secure { "; Secure" } else { "" };
     let cookie = format!("{}={value}; Path={base}; HttpOnly; SameSite=Strict{secure_flag}{more}", site.cookie_name);

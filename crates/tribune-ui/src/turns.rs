@@ -1,5 +1,5 @@
-//! Who may have pages made now: a few at a time for each reader, so that one who asks for thousands delays the pages of
-//! others by a few at most.
+//! Limits concurrent page renders per client, so that a client with thousands of requests delays others by at most a
+//! few renders.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Pages that are made for one reader at a time. A browser asks for as many as it has connections.
+/// Maximum number of concurrent renders per client. A browser sends as many requests as it has connections.
 const PAGES_PER_READER: usize = 4;
 
-/// Above so many readers those who wait for nothing are forgotten.
+/// Number of tracked clients above which idle ones are evicted.
 const READERS_KEPT: usize = 256;
 
-/// The address of whoever looks at a page, as an extension of its request and of all that is asked for the page. Without
-/// it all count as one.
+/// The client's address, attached as an extension to the page request and to every API request made for it. Requests
+/// without it count as a single client.
 #[derive(Debug, Clone, Copy)]
 pub struct ReaderAddress(pub IpAddr);
 
@@ -24,11 +24,11 @@ impl Default for ReaderAddress {
     }
 }
 
-/// The readers whose pages are being made.
+/// One semaphore per client address.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderTurns(Mutex<HashMap<IpAddr, Arc<Semaphore>>>);
 
-/// One page's turn, which others have while it waits for news.
+/// A page's render permit, which is released during blocking queries.
 #[derive(Debug)]
 pub(crate) struct PageTurn {
     reader: Arc<Semaphore>,
@@ -36,7 +36,7 @@ pub(crate) struct PageTurn {
 }
 
 impl ReaderTurns {
-    /// Waits until a page of this reader may be made.
+    /// Waits for a render permit for this client.
     pub(crate) async fn begin(&self, ReaderAddress(address): ReaderAddress) -> Arc<PageTurn> {
         let reader = {
             let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -52,7 +52,7 @@ impl ReaderTurns {
 }
 
 impl PageTurn {
-    /// Waits for something without keeping others from their turn.
+    /// Releases the permit while awaiting `waiting`, then reacquires it.
     pub(crate) async fn pause<T>(&self, waiting: impl Future<Output = T>) -> T {
         drop(self.held.lock().unwrap_or_else(PoisonError::into_inner).take());
         let done = waiting.await;
@@ -61,7 +61,7 @@ impl PageTurn {
     }
 
     async fn resume(&self) {
-        // Nobody closes it.
+        // The semaphore is never closed.
         let permit = self.reader.clone().acquire_owned().await.ok();
         *self.held.lock().unwrap_or_else(PoisonError::into_inner) = permit;
     }

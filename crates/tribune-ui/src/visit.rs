@@ -1,4 +1,4 @@
-//! One request for a page: who looks, at which datacenter, and what the browser has already.
+//! The context of one page request: the user, the datacenter, and the page version that the browser already has.
 
 use std::convert::Infallible;
 use std::io::Write;
@@ -22,28 +22,28 @@ use crate::layout::{self, Content, Surroundings};
 use crate::session::{self, FormToken, Reader};
 use crate::turns::ReaderAddress;
 
-/// Says which answer the page that a browser shows was made from; such a request waits for the next one.
+/// Header with the version of the page that the browser shows. A request that carries it blocks until the next version.
 const VERSION: HeaderName = HeaderName::from_static("x-tribune-version");
-/// What is shorter than a packet gains nothing.
+/// Bodies that fit in one packet are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1200;
-/// Nothing from elsewhere, nothing inline, and no other page around ours: names and outputs come from strangers.
+/// Forbids external resources, inline content and framing, because names and check output are untrusted.
 const CONTENT_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
      base-uri 'none'; frame-ancestors 'none'",
 );
 
-/// What a page's module gets.
+/// The request context passed to page handlers.
 #[derive(Debug, Clone)]
 pub(crate) struct Visit {
     pub(crate) site: Arc<Site>,
     pub(crate) api: ApiSession,
     pub(crate) query: QueryParameters,
-    /// The path that was asked for.
+    /// The requested path.
     pub(crate) path: String,
     pub(crate) now: Timestamp,
-    /// The version of the page that the browser shows, when it waits for a newer one.
+    /// The page version that the browser shows, if it is waiting for a newer one.
     pub(crate) known: Option<String>,
-    /// What the reader's forms carry.
+    /// The CSRF token for this user's forms.
     pub(crate) form_token: FormToken,
     headers: HeaderMap,
     names: Vec<String>,
@@ -88,27 +88,27 @@ impl FromRequestParts<Arc<Site>> for Visit {
 }
 
 impl Visit {
-    /// The name in the path, or nothing.
+    /// Returns the name parameter of the path, or an empty string.
     pub(crate) fn name(&self) -> &str {
         self.names.first().map_or("", String::as_str)
     }
 
-    /// Host and port that the browser reached the agent at.
+    /// Returns the host and port at which the browser reached the agent.
     pub(crate) fn host(&self) -> &str {
         self.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("localhost:8500")
     }
 
-    /// The address of a page of this datacenter; each name is one segment of its path.
+    /// Returns the URL of a page in this datacenter. Each name is one path segment.
     pub(crate) fn link(&self, names: &[&str]) -> String {
         self.link_in(&self.api.datacenter, names)
     }
 
-    /// The address of the login, from which the reader comes back here.
+    /// Returns the URL of the login page, which redirects back to this page.
     pub(crate) fn login_link(&self) -> String {
         format!("{}login?from={}", self.site.config.content_path, escape(&self.path))
     }
 
-    /// The address of a page of any datacenter.
+    /// Returns the URL of a page in the given datacenter.
     pub(crate) fn link_in(&self, datacenter: &str, names: &[&str]) -> String {
         let mut link = format!("{}{}", self.site.config.content_path, escape(datacenter));
         names.iter().for_each(|name| {
@@ -118,15 +118,15 @@ impl Visit {
         link
     }
 
-    /// The address of a page about a key, whose slashes stay as they are, unless a browser would take `..` between them
-    /// for the way up to another key.
+    /// Returns the URL of a page for a key. Slashes stay unescaped unless the key has a `.` or `..` segment, which a
+    /// browser would resolve to another key.
     pub(crate) fn link_below(&self, section: &str, key: &str) -> String {
         let leads_elsewhere = key.split('/').any(|part| [".", ".."].contains(&part));
         let escaped = escape(key);
         format!("{}/{}", self.link(&[section]), if leads_elsewhere { escaped } else { escaped.replace("%2F", "/") })
     }
 
-    /// This page with one parameter changed, or without it when the value is empty.
+    /// Returns this page's URL with one parameter changed, or removed if `value` is empty.
     pub(crate) fn link_with(&self, name: &str, value: &str) -> String {
         let kept = self
             .query
@@ -137,17 +137,17 @@ impl Visit {
         format!("{}{}{}", self.path, if pairs.is_empty() { "" } else { "?" }, pairs.join("&"))
     }
 
-    /// The API about the agent's own datacenter.
+    /// Returns the API scoped to the agent's own datacenter.
     pub(crate) fn own_api(&self) -> ApiSession {
         ApiSession { datacenter: self.site.config.datacenter.clone(), is_remote: false, ..self.api.clone() }
     }
 
-    /// All datacenters, the nearest first.
+    /// Returns all datacenters, nearest first.
     pub(crate) async fn datacenters(&self) -> Vec<String> {
         self.own_api().get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await
     }
 
-    /// The answer to the browser: the page, nothing when it has that already, or what went wrong.
+    /// Builds the response: the page, 204 if the browser's version is current, or an error page.
     pub(crate) async fn respond(&self, content: Result<Content, ApiFailure>) -> Response {
         let (status, content) = match content {
             Ok(content) if content.version.is_some() && content.version == self.known => {
@@ -173,17 +173,17 @@ impl Visit {
     }
 }
 
-/// Leads the browser from a form to the page that shows what became of it.
+/// Redirects the browser after a form submission.
 pub(crate) fn see_other(link: &str) -> Response {
     secure(Redirect::to(link).into_response())
 }
 
-/// Leads from the parts that a page has in Consul's interface to the whole page: links to them are in alerts and wikis.
+/// Redirects a tab URL of Consul's UI to the whole page, because alerts and wikis link to those URLs.
 pub(crate) async fn redirect_up(State(site): State<Arc<Site>>, uri: Uri) -> Response {
     see_other(site.full_path(&uri).rsplit_once('/').map_or("/", |(page, _)| page))
 }
 
-/// Adds what keeps a browser from trusting more than our own pages.
+/// Adds security headers.
 pub(crate) fn secure(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert("content-security-policy", CONTENT_POLICY);
@@ -192,7 +192,7 @@ pub(crate) fn secure(mut response: Response) -> Response {
     response
 }
 
-/// The response with this body, compressed where the browser takes that.
+/// Sets the response body, compressed with gzip if the browser accepts it.
 pub(crate) fn compress(mut response: Response, body: Bytes, asked: &HeaderMap) -> Response {
     let takes_gzip =
         asked.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).is_some_and(|it| it.contains("gzip"));

@@ -1,4 +1,4 @@
-//! Pages as a browser gets them, made from answers that strangers have written.
+//! Tests of the pages that a browser receives, rendered from untrusted API responses.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -328,7 +328,7 @@ async fn a_sick_node_is_one_trouble_whatever_runs_there() {
     assert!(text.starts_with("web has critical instances Node n7 needs attention"), "{text}");
     assert_eq!(text.matches("disk full").count(), 1, "{text}");
     assert!(text.find("503 pool exhausted").unwrap() < text.find("disk full").unwrap(), "{text}");
-    assert!(text.contains("affects 2 services disk full Nothing is left of b"), "{text}");
+    assert!(text.contains("affects 2 services disk full No healthy instances of b"), "{text}");
 }
 
 #[tokio::test]
@@ -341,7 +341,7 @@ async fn a_dead_server_is_named_with_what_it_means() {
         ("/v1/operator/autopilot/state", || json!({"FailureTolerance": 0, "Servers": {"x": {"Name": "srv-1"}}})),
     ];
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
-    assert!(text.starts_with("Server srv-3 is gone: no further one may fail"), "{text}");
+    assert!(text.starts_with("Server srv-3 is down: the cluster cannot tolerate another failure"), "{text}");
     assert!(!text.contains("consul has critical instances"), "{text}");
 }
 
@@ -358,7 +358,7 @@ async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
         }),
     ];
     let page = Site::over(ANSWERS).get("/ui/dc1").await;
-    assert!(read_text(&page).starts_with("dc2 is cut off for"), "{}", page.text);
+    assert!(read_text(&page).starts_with("dc2 unreachable for"), "{}", page.text);
     assert!(page.text.contains("<time datetime=\"2026-12-20T08:31:07Z\""), "{}", page.text);
 }
 
@@ -371,9 +371,9 @@ async fn who_may_see_nothing_is_not_told_that_all_is_well() {
     const POOR: Answers =
         &[("/v1/tribune/services", || json!([])), ("/v1/acl/token/self", || json!({"AccessorID": "1"}))];
     for path in ["/ui/dc1", "/ui/dc1/services"] {
-        for (answers, title) in [(ANONYMOUS, "You are not logged in"), (POOR, "Your token may read nothing here")] {
+        for (answers, title) in [(ANONYMOUS, "You are not logged in"), (POOR, "Your token has no read access here")] {
             let page = Site::over(answers).get(path).await;
-            assert!(read_text(&page).contains(title) && !page.text.contains("are well"), "{}", page.text);
+            assert!(read_text(&page).contains(title) && !page.text.contains("are healthy"), "{}", page.text);
             assert!(page.text.contains("href=\"/ui/login?from="), "{}", page.text);
         }
     }
@@ -398,8 +398,8 @@ async fn a_service_without_instances_still_has_its_history() {
     ];
     let page = Site::over(ANSWERS).get("/ui/dc1/services/orders").await;
     let text = read_text(&page);
-    assert!(page.status == StatusCode::OK && text.contains("No instance now"), "{text}");
-    let (gone, came) = (text.find("The agent of h9 cannot be reached"), text.find("orders-1 came on h9"));
+    assert!(page.status == StatusCode::OK && text.contains("No instances"), "{text}");
+    let (gone, came) = (text.find("Agent on h9 is unreachable"), text.find("orders-1 was registered on h9"));
     assert!(gone.is_some() && gone < came && !text.contains("other-1"), "{text}");
 }
 
@@ -414,7 +414,7 @@ async fn maintenance_is_no_failure_in_the_history() {
         json!({"Changes": [change("removed", id, ""), change("added", id, "critical")]})
     })];
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1/history").await);
-    assert!(text.contains("web-1 is back in service") && text.contains("web-1 was taken out of service"), "{text}");
+    assert!(text.contains("web-1 left maintenance") && text.contains("web-1 entered maintenance"), "{text}");
     assert!(!text.contains("critical") && text.matches(", UTC").count() == 1, "{text}");
 }
 

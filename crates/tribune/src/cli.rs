@@ -1,7 +1,6 @@
-//! The command tree: which commands exist and which function each runs. One file per command under `cli/`.
+//! The command tree and its dispatch. Each command has its own file under `cli/`.
 //!
-//! Flags are read as Consul's commands read them: `go_flags` brings them into the one form that the parser knows, and
-//! `help` shows them with one dash, as everybody writes them.
+//! Flags follow Consul's syntax: `go_flags` normalizes them for clap, and `help` prints them with a single dash.
 
 mod connection;
 mod flag;
@@ -52,7 +51,7 @@ use connection::{ConnectionArguments, ScopeArguments};
 use go_flags::Invocation;
 use output::CommandResult;
 
-/// A service registry with Consul's interfaces: catalog, health checks, HTTP API and DNS.
+/// A Consul-compatible service registry: catalog, health checks, HTTP API and DNS.
 #[derive(Debug, Parser)]
 #[command(name = "tribune", disable_help_subcommand = true, arg_required_else_help = true)]
 struct CommandLine {
@@ -77,16 +76,16 @@ enum TribuneCommand {
     /// Prints the agent's statistics.
     Info(ConnectionArguments),
     Join(join::JoinArguments),
-    /// Prints a new random key of 32 bytes for the `encrypt` setting.
+    /// Generates a random 32-byte gossip key for the `encrypt` setting.
     Keygen,
     Keyring(keyring::KeyringArguments),
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Has the agent leave its datacenter gracefully and stop.
+    /// Gracefully removes the agent from its datacenter and shuts it down.
     Leave(ConnectionArguments),
     Lock(lock::LockArguments),
     Login(login::LoginArguments),
-    /// Removes the token that the command is sent with, provided that it comes from `tribune login`.
+    /// Destroys the request's token, which must have been created by `tribune login`.
     Logout(ScopeArguments),
     Maint(maint::MaintArguments),
     Man(man::ManArguments),
@@ -94,7 +93,7 @@ enum TribuneCommand {
     Monitor(monitor::MonitorArguments),
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
-    /// Has the agent read its configuration files again, as SIGHUP does.
+    /// Reloads the agent's configuration files, like SIGHUP.
     Reload(ConnectionArguments),
     Rtt(rtt::RttArguments),
     #[command(subcommand)]
@@ -148,7 +147,7 @@ impl TribuneCommand {
     }
 }
 
-/// Runs the command that `argv` names (its first word is the program's own name) and says how it ended.
+/// Runs the command in `argv`, whose first element is the binary name, and returns its exit code.
 pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
     let tree = build_command_tree();
     let words: Vec<OsString> = argv.into_iter().skip(1).collect();
@@ -176,7 +175,7 @@ pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// The exit code when a command line cannot be used. An agent's flags are part of its configuration.
+/// Returns the exit code for a usage error. An agent's flags count as configuration.
 fn misuse_code(words: &[OsString]) -> ExitCode {
     match words.first() {
         None => ExitCode::from(unknown::EXIT_CODE),
@@ -185,7 +184,7 @@ fn misuse_code(words: &[OsString]) -> ExitCode {
     }
 }
 
-/// The exit code of a command; what went wrong is printed.
+/// Returns a command's exit code, printing the error if it failed.
 fn end_with(result: CommandResult) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("{error:#}");
@@ -193,7 +192,7 @@ fn end_with(result: CommandResult) -> ExitCode {
     })
 }
 
-/// All commands with their flags.
+/// Builds the tree of all commands and flags.
 fn build_command_tree() -> clap::Command {
     flag::with_go_rules(CommandLine::command())
 }

@@ -1,6 +1,7 @@
-//! Tables of text, as commands and the demo print them.
+//! Text table formatting for commands and the demo.
 
-/// Rows as columns: left-aligned, two blanks between, none at the end of a line. The first row is the header.
+/// Formats rows as left-aligned columns separated by two spaces, without trailing whitespace. The first row is the
+/// header.
 pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let length = |cell: Option<&String>| cell.map_or(0, |text| text.chars().count());
@@ -15,7 +16,7 @@ pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Text in lines of at most `width` columns, broken between words. A word that is longer has a line of its own.
+/// Wraps text at word boundaries to `width` columns. A longer word gets its own line.
 pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {

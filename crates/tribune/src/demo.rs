@@ -1,10 +1,9 @@
-//! Two federated datacenters on this machine, for the first five minutes: three servers and one, each a process of
-//! its own, with certificates that exist for this one time, services with real checks, and a link between the
-//! datacenters that can be cut.
+//! A local demo of two federated datacenters. By default they have three servers and one, each in its own process, with
+//! throwaway certificates, services with real checks, and a WAN link that can be cut.
 //!
 //! ```text
 //!   plan ─▶ certificates, configuration ─▶ process        the agents
-//!     └───▶ instance, link                                 what they check, and the link between the datacenters
+//!     └───▶ instance, link                                 the checked services and the WAN link
 //!   running_demo owns all of it and observes it (view); tour changes it; screen and guide
 //!   print; keys reads the terminal
 //! ```
@@ -52,26 +51,25 @@ use crate::signals::HandledSignals;
 use running_demo::RunningDemo;
 use screen::{Screen, format_duration};
 
-/// How long the whole tour of the script may take.
+/// Timeout for the whole scripted tour.
 const SCRIPT_WAIT: Duration = Duration::from_secs(240);
 
-/// Runs the demo, with so many servers in the first datacenter, until a key or a signal ends it. With `script` it shows
-/// everything by itself, and ends after that unless it is to `keep_alive`. Failure means that something in it did not go
-/// as it should.
+/// Runs the demo with `servers` servers in the first datacenter until a key or signal stops it. With `script`, runs the
+/// scripted tour and then exits unless `keep_alive` is set. Fails if a step does not have the expected result.
 pub(crate) fn run(servers: u8, script: bool, keep_alive: bool) -> anyhow::Result<ExitCode> {
-    // One thread: the system ends agents with the thread that started them, so it has to be one that stays.
+    // Use one thread: the parent-death signal fires when the spawning thread exits, so that thread must stay alive.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(run_until_signal(servers, script, keep_alive));
-    // A thread may still be waiting for a key.
+    // A thread may still be blocked waiting for a key press.
     runtime.shutdown_background();
     ended
 }
 
 async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow::Result<ExitCode> {
-    // The last one comes when the terminal is closed.
+    // SIGHUP arrives when the terminal is closed.
     let mut signals = HandledSignals::listen(&[Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP])?;
     let mut screen = Screen::new();
-    screen.heading("Tribune: two datacenters on this machine, federated");
+    screen.heading("Tribune demo: two federated datacenters on this machine");
     let mut demo = tokio::select! {
         stage = RunningDemo::start(servers, screen) => stage?,
         _ = signals.next() => return Ok(ExitCode::FAILURE),
@@ -80,10 +78,10 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
         played = run_tour(&mut demo, script, keep_alive) => played,
         _ = signals.next() => {
             demo.screen.heading("Stopped by a signal");
-            if script { Err(anyhow::anyhow!("the tour was not finished")) } else { Ok(()) }
+            if script { Err(anyhow::anyhow!("the tour was interrupted")) } else { Ok(()) }
         }
     };
-    demo.screen.text("\n  ending the agents and removing their files");
+    demo.screen.text("\n  stopping the agents and removing their files");
     tokio::select! {
         () = demo.stop_agents() => {}
         _ = signals.next() => {}
@@ -94,15 +92,15 @@ async fn run_until_signal(servers: u8, script: bool, keep_alive: bool) -> anyhow
 async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> anyhow::Result<()> {
     tour::wait_until_ready(demo).await?;
     let (took, pages) = (format_duration(demo.began.elapsed()), guide::web_address(&demo.plan));
-    demo.screen.text(&format!("\nReady in {took}. See it live, and what you break: {pages}\n"));
+    demo.screen.text(&format!("\nReady in {took}. Watch it live in the web UI: {pages}\n"));
     demo.screen.text(guide::server_table(&demo.plan).trim_end());
     if script {
         let tour = tokio::time::timeout(SCRIPT_WAIT, tour::run_script(demo));
-        tour.await.with_context(|| format!("the tour takes longer than {}", format_duration(SCRIPT_WAIT)))??;
+        tour.await.with_context(|| format!("the tour timed out after {}", format_duration(SCRIPT_WAIT)))??;
         if !demo.problems.is_empty() {
-            bail!("not as it should be:\n  {}", demo.problems.join("\n  "));
+            bail!("unexpected results:\n  {}", demo.problems.join("\n  "));
         }
-        demo.screen.heading(&format!("All seen in {}", format_duration(demo.began.elapsed())));
+        demo.screen.heading(&format!("Tour completed in {}", format_duration(demo.began.elapsed())));
         if !keep_alive {
             return Ok(());
         }
@@ -110,7 +108,7 @@ async fn run_tour(demo: &mut RunningDemo, script: bool, keep_alive: bool) -> any
     run_interactive(demo).await
 }
 
-/// Runs the step of each key that is pressed, until one ends the demo.
+/// Runs the step for each key press until the user quits.
 async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let mut keys = KeyPresses::open();
     show_guide(demo, &keys);
@@ -131,8 +129,8 @@ async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
 }
 
 fn show_guide(demo: &mut RunningDemo, keys: &KeyPresses) {
-    demo.screen.heading(&format!("In a browser: {}", guide::web_address(&demo.plan)));
-    demo.screen.heading("To try in another terminal");
+    demo.screen.heading(&format!("Web UI: {}", guide::web_address(&demo.plan)));
+    demo.screen.heading("Try these in another terminal");
     let commands = guide::commands(&demo.plan, &program_path());
     demo.screen.text(commands.trim_end());
     if keys.is_terminal() {
@@ -140,12 +138,14 @@ fn show_guide(demo: &mut RunningDemo, keys: &KeyPresses) {
         let keys = guide::KEYS.map(|(key, about)| format!("  {key}  {about}\n"));
         demo.screen.text(keys.concat().trim_end());
     } else {
-        demo.screen
-            .text("No terminal gives keys: SIGTERM or Ctrl-C ends the demo;\n-script shows everything by itself.");
+        demo.screen.text(
+            "Keys are disabled without a terminal. Stop the demo with SIGTERM or Ctrl-C,\nor use -script for an \
+                 automatic tour.",
+        );
     }
 }
 
-/// How this program is called from here.
+/// Returns the path of this binary, relative to the current directory if possible.
 fn program_path() -> String {
     let path = std::env::current_exe().unwrap_or_else(|_| "tribune".into());
     let here = std::env::current_dir().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! One DNS query to an agent, like `dig … SRV`. Of the answer only the code and the ports are read: the code says whether
-//! there is such a name, and in the demo every instance has a port of its own.
+//! A minimal DNS client for querying an agent, like `dig … SRV`. It decodes only the response code, which shows whether
+//! the name exists, and the ports, which identify instances in the demo.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// Longest answer to a query without EDNS, in bytes.
+/// Maximum size of an answer without EDNS, in bytes.
 const ANSWER_BYTES_MAX: usize = 512;
 
 /// The answer to an SRV query.
@@ -22,14 +22,14 @@ pub(crate) struct SrvAnswer {
     pub(crate) took: Duration,
 }
 
-/// Asks for the SRV records of `name`.
+/// Queries the SRV records of `name`.
 pub(crate) async fn query_srv(server: SocketAddr, name: &str, timeout_after: Duration) -> anyhow::Result<SrvAnswer> {
     let began = Instant::now();
     let (code, ports) = query(server, name, RecordType::SRV, timeout_after).await?;
     Ok(SrvAnswer { code, ports, took: began.elapsed() })
 }
 
-/// Whether there is such a name: the code of the answer to a query for its address.
+/// Returns the response code of an A query, which shows whether `name` exists.
 pub(crate) async fn query_code(
     server: SocketAddr,
     name: &str,
@@ -38,7 +38,7 @@ pub(crate) async fn query_code(
     query(server, name, RecordType::A, timeout_after).await.map(|(code, _)| code)
 }
 
-/// The code of the answer, and the ports in it.
+/// Returns the response code and the ports in the answer.
 async fn query(
     server: SocketAddr,
     name: &str,

@@ -1,10 +1,10 @@
-//! The entry point: hands the arguments to the command line and its exit code to the system.
+//! The entry point, which runs the command line and returns its exit code.
 
 use std::process::ExitCode;
 
 use tikv_jemallocator::Jemalloc;
 
-/// Two threads that serve requests free each other's memory all the time, for which the system's allocator has locks.
+/// Request threads constantly free each other's allocations, which takes locks in the system allocator.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 

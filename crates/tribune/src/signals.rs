@@ -1,4 +1,4 @@
-//! Signals that the program handles itself.
+//! Unix signal handling.
 
 use std::future::poll_fn;
 use std::io;
@@ -8,18 +8,18 @@ use anyhow::Context;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-/// The signals that this process handles from now on.
+/// The signals that this process has installed handlers for.
 pub(crate) struct HandledSignals(Vec<(Signal, unix::Signal)>);
 
 impl HandledSignals {
-    /// Takes `signals` over from the system's own handling.
+    /// Installs handlers for `signals`, replacing their default actions.
     pub(crate) fn listen(signals: &[Signal]) -> anyhow::Result<Self> {
         let listen = |&which: &Signal| Ok((which, signal(SignalKind::from_raw(which as i32))?));
         let listeners: io::Result<_> = signals.iter().map(listen).collect();
-        listeners.map(Self).context("the system does not let the program handle signals")
+        listeners.map(Self).context("failed to install signal handlers")
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
             let mut listeners = self.0.iter_mut();

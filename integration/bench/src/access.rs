@@ -1,4 +1,4 @@
-//! Access control for a measured server: the token that every request carries, and a policy of 100 rules behind it.
+//! ACL setup for a benchmarked server: the token that every request carries, and its policy of 100 rules.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::server::START_LIMIT;
 use crate::wire::{Connection, Response, TOKEN, with_token};
 
-/// A token that may do everything, for setting up.
+/// The management token, used for setup.
 const MANAGEMENT: &str = "6d616e61-6765-4d65-8e74-000000000001";
-/// What the figures ask for; the other rules are for names that a decision has to look past.
+/// The rules that the benchmarks need. The remaining rules are filler that each authorization has to skip.
 const USED: [&str; 7] = [
     r#"service_prefix "web-" { policy = "write" }"#,
     r#"service_prefix "ring-" { policy = "write" }"#,
@@ -20,10 +20,10 @@ const USED: [&str; 7] = [
     r#"session_prefix "" { policy = "write" }"#,
     r#"key_prefix "bench/" { policy = "write" }"#,
 ];
-/// Rules of the policy.
+/// Number of rules in the policy.
 const RULES: usize = 100;
 
-/// The part of the configuration that switches it on. DNS and the agent itself have the measured token too.
+/// Returns the configuration that enables ACLs. DNS and the agent itself also use the benchmark token.
 pub(crate) fn configuration() -> Value {
     json!({
         "enabled": true, "default_policy": "deny",
@@ -31,12 +31,12 @@ pub(crate) fn configuration() -> Value {
     })
 }
 
-/// Makes the policy and the token, as soon as the leader has made the one that may do so.
+/// Creates the policy and the token once the leader has created the management token.
 pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
     let own = with_token(MANAGEMENT, "GET", "/v1/acl/token/self", "");
     let begun = Instant::now();
     while connection.send(&own).await?.status != 200 {
-        ensure!(begun.elapsed() < START_LIMIT, "there is no management token after {START_LIMIT:?}");
+        ensure!(begun.elapsed() < START_LIMIT, "management token not available after {START_LIMIT:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let others = (USED.len()..RULES).map(|number| match number % 3 {
@@ -53,6 +53,6 @@ pub(crate) async fn set_up(connection: &mut Connection) -> Result<()> {
 async fn create(connection: &mut Connection, path: &str, object: &Value) -> Result<()> {
     let wanted = with_token(MANAGEMENT, "PUT", path, &object.to_string());
     let Response { status, body, .. } = connection.send(&wanted).await?;
-    ensure!(status == 200, "{path} was answered {status}: {}", String::from_utf8_lossy(&body));
+    ensure!(status == 200, "{path} returned {status}: {}", String::from_utf8_lossy(&body));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What hostile clients do to everybody else: each attack of [`tribune_integration::attack`] on each program.
+//! Measures how hostile clients affect other clients: runs each attack in [`tribune_integration::attack`] against each
+//! binary.
 
 mod legitimate_client;
 mod outcome;
@@ -18,27 +19,27 @@ use crate::report;
 use crate::server::Program;
 use outcome::Outcome;
 
-/// How attacks are measured.
+/// Options for the attack benchmark.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AttackArguments {
-    /// Attacks to try; all when none is named
+    /// Attacks to run (default: all)
     #[arg(value_name = "NAME", value_parser = named)]
     chosen: Vec<&'static Attack>,
-    /// Length of each attack in seconds, and of the undisturbed time before it
+    /// Duration of each attack, and of the baseline before it, in seconds
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// How often each attack is tried, on new servers each time
+    /// Number of trials per attack, each on fresh servers
     #[arg(long, default_value_t = 1)]
     tries: usize,
-    /// No attack begins later than this
+    /// Time budget in minutes; no attack starts after it
     #[arg(long, default_value_t = 6.0)]
     minutes: f64,
-    /// What the servers stretch their election times by, from 1 to 10; both programs take 5 if nothing is said
+    /// Scale factor for the servers' election timeouts, from 1 to 10 (Tribune and Consul both default to 5)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=10))]
     raft_multiplier: u8,
 }
 
-/// What one attack did to one program.
+/// The result of one attack against one binary.
 struct AttackRow {
     attack: &'static Attack,
     server: String,
@@ -50,7 +51,7 @@ fn named(name: &str) -> Result<&'static Attack> {
     Attack::named(name).ok_or_else(|| anyhow!("known attacks are {}", names.join(", ")))
 }
 
-/// Tries the attacks and prints what they did; `json` is a file for the numbers.
+/// Runs the attacks and prints the results. Also writes them to the file `json`, if given.
 pub(crate) async fn run(
     arguments: &AttackArguments,
     programs: &[Program],
@@ -92,7 +93,7 @@ async fn tries(
     arguments: &AttackArguments,
     end: Instant,
 ) -> Result<Outcome> {
-    ensure!(Instant::now() < end, "the {} minutes were over", arguments.minutes);
+    ensure!(Instant::now() < end, "time budget of {} minutes exhausted", arguments.minutes);
     let mut outcome = trial::once(attack, program, arguments).await?;
     for _ in 1..arguments.tries {
         if Instant::now() < end {

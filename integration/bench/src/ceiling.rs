@@ -1,5 +1,5 @@
-//! What this machine allows any server: answers that cost nothing to make, and appends to its disk. They are measured in
-//! the same round as the server, for the speed of a virtual machine changes by the minute.
+//! Upper bounds for any server on this machine: precomputed HTTP responses, and durable appends to disk. They are
+//! measured in the same round as the server because the speed of a virtual machine changes by the minute.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -24,24 +24,24 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-/// About what a registration takes in a log.
+/// Approximate size of a registration's log entry.
 const APPEND_BYTES: usize = 512;
-/// The appends go round a file of this length.
+/// Appends wrap around in a file of this size.
 const FILE_BYTES: u64 = 1 << 20;
 
-/// hyper alone, on threads of its own. It ends when it is dropped.
+/// A bare hyper server on its own runtime. Stops when dropped.
 pub(crate) struct BareHyper {
     pub(crate) address: SocketAddr,
     runtime: Option<Runtime>,
 }
 
 impl BareHyper {
-    /// Gives the answer that is stored for the path of a request, or an empty one.
+    /// Starts a server that returns the stored response for each request path, or an empty response.
     pub(crate) fn answering(answers: HashMap<String, Response<Bytes>>) -> Result<Self> {
         Self::start(move |request| Ok(answers.get(request.uri().path()).cloned().unwrap_or_default()))
     }
 
-    /// Makes one append durable for each request, on the thread that has read it.
+    /// Starts a server that performs one durable append per request, on the thread that read the request.
     pub(crate) fn appending() -> Result<Self> {
         let file = AppendFile::create()?;
         Self::start(move |_| file.append_durably().map(|()| Response::new(Bytes::from_static(b"true"))))
@@ -75,13 +75,13 @@ async fn serve(listener: std::net::TcpListener, answer: Arc<AnswerRequest>) -> R
         stream.set_nodelay(true)?;
         connections.spawn(async move {
             let service = service_fn(|request| ready(answer(&request).map(|response| response.map(Full::new))));
-            // Names of headers as Consul and Tribune write them.
+            // Title-case header names, as Consul and Tribune send them.
             http1::Builder::new().title_case_headers(true).serve_connection(TokioIo::new(stream), service).await
         });
     }
 }
 
-/// How many small appends the disk of the servers makes durable in a second, one after the other. Blocks.
+/// Measures how many small sequential appends per second the servers' disk can fsync. Blocks.
 pub(crate) fn durable_appends_per_second(duration: Duration) -> Result<f64> {
     let (file, started) = (AppendFile::create()?, Instant::now());
     while started.elapsed() < duration {
@@ -90,7 +90,7 @@ pub(crate) fn durable_appends_per_second(duration: Duration) -> Result<f64> {
     Ok(file.appends.into_inner() as f64 / started.elapsed().as_secs_f64())
 }
 
-/// A file that appends go round.
+/// A fixed-size file used as a ring for appends.
 struct AppendFile {
     file: File,
     appends: AtomicU64,
@@ -99,7 +99,7 @@ struct AppendFile {
 impl AppendFile {
     fn create() -> io::Result<Self> {
         let file = tempfile::tempfile()?;
-        // Where something was written before, a sync need not change the file's metadata.
+        // Write the whole file first, so that later fsyncs need not update its metadata.
         (0..FILE_BYTES).step_by(APPEND_BYTES).try_for_each(|place| file.write_all_at(&[0; APPEND_BYTES], place))?;
         file.sync_all()?;
         Ok(Self { file, appends: AtomicU64::new(0) })

@@ -1,4 +1,4 @@
-//! One measure at growing sizes as a picture that is understood at a glance: two bars for each size, ours above.
+//! A bar chart of one measure at increasing sizes: two bars per size, with Tribune's on top.
 
 use std::fmt::Write;
 use std::fs;
@@ -10,18 +10,18 @@ use crate::record::{Measure, Records};
 use crate::report::{RunInfo, number};
 
 const WIDTH: usize = 720;
-/// Where the bars begin, behind the names of the sizes, and how long the longest is.
+/// Left edge of the bars, after the size labels, and the width of the longest bar.
 const BARS_LEFT: usize = 150;
 const BARS_WIDTH: usize = 470;
 const BAR_HEIGHT: usize = 16;
 const SIZE_HEIGHT: usize = 52;
 const HEAD_HEIGHT: usize = 64;
 
-/// The program's own colours, legible on white and on black.
+/// Tribune's colors, legible on both white and black.
 const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#444}.title{font-size:16px;font-weight:600}\
                      .ours{fill:#0f8a6d}.peer{fill:#9aa3ad}@media(prefers-color-scheme:dark){text{fill:#ccc}}";
 
-/// Writes the picture of a measure as SVG.
+/// Writes the chart of a measure as SVG.
 pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Measure, title: &str) -> Result<()> {
     let sizes: Vec<usize> = records.rows().into_iter().filter(|row| row.0 == measure).map(|row| row.1).collect();
     let median = |size, label: &str| records.find(measure, size, label).map(|series| series.median);
@@ -56,7 +56,7 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records, measure: Meas
         }
     }
     svg.push_str("</svg>\n");
-    fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))
+    fs::write(path, svg).with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn class_of(place: usize) -> &'static str {

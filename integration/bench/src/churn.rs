@@ -1,5 +1,5 @@
-//! Endurance: ever new names are registered, asked for, watched and removed, while memory, open files and disk of the
-//! server are looked at. What a server keeps for names that are gone shows as growth without end.
+//! Soak test: registers, queries, watches and deregisters unique names while sampling the server's memory, open files
+//! and disk usage. State that leaks for removed names shows up as unbounded growth.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -21,35 +21,35 @@ use crate::server::{Program, Server};
 use crate::wire::{Connection, Response, request};
 
 const CLIENTS: u64 = 16;
-/// New names per second over all clients: what both programs bear at once on a machine of two cores.
+/// New names per second across all clients: the rate that both binaries can sustain together on two cores.
 const NAMES_PER_SECOND: u64 = 200;
-/// An answer or a wake-up that takes longer counts as a failure.
+/// A response or watch notification that takes longer counts as a failure.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(60);
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
-/// A plateau is reached when the second half of the time needs at most so much more than the first.
+/// Usage has plateaued if its peak in the second half of the run is at most this multiple of the first half's.
 const PLATEAU_GROWTH: f64 = 1.1;
 
-/// The most that a server needed within a minute: memory in MiB, open files, disk in MiB.
+/// A server's peak usage within one minute: memory in MiB, open files, disk in MiB.
 type ResourceUsage = [f64; 3];
 const RESOURCES: [&str; 3] = ["memory", "open files", "disk"];
 
-/// Names that came and went, and those for which something went wrong.
+/// Counts of the names used and of those that hit an error.
 #[derive(Debug, Default)]
 struct NameCounters {
     next: AtomicU64,
     failed: AtomicU64,
 }
 
-/// How long to look.
+/// Options for the churn benchmark.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ChurnArguments {
-    /// How long names come and go; growth shows when the second half is compared with the first
+    /// Duration of the run in minutes; growth is detected by comparing the second half with the first
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..))]
     minutes: u32,
 }
 
-/// Lets names come and go, on all programs at once, and prints what that needs; `json` is a file for the numbers.
+/// Churns names on all binaries at once and prints their resource usage. Also writes it to the file `json`, if given.
 pub(crate) async fn run(
     arguments: &ChurnArguments,
     programs: &[Program],
@@ -70,7 +70,7 @@ pub(crate) async fn run(
     let head = servers.iter().map(|(server, ..)| format!("{:>10} MiB    files  disk MiB", label(server)));
     progress.print(&format!("minute{}", head.collect::<String>()));
     for minute in 1..=minutes {
-        progress.say(format!("minute {minute} of {minutes}: names come and go"));
+        progress.say(format!("minute {minute} of {minutes}: churning names"));
         let mut line = format!("{minute:>6}");
         let usage = most_within_a_minute(&servers).await?;
         for ((.., readings), usage) in servers.iter_mut().zip(usage) {
@@ -113,19 +113,19 @@ async fn most_within_a_minute(
 fn verdict(readings: &[ResourceUsage]) -> String {
     let one = |need: usize| {
         let readings: Vec<_> = readings.iter().map(|reading| reading[need]).collect();
-        format!("{}: {}", RESOURCES[need], if has_plateau(&readings) { "plateau" } else { "still grows" })
+        format!("{}: {}", RESOURCES[need], if has_plateau(&readings) { "plateau" } else { "still growing" })
     };
     [one(0), one(1), one(2)].join(", ")
 }
 
-/// Whether the second half of the readings is hardly above the first.
+/// Returns whether the second half of the readings is at most slightly above the first.
 fn has_plateau(readings: &[f64]) -> bool {
     let most = |readings: &[f64]| readings.iter().copied().fold(0.0, f64::max);
     let (first, second) = readings.split_at(readings.len() / 2);
     !first.is_empty() && most(second) <= most(first) * PLATEAU_GROWTH
 }
 
-/// One client, until it is stopped.
+/// Runs one client until it is canceled.
 async fn run_client(http: SocketAddr, dns: SocketAddr, names: Arc<NameCounters>) {
     let mut pacer = tokio::time::interval(Duration::from_secs(1) * CLIENTS as u32 / NAMES_PER_SECOND as u32);
     pacer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -162,31 +162,31 @@ impl Client {
         Ok(Self { connection, watcher, dns: socket })
     }
 
-    /// A node with a service of the same name comes, is found, is watched and goes.
+    /// Registers a node with a service of the same name, then queries, watches and deregisters it.
     async fn register_find_and_remove(&mut self, name: &str) -> Result<()> {
         let service = json!({"Service": name, "Port": 80, "Tags": ["v1"]});
         put(&mut self.connection, "register", &json!({"Node": name, "Address": "10.0.0.1", "Service": service}))
             .await?;
         let path = format!("/v1/health/service/{name}");
         let found = self.connection.send(&request("GET", &path, "")).await?;
-        ensure!(found.body.len() > "[]".len(), "a registered service is not found");
+        ensure!(found.body.len() > "[]".len(), "registered service not found");
         self.dns.send(&srv_question(name, None)).await?;
         self.dns.recv(&mut [0; 4096]).await?;
 
-        let index = found.index.context("an answer without index")?;
+        let index = found.index.context("response has no index")?;
         let watch = request("GET", &format!("{path}?index={index}&wait=60s"), "");
         let gone = json!({"Node": name});
         let (watched, removed) =
             tokio::join!(self.watcher.send(&watch), put(&mut self.connection, "deregister", &gone));
         removed?;
-        ensure!(watched?.status == 200, "a watcher was not answered");
+        ensure!(watched?.status == 200, "blocking query failed");
         Ok(())
     }
 }
 
 async fn put(connection: &mut Connection, what: &str, body: &Value) -> Result<Response> {
     let answer = connection.send(&request("PUT", &format!("/v1/catalog/{what}"), &body.to_string())).await?;
-    ensure!(answer.status == 200, "{what} was answered {}", answer.status);
+    ensure!(answer.status == 200, "{what} returned {}", answer.status);
     Ok(answer)
 }
 

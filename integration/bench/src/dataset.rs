@@ -1,7 +1,7 @@
-//! The registrations that both servers hold, and how they get there.
+//! The data set that both servers hold, and the code that loads it.
 //!
-//! Ten instances to a service, a hundred to a node, every instance with one passing check, an address, two
-//! tags and a pair of metadata: what a small real service brings along.
+//! It models small real services: ten instances per service and a hundred per node, each with one passing check, an
+//! address, two tags and one metadata pair.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use serde_json::json;
 
 use crate::wire::{Connection, request};
 
-/// Instances of each service: what the figures call "an answer of 10".
+/// Number of instances per service, and so the number of results in each benchmarked response.
 pub(crate) const INSTANCES_PER_SERVICE: usize = 10;
-/// Clients that register at once while loading.
+/// Number of concurrent clients during loading.
 const LOADERS: usize = 64;
-/// Loading is given up after this: something is wrong, and the next figure waits.
+/// Timeout for loading, so that a stuck load does not block the remaining benchmarks.
 const LOADING_LIMIT: Duration = Duration::from_secs(900);
 
 /// The name of the service that instance `number` belongs to.
@@ -26,7 +26,7 @@ pub(crate) fn service_of(number: usize) -> String {
     format!("web-{:05}", number / INSTANCES_PER_SERVICE)
 }
 
-/// The body of a catalog registration; `port` is what a changed registration changes.
+/// Returns the body of a catalog registration. Updates change only `port`.
 pub(crate) fn registration(service: &str, number: usize, port: u16) -> String {
     let node = (number / 1000) * 10 + number % 10;
     let id = format!("{service}-{number:06}");
@@ -52,7 +52,7 @@ pub(crate) fn instance(number: usize) -> Bytes {
     request("PUT", "/v1/catalog/register", &registration(&service_of(number), number, port))
 }
 
-/// Registers instances `from..to` and says how long it took.
+/// Registers instances `from..to` and returns the elapsed time.
 pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<Duration> {
     let next = Arc::new(AtomicUsize::new(from));
     let started = Instant::now();
@@ -69,7 +69,7 @@ pub(crate) async fn load(address: SocketAddr, from: usize, to: usize) -> Result<
                 let answer = connection.send(&instance(number)).await?;
                 if answer.status != 200 {
                     let text = String::from_utf8_lossy(&answer.body).into_owned();
-                    bail!("registration {number} was answered {} {text}", answer.status);
+                    bail!("registration {number} returned {} {text}", answer.status);
                 }
             }
         });

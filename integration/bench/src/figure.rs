@@ -1,4 +1,4 @@
-//! The figures that can be measured, by the names that `--only` takes.
+//! The available benchmarks, named as `--only` accepts them.
 
 mod cluster;
 mod dns;
@@ -28,10 +28,10 @@ pub(crate) use watch::parked;
 use crate::record::Measure;
 use crate::server::Server;
 
-/// One figure of the table; each is a few measures.
+/// One benchmark in the table. Each yields several measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Figure {
-    /// SRV questions with ten answers over UDP.
+    /// SRV queries with ten answers over UDP.
     Dns,
     /// Health of ten instances over HTTP, default and stale.
     Http,
@@ -39,33 +39,33 @@ pub(crate) enum Figure {
     Register,
     /// Durable KV puts with one client and with 64.
     Kv,
-    /// The time until the last of many blocked watchers has the new answer.
+    /// Time until the last of many blocked watchers receives a change.
     Watch,
     /// Resident memory per instance.
     Memory,
     /// Resident memory per blocked watcher.
     Parked,
-    /// From `kill -9` and start to the first correct answer.
+    /// Time from `kill -9` and restart to the first correct response.
     Restart,
     /// Three servers: registrations, KV puts, consistent reads at the leader and at a follower.
     Cluster,
-    /// Three servers: from `kill -9` of the leader to the next acknowledged write.
+    /// Three servers: time from `kill -9` of the leader to the next acknowledged write.
     Failover,
-    /// Three servers: from the start of one that lost its disk until it has all data of the largest size.
+    /// Three servers: time for a server with an empty disk to catch up, at the largest size.
     Install,
-    /// Three servers: renewals of checks and sessions, and what they write to disk.
+    /// Three servers: check and session renewals, and the disk writes they cause.
     Renew,
-    /// Two datacenters: `?dc=` plain and cached, DNS of the other one, watching it, living without it.
+    /// Two datacenters: plain and cached `?dc=` reads, remote DNS, remote watches, and a remote outage.
     Wan,
 }
 
-/// What the command line says about how long and how hard to measure.
+/// Duration and load settings from the command line.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadOptions {
     pub(crate) duration: Duration,
-    /// DNS questions per second when latency is looked at.
+    /// DNS queries per second while measuring latency.
     pub(crate) dns_rate: u32,
-    /// HTTP requests per second when latency is looked at.
+    /// HTTP requests per second while measuring latency.
     pub(crate) http_rate: u32,
     /// Numbers of blocked watchers.
     pub(crate) watchers: Vec<usize>,
@@ -75,10 +75,10 @@ pub(crate) struct LoadOptions {
 pub(crate) type Readings = Vec<(Measure, f64)>;
 
 impl Figure {
-    /// The figures that are taken round by round while the servers run.
+    /// The benchmarks that run in rounds against the running servers.
     pub(crate) const ROUNDS: [Self; 5] = [Self::Dns, Self::Http, Self::Register, Self::Kv, Self::Watch];
 
-    /// Measures one round of this figure on a server that holds `instances`.
+    /// Runs one round of this benchmark on a server that holds `instances`.
     pub(crate) async fn round(self, server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
         match self {
             Self::Dns => dns::round(server, instances, options).await,
@@ -86,24 +86,25 @@ impl Figure {
             Self::Register => register::round(server, options).await,
             Self::Kv => kv::round(server, options).await,
             Self::Watch => watch::round(server, options).await,
-            // These two change the server's life and are taken between the rounds.
+            // These two depend on the server's life cycle and run between the rounds.
             Self::Memory | Self::Restart => Ok(Readings::new()),
-            // These have servers of their own.
+            // These start their own servers.
             Self::Parked | Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan => {
                 Ok(Readings::new())
             }
         }
     }
 
-    /// The figures that are taken on three servers, in this order: the last ones kill some.
+    /// The benchmarks that need three servers, in execution order: the last ones kill servers.
     pub(crate) const CLUSTERED: [Self; 4] = [Self::Cluster, Self::Renew, Self::Failover, Self::Install];
 
-    /// Whether it is taken on the single servers.
+    /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
         !matches!(self, Self::Parked | Self::Wan) && !Self::CLUSTERED.contains(&self)
     }
 
-    /// Measures one round of this figure on three servers; one that lost its disk is given `instances`.
+    /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server
+    /// must catch up on.
     pub(crate) async fn clustered(
         self,
         cluster: &mut TestCluster,

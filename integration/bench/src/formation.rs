@@ -1,4 +1,4 @@
-//! The part of a run that needs servers of its own: new ones, three of them, and two datacenters.
+//! Runs the benchmarks that need their own servers: a fresh server, a three-server cluster, or two datacenters.
 
 use anyhow::Result;
 use serde_json::json;
@@ -9,19 +9,19 @@ use crate::figure::{self, Distance, Figure, Readings, WAN_INSTANCES};
 use crate::server::Program;
 
 impl Bench {
-    /// Takes the memory of watchers, once for each program.
+    /// Measures memory per watcher, once for each binary.
     pub(crate) async fn parked(&mut self, programs: &[Program]) {
         if !self.arguments.only.contains(&Figure::Parked) {
             return;
         }
         for program in programs {
-            self.progress.say(format!("{}: the memory of watchers", program.label));
+            self.progress.say(format!("{}: measuring memory per watcher", program.label));
             let readings = figure::parked(program).await;
             self.note("Parked", 0, &program.label, readings);
         }
     }
 
-    /// Takes the figures of three servers: one datacenter of each program, which take turns.
+    /// Runs the three-server benchmarks, alternating between one cluster per binary.
     pub(crate) async fn clustered(&mut self, programs: &[Program]) -> Result<()> {
         let wanted: Vec<_> =
             Figure::CLUSTERED.into_iter().filter(|figure| self.arguments.only.contains(figure)).collect();
@@ -30,7 +30,7 @@ impl Bench {
         }
         let mut clusters = Vec::new();
         for program in programs {
-            self.progress.say(format!("{}: three servers start", program.label));
+            self.progress.say(format!("{}: starting three servers", program.label));
             let performance = json!({"performance": {"raft_multiplier": self.arguments.raft_multiplier}});
             let settings = ClusterSettings {
                 program: program.under_test(),
@@ -54,7 +54,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Takes the figures of two datacenters, near and far.
+    /// Runs the two-datacenter benchmarks at both distances.
     pub(crate) async fn federated(&mut self, programs: &[Program]) -> Result<()> {
         if !self.arguments.only.contains(&Figure::Wan) {
             return Ok(());
@@ -62,7 +62,7 @@ impl Bench {
         for distance in Distance::ALL {
             let mut federations = Vec::new();
             for program in programs {
-                self.progress.say(format!("{}: two datacenters start, {distance:?}", program.label));
+                self.progress.say(format!("{}: starting two datacenters, {distance:?}", program.label));
                 federations.push(distance.start(program).await?);
             }
             let rounds = self.arguments.rounds;

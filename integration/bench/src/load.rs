@@ -1,4 +1,4 @@
-//! HTTP load: as fast as the server answers, or at a fixed rate to see latencies.
+//! HTTP load generator: closed-loop for throughput, or at a fixed rate for latency.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,28 +11,29 @@ use tokio::task::JoinSet;
 
 use crate::wire::{Connection, Response};
 
-/// How long after its end a run may wait for the answers it is still owed.
+/// Time that a run may wait for outstanding responses after it ends.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// Above every limit for an answer; what took longer would be counted as this.
+/// Upper bound of the histogram, above every request timeout. Longer latencies are clamped to it.
 const LATENCY_MAX: Duration = Duration::from_secs(600);
 
-/// What a run counted.
+/// Statistics of one run.
 pub(crate) struct LoadStats {
     pub(crate) answers: u64,
-    /// Answers that the caller's check did not accept.
+    /// Number of responses that failed the caller's check.
     pub(crate) wrong: u64,
-    /// Microseconds.
+    /// Latencies in microseconds.
     pub(crate) latencies: Histogram<u64>,
     pub(crate) elapsed: Duration,
 }
 
-/// Who asks, how often and until when.
+/// The number of clients, duration and request rate of a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LoadProfile {
     pub(crate) clients: usize,
     pub(crate) duration: Duration,
-    /// Requests per second over all clients; without it each client asks again as soon as it is answered.
+    /// Requests per second across all clients. If `None`, each client sends its next request as soon as it has a
+    /// response.
     pub(crate) rate: Option<u32>,
 }
 
@@ -67,7 +68,7 @@ impl LoadStats {
     }
 }
 
-/// Runs one load; `request` is given the client's number and how often it has asked before.
+/// Runs one load. `request` receives the client's number and the number of requests that it has sent so far.
 pub(crate) async fn run<R, C>(address: SocketAddr, profile: LoadProfile, request: R, right: C) -> Result<LoadStats>
 where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
@@ -98,11 +99,11 @@ where
     };
     match tokio::time::timeout(profile.duration + GRACE, all).await {
         Ok(total) => total,
-        Err(_) => bail!("no answer for {GRACE:?}"),
+        Err(_) => bail!("no response within {GRACE:?}"),
     }
 }
 
-/// When a client asks next, and from when its latency counts.
+/// Schedules a client's requests and determines when each latency measurement starts.
 struct RequestPacer {
     started: Instant,
     end: Instant,
@@ -118,7 +119,8 @@ impl RequestPacer {
         Self { started, end: started + profile.duration, due: started + offset, step }
     }
 
-    /// A client that is late counts from when it should have asked: waiting behind a slow answer is latency too.
+    /// Waits until the next request is due and returns its start time. A late request is timed from when it was due,
+    /// because queuing behind a slow response is latency too.
     async fn next(&mut self) -> Option<Instant> {
         let now = Instant::now();
         if now >= self.end || self.due >= self.end {

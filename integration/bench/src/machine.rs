@@ -1,4 +1,4 @@
-//! Facts about the machine, without which figures mean nothing.
+//! Information about the machine, needed to interpret the results.
 
 use std::fs;
 use std::thread::available_parallelism;
@@ -6,16 +6,16 @@ use std::thread::available_parallelism;
 use nix::sys::resource::{Resource, getrlimit};
 use serde::Serialize;
 
-/// What the figures were taken on.
+/// The machine that ran the benchmarks.
 #[derive(Debug, Serialize)]
 pub(crate) struct MachineInfo {
     processor: String,
     cores: usize,
     memory_mib: u64,
     kernel: String,
-    /// What each server may have open.
+    /// Open file limit of each server.
     open_files: u64,
-    /// Other work at the time makes figures worse; this shows whether there was any.
+    /// Shows whether other work was running, which would worsen the results.
     load_average_before: String,
 }
 
@@ -38,7 +38,7 @@ impl MachineInfo {
     pub(crate) fn line(&self) -> String {
         let Self { processor, cores, memory_mib, kernel, open_files, load_average_before } = self;
         format!(
-            "{cores} × {processor}, {memory_mib} MiB, {open_files} open files, Linux {kernel}, load before \
+            "{cores} × {processor}, {memory_mib} MiB, {open_files} open files, Linux {kernel}, initial load average \
              {load_average_before}"
         )
     }

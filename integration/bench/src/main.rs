@@ -1,8 +1,8 @@
-//! Measures one server, or one beside a peer, and says what it saw.
+//! Benchmarks one server, alone or against a peer, and reports the results.
 //!
-//! Both servers run at once on loopback with the same configuration and the same data, each on its own disk
-//! folder, and take turns round by round, so that whatever else the machine does meets both alike. The load
-//! comes from this program; nothing else needs to be installed but the peer itself.
+//! Both servers run at the same time on loopback with the same configuration and data, each in its own data directory.
+//! They alternate round by round, so that other activity on the machine affects both equally. This binary generates the
+//! load; only the peer itself needs to be installed.
 
 mod access;
 mod attacks;
@@ -35,75 +35,77 @@ use crate::record::Records;
 use crate::report::RunInfo;
 use crate::server::{Program, Server};
 
-/// Measures Tribune, alone or beside a peer, and prints medians and ratios.
+/// Benchmarks Tribune, alone or against a peer, and prints medians and ratios.
 #[derive(Debug, Parser)]
 #[command(name = "tribune-bench", version, args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<BenchCommand>,
-    /// Program to measure beside ours: a name in PATH or a path, such as `consul`
+    /// Binary to compare against: a name in PATH or a path, such as `consul`
     #[arg(long, global = true)]
     peer: Option<PathBuf>,
-    /// Our program; by default the release binary beside this one
+    /// Tribune binary to benchmark (default: the release binary next to this one)
     #[arg(long, global = true)]
     ours: Option<PathBuf>,
-    /// Measure our program with access control and 100 rules, beside itself without
+    /// Compare Tribune with ACLs and 100 rules against Tribune without ACLs
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
-    /// Figures to take; also parked on a new server, cluster, renew, failover and install on three servers, and wan on two datacenters
+    /// Benchmarks to run; also available: parked (fresh server), cluster, renew, failover, install (three servers) and
+    /// wan (two datacenters)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
-    /// Numbers of registered instances at which everything is measured, rising
+    /// Numbers of registered instances to measure at, in ascending order
     #[arg(long, value_delimiter = ',', default_value = "1000,10000,100000")]
     sizes: Vec<usize>,
-    /// Writes, reads, watchers and memory at sizes up to a million; the peer stops at a hundred thousand
+    /// Measure writes, reads, watchers and memory at up to a million instances; the peer stops at 100,000
     #[arg(long, conflicts_with_all = ["sizes", "only"])]
     scale: bool,
-    /// File to draw the registrations of 64 clients to at all sizes, as SVG
+    /// Write an SVG chart of the registration rate with 64 clients at each size to this file
     #[arg(long)]
     chart: Option<PathBuf>,
-    /// Rounds; ours and the peer take turns
+    /// Number of rounds; Tribune and the peer alternate
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Length of each load in seconds
+    /// Duration of each load in seconds
     #[arg(long, default_value_t = 4.0)]
     seconds: f64,
-    /// Rounds of the restart figure, which takes minutes with some peers
+    /// Number of rounds of the restart benchmark, which takes minutes with some peers
     #[arg(long, default_value_t = 1)]
     restart_rounds: usize,
-    /// How often the leader of three servers is killed in the failover figure
+    /// Number of times that the failover benchmark kills the leader
     #[arg(long, default_value_t = 10)]
     kills: usize,
-    /// What three servers stretch their election times by, from 1 to 10; both programs take 5 if nothing is said
+    /// Scale factor for the election timeouts of three-server clusters, from 1 to 10 (Tribune and Consul both default
+    /// to 5)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=10))]
     raft_multiplier: u8,
-    /// Blocked watchers to wake: 1000 and 10000 are known
+    /// Numbers of blocked watchers to wake; 1000 and 10000 are supported
     #[arg(long, value_delimiter = ',', default_value = "1000,10000")]
     watchers: Vec<usize>,
-    /// DNS questions per second at which latency is looked at
+    /// DNS queries per second while measuring latency
     #[arg(long, default_value_t = 5000)]
     dns_rate: u32,
-    /// HTTP requests per second at which latency is looked at
+    /// HTTP requests per second while measuring latency
     #[arg(long, default_value_t = 3000)]
     http_rate: u32,
-    /// File to write all raw numbers to, as JSON
+    /// Write all raw results to this file as JSON
     #[arg(long, global = true)]
     json: Option<PathBuf>,
 }
 
-/// The sizes of `--scale`, and the figures.
+/// The sizes and benchmarks that `--scale` selects.
 const SCALE_SIZES: [usize; 5] = [1000, 10_000, 100_000, 400_000, 1_000_000];
 const SCALE_FIGURES: [Figure; 7] =
     [Figure::Http, Figure::Register, Figure::Kv, Figure::Watch, Figure::Memory, Figure::Restart, Figure::Parked];
-/// More than this takes a peer minutes to load and more memory than many machines have.
+/// Above this size, a peer needs minutes to load and more memory than many machines have.
 const PEER_INSTANCES_MAX: usize = 100_000;
 
-/// What can be looked at instead of speed.
+/// Measurements other than speed.
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// Attacks the leader of three servers and says what everybody else notices
+    /// Attack the leader of three servers and report the impact on other clients
     Attacks(attacks::AttackArguments),
-    /// Lets ever new names come and go, and says whether the server stops growing
+    /// Register and deregister unique names, and report whether the server's resource usage plateaus
     Churn(churn::ChurnArguments),
 }
 
@@ -117,7 +119,7 @@ struct Bench {
     progress: Progress,
 }
 
-// Two threads: enough to wake ten thousand watchers quickly, not so many that they crowd out the servers.
+// Two threads are enough to wake ten thousand watchers quickly, without starving the servers of CPU.
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
     match measure(Arguments::parse()).await {
@@ -133,7 +135,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     if arguments.scale {
         (arguments.sizes, arguments.only) = (SCALE_SIZES.to_vec(), SCALE_FIGURES.to_vec());
     }
-    ensure!(arguments.sizes.is_sorted(), "--sizes must rise");
+    ensure!(arguments.sizes.is_sorted(), "--sizes must be in ascending order");
     ensure!(arguments.sizes.first().is_some_and(|size| *size >= 10), "--sizes must be at least 10");
     allow_many_files();
     let machine = MachineInfo::detect();
@@ -145,7 +147,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
     }
     if arguments.access_control {
         let all_single = arguments.only.iter().all(|figure| figure.is_single());
-        ensure!(all_single, "--access-control takes figures of single servers only");
+        ensure!(all_single, "--access-control supports only single-server benchmarks");
         let without = Program { label: "without tokens".to_owned(), ..programs[0].clone() };
         programs[0] = Program { label: "with tokens".to_owned(), access_control: true, ..without.clone() };
         programs.push(without);
@@ -170,7 +172,7 @@ async fn measure(mut arguments: Arguments) -> Result<()> {
         report::write(&path, &run, &records)?;
     }
     if let Some(path) = chart {
-        chart::write(&path, &run, &records, figure::CATALOG_MANY, "Registrations per second by 64 clients")?;
+        chart::write(&path, &run, &records, figure::CATALOG_MANY, "Registrations per second with 64 clients")?;
     }
     Ok(())
 }
@@ -196,7 +198,7 @@ impl Bench {
         if !self.servers.is_empty() {
             self.single().await?;
         }
-        // What follows has servers of its own; these would only be in the way.
+        // The remaining benchmarks start their own servers, and these would interfere.
         self.servers.clear();
         self.parked(programs).await;
         self.clustered(programs).await?;
@@ -205,7 +207,7 @@ impl Bench {
         Ok((self.records, self.failures))
     }
 
-    /// The figures of single servers, at all sizes.
+    /// Runs the single-server benchmarks at all sizes.
     async fn single(&mut self) -> Result<()> {
         let mut baselines = Vec::new();
         for server in &self.servers {
@@ -230,7 +232,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Loads up to `size` and takes what loading itself shows.
+    /// Loads instances up to `size` and records the measures of the loading itself.
     async fn grow(&mut self, from: usize, size: usize, baselines: &[Baseline]) -> Result<()> {
         for (server, baseline) in self.servers.iter().zip(baselines) {
             let label = &server.program.label;
@@ -252,7 +254,7 @@ impl Bench {
         Ok(())
     }
 
-    /// All rounds of one figure; who begins changes from round to round.
+    /// Runs all rounds of one benchmark, rotating which server goes first.
     async fn rounds_of(&mut self, figure: Figure, size: usize) {
         for round in 0..self.arguments.rounds {
             for turn in 0..self.servers.len() {
@@ -289,26 +291,26 @@ impl Bench {
     }
 }
 
-/// Our program: the one named, or the release binary that lies beside this one.
+/// Returns the path of the Tribune binary: the given one, or the release binary next to this one.
 fn ours(named: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = named {
-        // Some figures start it in other folders than this one.
-        return path.canonicalize().with_context(|| format!("{} is not there: build it first", path.display()));
+        // Some benchmarks start it in a different working directory.
+        return path.canonicalize().with_context(|| format!("{} not found: build it first", path.display()));
     }
     let beside = std::env::current_exe()?.with_file_name("tribune");
     ensure!(
         beside.exists(),
-        "{} is not there: run `cargo build --release -p tribune` first, or name a program with --ours",
+        "{} not found: run `cargo build --release -p tribune` first, or specify a binary with --ours",
         beside.display()
     );
     Ok(beside)
 }
 
-/// Raises the limit of open files as far as allowed: ten thousand watchers are ten thousand sockets.
+/// Raises the open file limit to the hard limit, because each of ten thousand watchers needs a socket.
 fn allow_many_files() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        // A refusal leaves the old limit, and the figure that needs more will say so.
+        // On failure the old limit remains, and a benchmark that needs more reports the error.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
 }

@@ -1,11 +1,11 @@
-//! What is being done: one line that changes on a terminal, a line each in a log.
+//! Progress output: one updating line on a terminal, otherwise one line per step.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Says what is being done and for how long already.
+/// Shows the current step and the elapsed time.
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
@@ -16,7 +16,7 @@ impl Progress {
         Ok(Self(line))
     }
 
-    /// This is done from now on.
+    /// Sets the current step.
     pub(crate) fn say(&self, doing: String) {
         if self.0.is_hidden() {
             eprintln!("{:>5} s  {doing}", self.0.elapsed().as_secs());
@@ -25,12 +25,12 @@ impl Progress {
         }
     }
 
-    /// Prints a line that stays.
+    /// Prints a permanent line.
     pub(crate) fn print(&self, line: &str) {
         self.0.suspend(|| println!("{line}"));
     }
 
-    /// Nothing more is done.
+    /// Clears the progress line.
     pub(crate) fn end(&self) {
         self.0.finish_and_clear();
     }

@@ -1,8 +1,8 @@
-//! The readings of a run: every raw round, medians, ratios.
+//! The readings of a run: raw values per round, medians and ratios.
 
 use serde::Serialize;
 
-/// What one number means.
+/// The name, unit and preferred direction of a measured quantity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Measure {
     pub(crate) name: &'static str,
@@ -10,7 +10,7 @@ pub(crate) struct Measure {
     pub(crate) better: Better,
 }
 
-/// Which way a number should go.
+/// Whether higher or lower values are better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Better {
@@ -66,7 +66,7 @@ impl Records {
             .find(|series| series.measure == measure && series.instances == instances && series.server == server)
     }
 
-    /// Each (measure, size) once, in order of appearance.
+    /// Returns the distinct (measure, size) pairs in order of appearance.
     pub(crate) fn rows(&self) -> Vec<(Measure, usize)> {
         let mut rows = Vec::new();
         for series in &self.series {

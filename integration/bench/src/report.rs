@@ -1,4 +1,4 @@
-//! The table for people and the JSON for everything else.
+//! Result output: a human-readable table and a JSON report.
 
 use std::fs;
 use std::path::Path;
@@ -11,14 +11,14 @@ use crate::machine::MachineInfo;
 use crate::record::{Better, Measure, Records};
 use crate::server::Program;
 
-/// Who was measured, on what and how.
+/// The machine, binaries and settings of a run.
 pub(crate) struct RunInfo {
     pub(crate) machine: MachineInfo,
-    /// Ours, and the peer if there is one.
+    /// Tribune, and the peer if there is one.
     pub(crate) programs: Vec<Program>,
     pub(crate) rounds: usize,
     pub(crate) seconds: f64,
-    /// Figures that could not be taken, with the reason.
+    /// Benchmarks that failed, with the reason.
     pub(crate) failures: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn print(run: &RunInfo, records: &Records) {
     }
 }
 
-/// Writes every raw round.
+/// Writes the raw values of every round.
 pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records) -> Result<()> {
     let programs: Vec<_> =
         run.programs.iter().map(|program| json!({"label": program.label, "version": program.version})).collect();
@@ -49,16 +49,16 @@ pub(crate) fn write(path: &Path, run: &RunInfo, records: &Records) -> Result<()>
     write_json(path, &report)
 }
 
-/// Writes numbers for other programs.
+/// Writes a machine-readable report.
 pub(crate) fn write_json(path: &Path, report: &Value) -> Result<()> {
     let text = serde_json::to_string_pretty(report)?;
-    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn table(run: &RunInfo, records: &Records) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED);
-    let mut header = vec!["figure".to_owned(), "unit".to_owned(), "instances".to_owned()];
+    let mut header = vec!["benchmark".to_owned(), "unit".to_owned(), "instances".to_owned()];
     header.extend(run.programs.iter().map(|program| program.label.clone()));
     if let [ours, peer] = &run.programs[..] {
         header.push(format!("{} ÷ {}", ours.label, peer.label));
@@ -97,7 +97,7 @@ fn ratio(measure: Measure, ours: f64, peer: f64) -> Cell {
     right(if ratio >= 10.0 { format!("{ratio:.1}") } else { format!("{ratio:.2}") }).fg(color)
 }
 
-/// Three or four digits are all that a measurement is worth.
+/// Formats a value with three or four digits; the measurements are no more precise than that.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),

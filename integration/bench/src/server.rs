@@ -1,4 +1,4 @@
-//! The measured servers: started as child processes, asked whether they are ready, killed by process id.
+//! The benchmarked servers: child processes that are started, polled for readiness and killed by process ID.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -15,24 +15,24 @@ use tribune_integration::end_program;
 use crate::access;
 use crate::wire::{Connection, Response, request};
 
-/// How long a server without data may take until it has a leader.
+/// Time allowed for an empty server to elect a leader.
 pub(crate) const START_LIMIT: Duration = Duration::from_secs(60);
-/// Connections from one address: above the 10,000 watchers, which all come from loopback, and below the
-/// 20,000 open files that many machines allow.
+/// Connection limit per client address: above the 10,000 watchers, which all connect from loopback, and below the
+/// common limit of 20,000 open files.
 const CONNECTIONS_MAX: u32 = 15_000;
 
-/// A program that can be measured.
+/// A binary to benchmark.
 #[derive(Debug, Clone)]
 pub(crate) struct Program {
     pub(crate) label: String,
     pub(crate) path: PathBuf,
-    /// What the program says of itself, with its age where we know it.
+    /// The version that the binary reports, with its release date if known.
     pub(crate) version: String,
-    /// Whether its server has access control.
+    /// Whether its server runs with ACLs enabled.
     pub(crate) access_control: bool,
 }
 
-/// A running server with its own data folder, which is deleted with it.
+/// A running server with its own data directory, which is deleted on drop.
 pub(crate) struct Server {
     pub(crate) program: Program,
     folder: TempDir,
@@ -49,10 +49,10 @@ struct Ports {
 }
 
 impl Program {
-    /// Asks the program for its version, which also proves that it can be run.
+    /// Queries the binary's version, which also verifies that it runs.
     pub(crate) fn new(label: &str, path: &Path) -> Result<Self> {
         let said = Command::new(path).arg("version").output();
-        let said = said.with_context(|| format!("cannot run {}: build or install it first", path.display()))?;
+        let said = said.with_context(|| format!("failed to run {}: build or install it first", path.display()))?;
         let said = String::from_utf8_lossy(&said.stdout);
         let first = said.lines().next().unwrap_or("unknown version").to_owned();
         let age = if first.contains("v1.8.7") { " (released December 2020)" } else { "" };
@@ -66,7 +66,7 @@ impl Program {
 }
 
 impl Program {
-    /// As the harness of the tests starts it.
+    /// Converts to the test harness's representation.
     pub(crate) fn under_test(&self) -> tribune_integration::Program {
         if self.version.starts_with("Consul") {
             tribune_integration::Program::Consul(self.path.clone())
@@ -77,7 +77,7 @@ impl Program {
 }
 
 impl Server {
-    /// Starts the program on free loopback ports with an empty data folder and waits until it takes writes.
+    /// Starts the binary on free loopback ports with an empty data directory and waits until it accepts writes.
     pub(crate) async fn start(program: &Program) -> Result<Self> {
         let folder = TempDir::with_prefix("tribune-bench-")?;
         let ports = Ports::free()?;
@@ -104,14 +104,14 @@ impl Server {
         self.child.id()
     }
 
-    /// What its data folder takes on the disk.
+    /// Returns the disk usage of the data directory in bytes.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        /// The unit of the kernel, whatever the file system's is.
+        /// The kernel's block unit, independent of the file system's block size.
         const BLOCK_BYTES: u64 = 512;
         let (mut blocks, mut folders) = (0, vec![self.folder.path().join("data")]);
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder)? {
-                // What is deleted while it is looked at takes nothing.
+                // Skip entries that are deleted during the scan.
                 let Ok(entry) = entry else { continue };
                 let Ok(about) = entry.metadata() else { continue };
                 blocks += about.blocks();
@@ -123,19 +123,19 @@ impl Server {
         Ok(blocks * BLOCK_BYTES)
     }
 
-    /// One GET on a connection of its own.
+    /// Sends a GET on a new connection.
     pub(crate) async fn get(&self, path: &str) -> Result<Response> {
         Connection::open(self.http()).await?.send(&request("GET", path, "")).await
     }
 
-    /// Kills the process without warning and starts it again on the same data and ports.
+    /// Kills the process and restarts it with the same data and ports.
     pub(crate) fn restart(&mut self) -> Result<()> {
         self.kill();
         self.child = spawn(&self.program, self.folder.path())?;
         Ok(())
     }
 
-    /// Waits until a GET is answered 200 with a body that satisfies `good`.
+    /// Waits until a GET returns 200 with a body that satisfies `good`.
     pub(crate) async fn wait_until(
         &mut self,
         what: &str,
@@ -146,7 +146,7 @@ impl Server {
         let started = Instant::now();
         while started.elapsed() < limit {
             if let Some(status) = self.child.try_wait()? {
-                bail!("{} ended by itself ({status}):\n{}", self.program.label, self.log_tail());
+                bail!("{} exited unexpectedly ({status}):\n{}", self.program.label, self.log_tail());
             }
             if let Ok(answer) = self.get(path).await
                 && answer.status == 200
@@ -156,7 +156,7 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        bail!("{} had not {what} after {limit:?}:\n{}", self.program.label, self.log_tail())
+        bail!("{}: timed out waiting for {what} after {limit:?}:\n{}", self.program.label, self.log_tail())
     }
 
     fn log_tail(&self) -> String {
@@ -166,7 +166,7 @@ impl Server {
     }
 
     fn kill(&mut self) {
-        // Both fail only when the process is gone already, which is what is wanted.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -179,7 +179,7 @@ impl Drop for Server {
 }
 
 impl Ports {
-    /// Ports that were free a moment ago; held together so that they differ.
+    /// Finds ports that are currently free. They are bound at the same time so that they differ.
     fn free() -> Result<Self> {
         let listeners: Vec<_> =
             (0..4).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<_, _>>()?;
@@ -215,5 +215,5 @@ fn spawn(program: &Program, folder: &Path) -> Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn();
-    child.with_context(|| format!("cannot start {}", program.path.display()))
+    child.with_context(|| format!("failed to start {}", program.path.display()))
 }

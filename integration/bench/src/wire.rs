@@ -1,8 +1,7 @@
-//! A lean HTTP/1.1 client connection, kept open between requests.
+//! A minimal HTTP/1.1 keep-alive client.
 //!
-//! A general client would spend more processor time per request than the servers measured here, and on a
-//! machine of two cores the load generator would then be what is measured. It reads bodies with a length and
-//! chunked bodies, and nothing else that the two servers do not send.
+//! A general-purpose client would use more CPU time per request than the servers under test, so on two cores the load
+//! generator would be the bottleneck. Supports only what the two servers send: `Content-Length` and chunked bodies.
 
 use std::net::SocketAddr;
 
@@ -12,17 +11,17 @@ use memchr::memmem::find;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Larger answers than any figure asks for; a server that sends more is broken.
+/// Maximum response size. No benchmark needs more, so a larger response means that the server is broken.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The secret of the token that requests carry.
 pub(crate) const TOKEN: &str = "62656e63-6862-4e63-8862-000000000002";
 
-/// One answer; `body` is whole and de-chunked.
+/// A response with its complete, de-chunked body.
 #[derive(Debug, Clone)]
 pub(crate) struct Response {
     pub(crate) status: u16,
-    /// `X-Consul-Index`, where the answer carries it.
+    /// The `X-Consul-Index` header, if present.
     pub(crate) index: Option<u64>,
     pub(crate) body: Vec<u8>,
 }
@@ -41,12 +40,12 @@ struct Head {
     chunked: bool,
 }
 
-/// The bytes of a request; made once and sent many times. Servers without access control do not look at its token.
+/// Encodes a request so that it can be sent many times. Servers without ACLs ignore its token.
 pub(crate) fn request(method: &str, path: &str, body: &str) -> Bytes {
     with_token(TOKEN, method, path, body)
 }
 
-/// A request of somebody else.
+/// Encodes a request with the given token.
 pub(crate) fn with_token(token: &str, method: &str, path: &str, body: &str) -> Bytes {
     let length = body.len();
     let headers = format!("Host: localhost\r\nX-Consul-Token: {token}\r\nContent-Length: {length}");
@@ -55,19 +54,19 @@ pub(crate) fn with_token(token: &str, method: &str, path: &str, body: &str) -> B
 
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        let stream = TcpStream::connect(address).await.with_context(|| format!("failed to connect to {address}"))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, buffer: Vec::with_capacity(1024) })
     }
 
-    /// Sends one request and reads its answer.
+    /// Sends one request and reads its response.
     pub(crate) async fn send(&mut self, request: &[u8]) -> Result<Response> {
         self.stream.write_all(request).await?;
         let head = self.head().await?;
         Ok(Response { status: head.status, index: head.index, body: self.body(&head).await? })
     }
 
-    /// The same with all header fields of the answer, to send it again.
+    /// Like `send`, but keeps all response headers so that the response can be replayed.
     pub(crate) async fn record(&mut self, request: &[u8]) -> Result<hyper::Response<Bytes>> {
         self.stream.write_all(request).await?;
         let head = self.head().await?;
@@ -107,7 +106,7 @@ impl Connection {
                 continue;
             };
             let size = std::str::from_utf8(&self.buffer[at..at + line])?;
-            let size = usize::from_str_radix(size.trim(), 16).context("unreadable chunk size")?;
+            let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
             let (from, end) = (at + line + 2, at + line + 2 + size + 2);
             while self.buffer.len() < end {
                 self.more().await?;
@@ -123,7 +122,7 @@ impl Connection {
 
     async fn more(&mut self) -> Result<()> {
         if self.buffer.len() > RESPONSE_BYTES_MAX {
-            bail!("answer larger than {RESPONSE_BYTES_MAX} bytes");
+            bail!("response larger than {RESPONSE_BYTES_MAX} bytes");
         }
         self.buffer.reserve(4096);
         if self.stream.read_buf(&mut self.buffer).await? == 0 {
@@ -134,7 +133,7 @@ impl Connection {
 }
 
 fn parse_head(head: &[u8], length: usize) -> Result<Head> {
-    let text = std::str::from_utf8(head).context("head is not text")?;
+    let text = std::str::from_utf8(head).context("response head is not valid UTF-8")?;
     let mut lines = text.split("\r\n");
     let status = lines.next().and_then(|line| line.split(' ').nth(1)).context("no status line")?.parse()?;
     let mut parsed = Head { length, status, index: None, content_length: None, chunked: false };

@@ -1,4 +1,4 @@
-//! What a server serves beside plain HTTP and DNS over UDP, and whether a well-behaved client still gets it.
+//! Probes that check whether services other than plain HTTP and DNS over UDP remain available to a well-behaved client.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,39 +7,39 @@ use std::time::Duration;
 use super::AttackTarget;
 use crate::http::Request;
 
-/// What is not answered within this is not served.
+/// A service that does not respond within this time counts as unavailable.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-/// A question over TCP for the node itself.
+/// A DNS query over TCP for the `consul` service.
 const DNS_QUESTION: &[u8] = b"\0\x27\0\x01\x01\0\0\x01\0\0\0\0\0\0\x06consul\x07service\x06consul\0\0\x21\0\x01";
-/// A handshake that every server refuses, and says so.
+/// An invalid handshake that every server rejects with an alert.
 const TLS_GARBAGE: &[u8] = b"\x16\x03\x01\0\x04\x01\0\0\0";
-/// How our nodes begin, with empty settings.
+/// The connection preface of Tribune nodes, with empty settings.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// How Consul's begin: the byte for its second kind of stream, and a ping.
+/// The connection preface of Consul nodes: the type byte of its second multiplexing protocol, and a ping.
 const YAMUX_PING: &[u8] = b"\x04\0\x02\0\x01\0\0\0\0\0\0\0\x07";
 
-/// What a well-behaved client tries during an attack.
+/// A service that a well-behaved client probes during an attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AvailabilityProbe {
     /// DNS over TCP.
     DnsTcp,
     /// HTTPS.
     Https,
-    /// The port between nodes.
+    /// The node-to-node port.
     Node,
     /// `PUT /v1/snapshot`.
     Restore,
 }
 
 impl AvailabilityProbe {
-    /// Whether it opens for a client at 127.0.0.1.
+    /// Returns whether the service responds to a client at 127.0.0.1.
     pub fn succeeds(self, target: &AttackTarget) -> bool {
         match self {
             Self::DnsTcp => answers(target.dns, DNS_QUESTION),
             Self::Https => answers(target.https, TLS_GARBAGE),
             Self::Node => answers(target.node, HTTP2_PREFACE) || answers(target.node, YAMUX_PING),
-            // No archive, which is an error, but another one than having no place for it.
+            // The invalid archive causes an error, but not the 429 that means all restore slots are taken.
             Self::Restore => Request::new("PUT", "/v1/snapshot")
                 .body("no archive")
                 .send_within(target.http, ANSWER_LIMIT)
@@ -48,7 +48,7 @@ impl AvailabilityProbe {
     }
 }
 
-/// Whether anything at all comes back.
+/// Returns whether the server sends any byte in response to `greeting`.
 fn answers(to: SocketAddr, greeting: &[u8]) -> bool {
     let answered = || {
         let mut stream = TcpStream::connect_timeout(&to, ANSWER_LIMIT)?;

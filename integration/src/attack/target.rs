@@ -1,4 +1,4 @@
-//! Whom an attack is aimed at, for how long, and the clients that it comes from.
+//! The target and deadline of an attack, and the clients that it runs from.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 
-/// A server that does not take a connection within this has no place for it.
+/// Connect timeout. A server that takes longer has no capacity for the connection.
 const CONNECT_LIMIT: Duration = Duration::from_millis(250);
-/// The shortest time that a socket can be told to wait.
+/// The minimum socket timeout.
 const SHORTEST: Duration = Duration::from_millis(1);
-/// Read at once from answers that nobody looks at.
+/// Buffer size for reading responses that are discarded.
 const READ_BYTES: usize = 64 << 10;
 
 /// The attacked server.
@@ -24,14 +24,14 @@ pub struct AttackTarget {
     pub https: SocketAddr,
     /// Its DNS port, UDP and TCP.
     pub dns: SocketAddr,
-    /// Its port for other nodes.
+    /// Its node-to-node port.
     pub node: SocketAddr,
     /// When the attack ends.
     pub until: Instant,
 }
 
 impl AttackTarget {
-    /// What is left of the attack; nothing when it is over.
+    /// Returns the remaining time of the attack, or `None` once it is over.
     pub fn time_left(&self) -> Option<Duration> {
         let left = self.until.saturating_duration_since(Instant::now());
         (left > SHORTEST).then_some(left)
@@ -43,14 +43,14 @@ impl AttackTarget {
         socket.bind(&SocketAddr::from((address(client), 0)).into())?;
         socket.connect_timeout(&to.into(), CONNECT_LIMIT)?;
         let stream = TcpStream::from(socket);
-        // Nothing that the server does may hold the attack up for longer than it is to last.
+        // The server must not be able to stall the attack past its deadline.
         let left = self.time_left().unwrap_or(SHORTEST);
         stream.set_read_timeout(Some(left))?;
         stream.set_write_timeout(Some(left))?;
         Ok(stream)
     }
 
-    /// Sends one request and reads whatever is answered.
+    /// Sends one request and discards the response.
     pub(super) fn send_request(&self, client: u8, method: &str, path: &str, body: &[u8]) -> io::Result<()> {
         let mut stream = self.connect(client, self.http)?;
         let length = body.len();
@@ -64,7 +64,7 @@ impl AttackTarget {
         Ok(())
     }
 
-    /// Tries something again and again with several clients at once, and says how often. What fails is tried again.
+    /// Calls `act` in a loop from several clients at once, continuing after failures. Returns the number of attempts.
     pub(super) fn run_clients(&self, clients: u8, act: impl Fn(u8, u64) -> io::Result<()> + Sync) -> u64 {
         let tries = AtomicU64::new(0);
         thread::scope(|scope| {
@@ -72,7 +72,7 @@ impl AttackTarget {
                 let (act, tries) = (&act, &tries);
                 scope.spawn(move || {
                     while self.time_left().is_some() {
-                        // Each try has a number that no other has.
+                        // Each attempt gets a unique number.
                         let refused = act(client, tries.fetch_add(1, Ordering::Relaxed)).is_err();
                         if refused {
                             thread::sleep(SHORTEST);
@@ -84,7 +84,7 @@ impl AttackTarget {
         tries.into_inner()
     }
 
-    /// Tries something so many times a second, `most` times at most, and says how often.
+    /// Calls `act` at a fixed rate, at most `most` times. Returns the number of attempts.
     pub(super) fn repeat_at_rate(&self, per_second: u32, most: u64, mut act: impl FnMut(u64)) -> u64 {
         let (started, mut tries) = (Instant::now(), 0);
         while self.time_left().is_some() {
@@ -99,7 +99,7 @@ impl AttackTarget {
     }
 }
 
-/// Well-behaved clients come from 127.0.0.1.
+/// Returns an attacker's address. Well-behaved clients use 127.0.0.1.
 pub(super) fn address(client: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 1, client.saturating_add(1))
 }

@@ -1,4 +1,4 @@
-//! Writes that are large, or never end.
+//! Attacks with writes that are large or never finish.
 
 use std::io::Write;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use anyhow::Result;
 
 use super::AttackTarget;
 
-/// Just below the largest value that a key may have.
+/// Just below the maximum size of a KV value.
 const VALUE_BYTES: usize = 510_000;
-/// Clients that write the key.
+/// Number of clients that write the key.
 const WRITERS: u8 = 4;
-/// Uploads that are under way at once.
+/// Number of concurrent uploads.
 const UPLOADS: u8 = 4;
-/// Between two bytes of an upload.
+/// Delay between two bytes of an upload.
 const BETWEEN: Duration = Duration::from_millis(500);
 
-/// The state never grows, what remembers its changes does.
+/// Rewrites one large key, so that the log grows while the state does not.
 pub(super) fn large_key(target: &AttackTarget) -> Result<u64> {
     Ok(target.run_clients(WRITERS, |client, turn| {
         let mut value = vec![b'x'; VALUE_BYTES];
@@ -25,7 +25,7 @@ pub(super) fn large_key(target: &AttackTarget) -> Result<u64> {
     }))
 }
 
-/// Restores that take a place and never get anywhere.
+/// Starts restores that occupy a slot and never finish.
 pub(super) fn slow_upload(target: &AttackTarget) -> Result<u64> {
     Ok(target.run_clients(UPLOADS, |client, _| {
         let mut stream = target.connect(client, target.http)?;

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{TestedAgent, expect_ok, index};
 
-/// What a blocking query may wait at most; the change comes long before.
+/// Wait time of the blocking queries. The change arrives much earlier.
 const WAIT: Duration = Duration::from_secs(30);
 
 pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
     thread::scope(|scope| {
         let waiting: Vec<_> =
             blocked_queries.iter().map(|(path, from)| scope.spawn(move || blocked(tested, path, *from))).collect();
-        // Whether the queries wait already does not matter: they must not miss the change either way.
+        // The queries may or may not be blocked yet; they must not miss the change either way.
         tested.catalog("register", service(2))?;
         expect_ok("PUT", &key, tested.send("PUT", &format!("/v1/kv/{key}"), "after")?)?;
         for waiter in waiting {
@@ -42,19 +42,19 @@ pub(super) fn wakes(tested: &TestedAgent) -> Result<()> {
     expect_ok("DELETE", &key, tested.send("DELETE", &format!("/v1/kv/{key}"), "")?).map(drop)
 }
 
-/// Asks until the change shows: a return without a change is allowed, a missed one is not.
+/// Repeats a blocking query until the change appears. Returning without a change is allowed; missing one is not.
 fn blocked(tested: &TestedAgent, path: &str, mut from: u64) -> Result<()> {
     let started = Instant::now();
     loop {
         let target = format!("{path}?index={from}&wait={}s", WAIT.as_secs());
         let answer = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
         let now = index(&answer)?;
-        ensure!(now >= from, "{path}: the index fell from {from} to {now}");
+        ensure!(now >= from, "{path}: index decreased from {from} to {now}");
         ensure!(started.elapsed() < WAIT, "{path} missed the change");
         let text = answer.text();
         // Port 2, or the base64 of the new value.
         if text.contains("Port\":2,") || text.contains("YWZ0ZXI=") {
-            ensure!(now > from, "{path}: a change without a higher index");
+            ensure!(now > from, "{path}: index did not increase with the change");
             return Ok(());
         }
         from = now;
@@ -68,8 +68,8 @@ pub(super) fn times_out(tested: &TestedAgent) -> Result<()> {
     let target = format!("{path}?index={}&wait=300ms", from + 1_000_000);
     let answer = expect_ok("GET", &target, tested.send("GET", &target, "")?)?;
     let waited = started.elapsed();
-    ensure!(waited >= Duration::from_millis(300), "it came after {waited:?}");
-    ensure!(waited < WAIT / 2, "it came after {waited:?}");
+    ensure!(waited >= Duration::from_millis(300), "query returned after {waited:?}");
+    ensure!(waited < WAIT / 2, "query returned after {waited:?}");
     ensure!(answer.text() == "[]", "{}", answer.text());
     Ok(())
 }
@@ -90,6 +90,6 @@ pub(super) fn indexes_rise(tested: &TestedAgent) -> Result<()> {
         last = now;
     }
     tested.catalog("deregister", json!({"Node": node}))?;
-    ensure!(index_now()? >= last, "the index fell when the service went");
+    ensure!(index_now()? >= last, "index decreased when the service was deregistered");
     Ok(())
 }

@@ -34,7 +34,7 @@ pub(super) fn health_follows_the_check(tested: &TestedAgent) -> Result<()> {
     let all = tested.json(&format!("/v1/health/checks/{name}"))?;
     ensure!(all[0]["Status"] == "critical" && all[0]["Output"] == "broken", "{all}");
     let critical = tested.json("/v1/health/state/critical")?.to_string();
-    ensure!(critical.contains(&format!("service:{name}")), "not among the critical: {critical}");
+    ensure!(critical.contains(&format!("service:{name}")), "not among the critical checks: {critical}");
     tested.put_locally(&format!("/v1/agent/check/pass/service:{name}"), "")?;
     tested.wait_for_count(&passing, 1)?;
     tested.put_locally(&format!("/v1/agent/service/deregister/{name}"), "")
@@ -57,7 +57,7 @@ pub(super) fn outside_node(tested: &TestedAgent) -> Result<()> {
     tested.wait_for_count(&format!("/v1/catalog/service/{name}"), 0)?;
     tested.catalog("deregister", json!({"Node": node}))?;
     let gone = tested.send("GET", &format!("/v1/catalog/node/{node}"), "")?;
-    ensure!(gone.text() == "null", "the node is still there: {}", gone.text());
+    ensure!(gone.text() == "null", "node still exists: {}", gone.text());
     Ok(())
 }
 
@@ -122,7 +122,10 @@ pub(super) fn lists(tested: &TestedAgent) -> Result<()> {
     if let Some(datacenter) = &tested.datacenter {
         ensure!(datacenters.to_string().contains(datacenter), "{datacenters}");
         let all = nodes.as_array().context("not a list")?;
-        ensure!(all.iter().all(|node| node["Datacenter"] == datacenter.as_str()), "of elsewhere: {nodes}");
+        ensure!(
+            all.iter().all(|node| node["Datacenter"] == datacenter.as_str()),
+            "nodes from another datacenter: {nodes}"
+        );
     }
     let path = "/v1/status/leader";
     let leader = tested.send("GET", path, "")?;
@@ -142,16 +145,16 @@ pub(super) fn headers(tested: &TestedAgent) -> Result<()> {
         }
     }
     let both = tested.send("GET", "/v1/catalog/nodes?stale&consistent", "")?;
-    ensure!(both.status == 400, "stale and consistent at once was answered {}", both.status);
+    ensure!(both.status == 400, "combining stale and consistent returned {}", both.status);
     Ok(())
 }
 
 pub(super) fn cached(tested: &TestedAgent) -> Result<()> {
     let path = "/v1/health/service/consul?cached";
     let first = expect_ok("GET", path, tested.send("GET", path, "")?)?;
-    ensure!(first.header("x-cache").is_some(), "no X-Cache at first");
+    ensure!(first.header("x-cache").is_some(), "first response has no X-Cache");
     let mut last = String::new();
-    let hit = eventually("a cached answer", SHOW_LIMIT, || {
+    let hit = eventually("a cache hit", SHOW_LIMIT, || {
         let answer = expect_ok("GET", path, tested.send("GET", path, "")?)?;
         last = format!("{:?}", answer.headers);
         Ok(answer.header("x-cache") == Some("HIT") && answer.header("age").is_some())
@@ -161,7 +164,7 @@ pub(super) fn cached(tested: &TestedAgent) -> Result<()> {
 
 pub(super) fn unknown_datacenter(tested: &TestedAgent) -> Result<()> {
     let answer = Request::new("GET", "/v1/catalog/nodes?dc=nowhere").send(tested.address)?;
-    ensure!(answer.status == 500, "answered {}", answer.status);
-    ensure!(answer.text().contains("No path to datacenter"), "answered {}", answer.text());
+    ensure!(answer.status == 500, "unexpected response: {}", answer.status);
+    ensure!(answer.text().contains("No path to datacenter"), "unexpected response: {}", answer.text());
     Ok(())
 }

@@ -9,7 +9,7 @@ pub(super) fn keys(tested: &TestedAgent) -> Result<()> {
     let path = format!("/v1/kv/{}", tested.unique_name("keys/one"));
     let absent = tested.send("GET", &path, "")?;
     ensure!(absent.status == 404 && absent.body.is_empty(), "absent: {} {}", absent.status, absent.text());
-    ensure!(absent.header("x-consul-index").is_some(), "an absent key without index");
+    ensure!(absent.header("x-consul-index").is_some(), "response for a missing key has no index");
     is(tested, "PUT", &format!("{path}?flags=42"), "first value", "true")?;
     let entry = tested.json(&path)?;
     ensure!(entry[0]["Flags"] == 42 && entry[0]["Value"] == "Zmlyc3QgdmFsdWU=", "{entry}");
@@ -17,10 +17,10 @@ pub(super) fn keys(tested: &TestedAgent) -> Result<()> {
     is(tested, "GET", &format!("{path}?raw"), "", "first value")?;
     is(tested, "PUT", &path, "second", "true")?;
     let changed = tested.json(&path)?;
-    ensure!(changed[0]["CreateIndex"] == entry[0]["CreateIndex"], "created anew: {changed}");
+    ensure!(changed[0]["CreateIndex"] == entry[0]["CreateIndex"], "key was recreated: {changed}");
     ensure!(changed[0]["ModifyIndex"].as_u64() > entry[0]["ModifyIndex"].as_u64(), "not changed: {changed}");
     is(tested, "DELETE", &path, "", "true")?;
-    ensure!(tested.send("GET", &path, "")?.status == 404, "still there");
+    ensure!(tested.send("GET", &path, "")?.status == 404, "still exists after deletion");
     Ok(())
 }
 
@@ -50,7 +50,7 @@ pub(super) fn tree(tested: &TestedAgent) -> Result<()> {
     let entries = tested.json(&format!("/v1/kv/{root}/b?recurse"))?;
     ensure!(entries.as_array().is_some_and(|list| list.len() == 2), "{entries}");
     is(tested, "DELETE", &format!("/v1/kv/{root}/?recurse"), "", "true")?;
-    ensure!(tested.send("GET", &format!("/v1/kv/{root}/?keys"), "")?.status == 404, "still there");
+    ensure!(tested.send("GET", &format!("/v1/kv/{root}/?keys"), "")?.status == 404, "still exists after deletion");
     Ok(())
 }
 
@@ -78,7 +78,7 @@ pub(super) fn sessions(tested: &TestedAgent) -> Result<()> {
     ensure!(freed[0].get("Session").is_none() && freed[0]["LockIndex"] == 2, "{freed}");
     is(tested, "DELETE", &path, "", "true")?;
     let nobody = tested.send_any("PUT", &format!("{path}?acquire={one}"), "")?;
-    ensure!(nobody.status == 500, "a session that is gone holds a lock: {}", nobody.text());
+    ensure!(nobody.status == 500, "a destroyed session acquired a lock: {}", nobody.text());
     ensure!(nobody.text().contains("invalid session"), "{UNSERVED}: {}", nobody.text());
     Ok(())
 }
@@ -92,28 +92,28 @@ pub(super) fn transactions(tested: &TestedAgent) -> Result<()> {
     let absent = tested.unique_name("txn/absent");
     let refused =
         tested.send("PUT", "/v1/txn", &json!([set(&tested.unique_name("txn/three")), get(&absent)]).to_string())?;
-    ensure!(refused.status == 409, "answered {}: {}", refused.status, refused.text());
+    ensure!(refused.status == 409, "returned {}: {}", refused.status, refused.text());
     let refused = refused.json()?;
     ensure!(refused["Results"].is_null() && refused["Errors"][0]["OpIndex"] == 1, "{refused}");
     let three = tested.send("GET", &format!("/v1/kv/{}", tested.unique_name("txn/three")), "")?;
-    ensure!(three.status == 404, "half of a refused transaction was done");
+    ensure!(three.status == 404, "a rejected transaction was partially applied");
     for key in [one, two] {
         is(tested, "DELETE", &format!("/v1/kv/{key}"), "", "true")?;
     }
     Ok(())
 }
 
-/// A session on the local node that no check ends.
+/// Creates a session on the local node that is not tied to any check.
 fn session(tested: &TestedAgent, ttl: &str) -> Result<String> {
     let body = json!({"Node": tested.local_node, "TTL": ttl, "LockDelay": "0s", "NodeChecks": [], "Checks": []});
     let answer = tested.put("/v1/session/create", &body)?.json()?;
-    Ok(answer["ID"].as_str().context("a session without ID")?.to_owned())
+    Ok(answer["ID"].as_str().context("session response has no ID")?.to_owned())
 }
 
-/// A request that must be answered 200 with exactly this text.
+/// Sends a request that must return 200 with exactly the `expected` body.
 fn is(tested: &TestedAgent, method: &str, path: &str, body: &str, expected: &str) -> Result<()> {
     let answer = expect_ok(method, path, tested.send(method, path, body)?)?;
     let text = answer.text();
-    ensure!(text.trim_end() == expected, "{method} {path} was answered {text:?} instead of {expected:?}");
+    ensure!(text.trim_end() == expected, "{method} {path} returned {text:?} instead of {expected:?}");
     Ok(())
 }

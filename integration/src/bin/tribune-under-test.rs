@@ -1,4 +1,4 @@
-//! The program itself, built beside the tests: Cargo hands no package the binaries of another.
+//! The Tribune binary, built alongside the tests because Cargo does not expose one package's binaries to another.
 
 use std::process::ExitCode;
 

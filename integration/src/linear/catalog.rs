@@ -1,26 +1,26 @@
-//! The instances of one service in the catalog.
+//! A linearizability model of one service's instances in the catalog.
 
 use std::collections::BTreeMap;
 
 use super::Model;
 
-/// A service whose instances come, change and go.
+/// A service whose instances are registered, updated and deregistered.
 #[derive(Debug)]
 pub enum CatalogModel {}
 
 /// A call on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CatalogCall {
-    /// Registers an instance, or changes it.
+    /// Registers or updates an instance.
     Register {
-        /// Which.
+        /// The instance's number.
         instance: u32,
-        /// What tells this registration from all others.
+        /// A value unique to this registration.
         version: u32,
     },
-    /// Takes an instance out.
+    /// Deregisters an instance.
     Deregister(u32),
-    /// All instances with their versions.
+    /// Lists all instances with their versions.
     List(BTreeMap<u32, u32>),
 }
 

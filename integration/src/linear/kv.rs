@@ -1,38 +1,38 @@
-//! One key of the key/value store.
+//! A linearizability model of one key in the KV store.
 
 use super::Model;
 
-/// A key that is read, written, compared and swapped, and deleted. Every write brings another value.
+/// A key that supports read, put, compare-and-swap and delete. Every write uses a unique value.
 #[derive(Debug)]
 pub enum KvModel {}
 
 /// A call on a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvCall {
-    /// The value and its ModifyIndex, if the key is there.
+    /// Reads the value and its ModifyIndex, if the key exists.
     Read(Option<(u32, u64)>),
-    /// A plain write.
+    /// An unconditional write.
     Put(u32),
-    /// A write if the ModifyIndex is `expected`, 0 for a key that is not there.
+    /// Writes only if the ModifyIndex equals `expected`, where 0 means that the key does not exist.
     Swap {
-        /// The index that it must have.
+        /// The required ModifyIndex.
         expected: u64,
         /// The new value.
         value: u32,
-        /// Whether it was written; absent when nobody knows.
+        /// Whether the value was written, or `None` if the outcome is unknown.
         done: Option<bool>,
     },
-    /// A plain deletion.
+    /// An unconditional delete.
     Delete,
 }
 
-/// What a key is.
+/// The state of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct KeyState {
     value: Option<u32>,
     /// The ModifyIndex.
     index: u64,
-    /// Whether the ModifyIndex has been seen; until then it is only known to be higher than `index`.
+    /// Whether the ModifyIndex has been observed. Until then it is only known to be higher than `index`.
     exact: bool,
 }
 
@@ -66,7 +66,7 @@ impl KeyState {
     fn swap(&self, expected: u64, value: u32, done: Option<bool>) -> Option<Self> {
         let may_fit =
             if expected == 0 { self.value.is_none() } else { self.value.is_some() && self.may_have(expected) };
-        // An index that nobody has seen yet may always be another one.
+        // An index that has not been observed may always differ from `expected`.
         let must_fit = may_fit && (expected == 0 || self.exact);
         match done {
             Some(false) => (!must_fit).then_some(*self),

@@ -1,4 +1,5 @@
-//! One lock: a key that sessions acquire and release. No session ends, so nothing else frees it.
+//! A linearizability model of one lock: a key that sessions acquire and release. Sessions never end, so only a release
+//! frees it.
 
 use super::Model;
 
@@ -6,33 +7,33 @@ use super::Model;
 #[derive(Debug)]
 pub enum LockModel {}
 
-/// A call on a lock; `done` is absent when nobody knows.
+/// A call on a lock. `done` is `None` if the outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockCall {
-    /// Acquires it for a session.
+    /// Acquires the lock for a session.
     Acquire {
-        /// Who.
+        /// The acquiring session.
         session: u32,
-        /// Whether it holds the lock now.
+        /// Whether the session now holds the lock.
         done: Option<bool>,
     },
-    /// Releases it.
+    /// Releases the lock.
     Release {
-        /// Who.
+        /// The releasing session.
         session: u32,
-        /// Whether it held the lock.
+        /// Whether the session held the lock.
         done: Option<bool>,
     },
-    /// Looks who holds it, and how often it has been acquired.
+    /// Reads the holder and the number of acquisitions.
     Read {
-        /// Who, if anybody.
+        /// The holding session, if any.
         holder: Option<u32>,
-        /// The LockIndex; 0 for a key that is not there.
+        /// The LockIndex, or 0 if the key does not exist.
         acquired: u64,
     },
 }
 
-/// Who holds a lock and how often it has been acquired.
+/// A lock's holder and number of acquisitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockState {
     holder: Option<u32>,

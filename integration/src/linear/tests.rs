@@ -1,4 +1,4 @@
-//! The checker on histories with known verdicts, and beside the checker of todc-utils on random ones.
+//! Tests the checker on histories with known verdicts, and against the todc-utils checker on random histories.
 
 use std::fmt::Debug;
 use std::hash::Hash;

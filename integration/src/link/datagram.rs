@@ -1,4 +1,4 @@
-//! Datagrams through a link.
+//! Datagram forwarding for a link.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,13 +11,13 @@ use tokio::time::Instant;
 
 use super::{Direction, LinkCounters, LinkState};
 
-/// Senders that are told apart; datagrams of others are dropped.
+/// Maximum number of distinct senders. Datagrams from further senders are dropped.
 const SENDERS_MAX: usize = 256;
-/// Datagrams under way in one direction; those beyond are lost, as in any network.
+/// Maximum number of datagrams in flight per direction. The excess is dropped, as in any network.
 const UNDER_WAY_MAX: usize = 4096;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
-/// A datagram, when it arrives, and how it gets there.
+/// A datagram with its delivery time and route.
 struct Packet {
     due: Instant,
     bytes: Vec<u8>,
@@ -25,7 +25,7 @@ struct Packet {
     to: SocketAddr,
 }
 
-/// Forwards what arrives at `socket` to `to`, each sender through a socket of its own, and what comes back.
+/// Forwards datagrams from `socket` to `to`, using a separate socket per sender, and relays the replies.
 pub(super) async fn forward(
     socket: UdpSocket,
     to: SocketAddr,
@@ -39,7 +39,7 @@ pub(super) async fn forward(
     let mut senders: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // An error reports an earlier datagram that found nobody; the next one may.
+        // An error refers to an earlier undeliverable datagram, so keep receiving.
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else { continue };
         if !senders.contains_key(&from) {
             if senders.len() >= SENDERS_MAX {
@@ -52,12 +52,12 @@ pub(super) async fn forward(
         }
         let due = Instant::now() + states.borrow().delay;
         let packet = Packet { due, bytes: buffer[..length].to_vec(), socket: senders[&from].clone(), to };
-        // A full queue loses the datagram.
+        // A full queue drops the datagram.
         let _ = to_target.try_send(packet);
     }
 }
 
-/// What comes back for one sender.
+/// Relays the replies for one sender.
 async fn answers(
     own: Arc<UdpSocket>,
     socket: Arc<UdpSocket>,
@@ -72,7 +72,7 @@ async fn answers(
             let Ok(length) = own.recv(&mut buffer).await else { continue };
             let due = Instant::now() + states.borrow().delay;
             let packet = Packet { due, bytes: buffer[..length].to_vec(), socket: socket.clone(), to };
-            // A full queue loses the datagram.
+            // A full queue drops the datagram.
             let _ = from_target.try_send(packet);
         }
     };
@@ -89,7 +89,7 @@ async fn deliver(
         tokio::time::sleep_until(due).await;
         if states.borrow().passes(direction) {
             counters.count(direction, bytes.len());
-            // Nobody there: lost.
+            // An undeliverable datagram is dropped.
             let _ = socket.send_to(&bytes, to).await;
         }
     }

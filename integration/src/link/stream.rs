@@ -1,4 +1,4 @@
-//! Connections through a link.
+//! TCP forwarding for a link.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use tokio::time::{Duration, Instant};
 
 use super::{Direction, LinkCondition, LinkCounters, LinkState};
 
-/// Connections through one port at once; more wait in the listen queue.
+/// Maximum number of concurrent connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 1024;
-/// Parts under way in one direction of a connection; with that, what a long link holds is bounded.
+/// Maximum number of chunks in flight per direction of a connection, which bounds the memory of a high-latency link.
 const PARTS_MAX: usize = 512;
 const PART_BYTES: usize = 16 << 10;
-/// Pause before an address that is still taken is tried again.
+/// Delay before retrying to bind an address that is still in use.
 const REBIND_PAUSE: Duration = Duration::from_millis(20);
 
-/// Bytes and when they arrive.
+/// A chunk of bytes and its delivery time.
 type Part = (Instant, Vec<u8>);
 
 /// Accepts at `from` and forwards to `to`, until the link is dropped.
@@ -61,7 +61,7 @@ pub(super) async fn forward(
             Some(stream) = accept(listener.as_ref()), if connections.len() < CONNECTIONS_MAX => {
                 connections.spawn(connection(stream, to, states.clone(), counters.clone()));
             }
-            // Only to forget those that have ended.
+            // Reap finished connections.
             Some(_) = connections.join_next() => {}
         }
     }
@@ -74,21 +74,21 @@ async fn accept(listener: Option<&TcpListener>) -> Option<TcpStream> {
     }
 }
 
-/// One connection: both directions until both have ended. Whatever breaks, both ends see it closed.
+/// Forwards one connection until both directions have finished. On any failure, both peers see it closed.
 async fn connection(
     stream: TcpStream,
     to: SocketAddr,
     mut states: watch::Receiver<LinkState>,
     counters: Arc<LinkCounters>,
 ) {
-    // A silent link has nobody behind it yet.
+    // While the link is silent, do not connect to the target yet.
     let reaches = |state: &LinkState| matches!(state.condition, LinkCondition::Open | LinkCondition::OnlyToTarget);
     if states.wait_for(reaches).await.is_err() {
         return;
     }
     let Ok(target) = TcpStream::connect(to).await else { return };
     counters.connections.fetch_add(1, Ordering::Relaxed);
-    // Small packets are to take as long as large ones; a failure only makes them slower.
+    // Disable Nagle's algorithm so that small packets are not delayed. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
     let _ = target.set_nodelay(true);
     let ((client_read, client_write), (target_read, target_write)) = (stream.into_split(), target.into_split());
@@ -97,7 +97,7 @@ async fn connection(
     tokio::join!(to_target, from_target);
 }
 
-/// One direction: what is read now is written after the delay, when the link lets it pass.
+/// Forwards one direction, writing each chunk after the delay and once the link lets it pass.
 async fn copy_delayed(
     mut reader: OwnedReadHalf,
     mut writer: OwnedWriteHalf,
@@ -111,7 +111,7 @@ async fn copy_delayed(
         let mut buffer = vec![0; PART_BYTES];
         while let Ok(length) = reader.read(&mut buffer).await {
             let due = Instant::now() + delays.borrow().delay;
-            // An empty part says that the other side has said all.
+            // An empty chunk signals end of stream.
             if sender.send((due, buffer[..length].to_vec())).await.is_err() || length == 0 {
                 return;
             }

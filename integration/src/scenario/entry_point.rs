@@ -28,7 +28,7 @@ pub(super) enum Condition {
     Acl,
     /// `no-acl`: ACLs are disabled.
     NoAcl,
-    /// `# tribune only: reason`: the program under test is Consul.
+    /// `# tribune only: reason`: the binary under test is Consul.
     Consul,
 }
 

@@ -1,8 +1,8 @@
-//! What an answer must be, and whether it is.
+//! Expected responses, and matching actual responses against them.
 //!
-//! A body is one of: nothing (anything goes), `<empty>`, `<text> exactly this`, `<contains> this`, `<lacks> this`,
+//! A body is one of: omitted (not checked), `<empty>`, `<text> exactly this`, `<contains> this`, `<lacks> this`,
 //! `<exact> {"byte":"for byte"}`, `<exact with newline> {"byte":"for byte"}`, or JSON. In JSON, keys that are not
-//! listed may be there; lists have exactly the listed elements in that order, unless they begin with `"<any order>"`
+//! listed are ignored; lists have exactly the listed elements in that order, unless they begin with `"<any order>"`
 //! (the same elements in any order), `"<includes>"` (these among others) or `"<starts with>"`. A string may be `<any>`,
 //! `<number>`, `<string>`, `<uuid>`, `<absent>`, `<like PART>`, `<above NAME>`; `<number as NAME>` and
 //! `<string as NAME>` capture. Header values take the same placeholders.
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Captured, fill};
 use crate::http::Response;
 
-/// The expected answer of one step.
+/// The expected response of one step.
 #[derive(Debug)]
 pub(super) struct Expected {
     status: u16,
@@ -66,12 +66,12 @@ impl Expected {
         match &self.body {
             Body::Anything => Ok(()),
             Body::Empty => {
-                ensure!(text.is_empty(), "a body where none is expected");
+                ensure!(text.is_empty(), "expected an empty body");
                 Ok(())
             }
             Body::Text(expected) => {
                 let expected = fill(expected, captured)?;
-                ensure!(text == expected, "the body is not exactly {expected:?} but {text:?}");
+                ensure!(text == expected, "expected the body {expected:?}, got {text:?}");
                 Ok(())
             }
             Body::Contains(part) => {
@@ -85,7 +85,10 @@ impl Expected {
                 Ok(())
             }
             Body::Json(expected) => {
-                ensure!(answer.header("content-type") == Some("application/json"), "JSON without its content type");
+                ensure!(
+                    answer.header("content-type") == Some("application/json"),
+                    "the content type is not application/json"
+                );
                 matches(expected, &answer.json()?, captured)
             }
         }
@@ -94,7 +97,7 @@ impl Expected {
 
 fn header(pattern: &str, value: &Value, captured: &mut Captured) -> Result<()> {
     if pattern == "<absent>" {
-        ensure!(value.is_null(), "it is there: {value}");
+        ensure!(value.is_null(), "expected to be absent: {value}");
         return Ok(());
     }
     // Numbers arrive as text in headers.
@@ -104,7 +107,7 @@ fn header(pattern: &str, value: &Value, captured: &mut Captured) -> Result<()> {
     matches(&Value::String(pattern.to_owned()), &value, captured)
 }
 
-/// Whether `value` fits `pattern`; the error names the path to the first difference.
+/// Checks that `value` matches `pattern`. The error gives the path to the first difference.
 fn matches(pattern: &Value, value: &Value, captured: &mut Captured) -> Result<()> {
     match (pattern, value) {
         (Value::String(text), _) => string(text, value, captured),
@@ -145,7 +148,7 @@ fn list(patterns: &[Value], values: &[Value], captured: &mut Captured) -> Result
     let mut left: Vec<_> = values.iter().collect();
     for pattern in rest {
         let found = left.iter().position(|value| matches(pattern, value, &mut captured.clone()).is_ok());
-        let found = found.with_context(|| format!("no element fits {pattern}"))?;
+        let found = found.with_context(|| format!("no element matches {pattern}"))?;
         matches(pattern, left.remove(found), captured)?;
     }
     Ok(())
@@ -166,10 +169,10 @@ fn string(pattern: &str, value: &Value, captured: &mut Captured) -> Result<()> {
         "uuid" => value.as_str().is_some_and(is_uuid),
         "like" => value.as_str().is_some_and(|text| text.contains(argument)),
         "above" => {
-            let floor: u64 = captured.get(argument).context("nothing captured to be above")?.parse()?;
+            let floor: u64 = captured.get(argument).context("the name in <above> was never captured")?.parse()?;
             value.as_u64().is_some_and(|number| number > floor)
         }
-        "absent" => bail!("it is there: {value}"),
+        "absent" => bail!("expected to be absent: {value}"),
         // Text that merely looks like a placeholder.
         _ => value.as_str() == Some(pattern),
     };

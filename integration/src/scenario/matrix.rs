@@ -20,7 +20,7 @@ use crate::http::{Request, Response};
 use crate::node::merge_json;
 use crate::program::Program;
 
-/// What the names of all nodes begin with.
+/// Prefix of all node names.
 const NODE_LABEL: &str = "scenario";
 const AUTOPILOT_PATH: &str = "/v1/operator/autopilot/configuration";
 /// Response headers that may differ between two runs at the same entry point.
@@ -58,8 +58,8 @@ impl EntryPointMatrix {
         Ok(Self { federation, conditions, autopilot })
     }
 
-    /// Runs a scenario through each entry point. Returns one message for each entry point at which a step failed or
-    /// was answered differently than at an earlier one.
+    /// Runs a scenario through each entry point. Returns one message for each entry point at which a step failed or got
+    /// a different response than at an earlier one.
     pub fn run(&self, scenario: &Scenario) -> Result<Vec<String>> {
         let (mut first_responses, mut failures) = (BTreeMap::new(), Vec::new());
         let entries = self.entry_points()?;

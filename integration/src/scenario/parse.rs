@@ -1,8 +1,8 @@
-//! Reading scenario files.
+//! Parser for scenario files.
 //!
-//! A step begins with a method and a path, goes on with headers and a body, and after `----` with the
-//! expected answer. In a request body, a line `@repeat 20000 [` stands for twenty thousand brackets,
-//! `@hex fffe` for these two bytes, and lines are joined without anything between them.
+//! A step consists of a method and a path, then headers and a body, then `----` and the expected response. In a request
+//! body, the line `@repeat 20000 [` expands to twenty thousand brackets and `@hex fffe` to those two bytes. Lines are
+//! joined without a separator.
 
 use std::path::Path;
 
@@ -20,12 +20,12 @@ const STEADILY: &str = "STEADILY ";
 /// How many responses in a row must match for `STEADILY`.
 const STEADY_MATCHES: usize = 10;
 
-/// Reads one file.
+/// Parses one file.
 pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
     let lines: Vec<_> = text.lines().enumerate().map(|(number, line)| (number + 1, line)).collect();
     let starts: Vec<_> = (0..lines.len()).filter(|at| method(lines[*at].1).is_some()).collect();
     let first = *starts.first().context("no request in this file")?;
-    ensure!(lines[0].1.starts_with("# "), "the first line must say what the scenario shows");
+    ensure!(lines[0].1.starts_with("# "), "the first line must be a comment that describes the scenario");
 
     let mut scenario = Scenario {
         path: path.to_owned(),
@@ -33,7 +33,7 @@ pub(super) fn scenario(path: &Path, text: &str) -> Result<Scenario> {
         skip_if: Vec::new(),
         steps: Vec::new(),
     };
-    // What stands directly above the first request, without a blank line between, belongs to that step.
+    // Comments directly above the first request, with no blank line in between, belong to that step.
     let head = (0..first).rev().find(|at| lines[*at].1.is_empty()).unwrap_or(first);
     for (_, line) in &lines[..head] {
         if let Some(json) = line.strip_prefix("# config: ") {
@@ -103,7 +103,7 @@ fn expected(lines: &[&str]) -> Result<Expected> {
     Expected::new(status, headers, &body)
 }
 
-/// `Name: value` with a name of letters and dashes; JSON never looks like that.
+/// Parses `Name: value`, where the name consists of letters, digits and dashes. JSON never has that form.
 fn header(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once(':')?;
     let named = !name.is_empty() && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-');

@@ -1,6 +1,6 @@
-//! `/v1/acl/…` beside a Consul: both get the same requests, and their answers are the same byte for byte.
+//! Compares `/v1/acl/…` with Consul: both get the same requests, and the responses must match byte for byte.
 //!
-//! Ids, hashes, times and indexes are numbered, since no two agents choose the same.
+//! IDs, hashes, times and indexes are replaced with sequence numbers, because they differ between agents.
 
 use std::collections::BTreeMap;
 

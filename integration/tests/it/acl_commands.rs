@@ -1,8 +1,8 @@
-//! `tribune acl …`, `login` and `logout` beside Consul's own commands, byte by byte.
+//! Compares the output of `tribune acl …`, `login` and `logout` with Consul's own commands, byte for byte.
 //!
-//! Two Consul agents with access control get the same changes, one by Consul's commands and one by ours; ids, times and
-//! indexes are numbered, since no two agents choose the same. What only reads is sent to one agent by both programs, and
-//! the output must be the same as it is.
+//! Two Consul agents with ACLs get the same changes, one through Consul's commands and one through Tribune's. IDs,
+//! times and indexes are replaced with sequence numbers, because they differ between agents. Both binaries run the
+//! read-only commands against the same agent, and that output must match without normalization.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Access control for a datacenter that has none yet: `tribune acl setup` and `tribune acl import`, with a real Consul.
+//! Enabling ACLs in a datacenter: `tribune acl setup`, and `tribune acl import` from a real Consul.
 
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ fn setup_gives_an_agent_what_it_needs_and_dns_answers() {
     assert!(!is_known("scenario.node.consul"), "without a token nothing is seen");
 
     let said = run(&node, "", &["acl", "setup"]);
-    assert!(said.ends_with("The catalog and DNS have all answers.\n"), "{said}");
+    assert!(said.ends_with("The catalog and DNS are complete.\n"), "{said}");
     assert!(is_known("scenario.node.consul") && is_known("consul.service.consul"));
 
     let root = said.lines().find_map(|line| line.strip_prefix("SecretID:")).unwrap().trim();
@@ -64,7 +64,7 @@ fn what_deny_keeps_out_is_told_and_not_waited_for() {
     let mut node = TestNode::start_with(settings).unwrap();
     eventually("the service is refused, and DNS finds nothing", LIMIT, || {
         let said = command(&node, ROOT, &["info"]).output()?;
-        let is_told = node.log().contains("DNS may see no node and no service");
+        let is_told = node.log().contains("the DNS token cannot read any node or service");
         Ok(String::from_utf8_lossy(&said.stdout).contains("service web = ") && is_told)
     })
     .unwrap();

@@ -1,4 +1,4 @@
-//! Access control as agents keep it: a server and a client agent that deny by default, with real tokens.
+//! ACL enforcement by agents: a default-deny server and client agent, with real tokens.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The same battery for every kind of agent.
+//! Runs the same battery of checks against every kind of agent.
 
 use tribune_integration::{Federation, Member, TestCluster, TestNode, TestedAgent};
 

@@ -1,9 +1,8 @@
-//! Thousands of blocked watchers, and a history that says what each of them may have seen.
+//! Checks the responses to thousands of blocking queries against the history of writes.
 //!
-//! One writer changes services one after the other and notes the index of every change. Afterwards each
-//! answer that any watcher got is held against that history: the version it shows must be the newest at the
-//! index it carries (nothing missed, nothing from the future), its index must be higher than the one waited
-//! on, and the body must differ (no return without a change).
+//! One writer changes services sequentially and records the index of every change. Each response that a watcher
+//! received is then checked against that history: it must show the newest version as of its index (no missed or future
+//! change), its index must exceed the one waited on, and its body must differ (no spurious wake-up).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Who may talk to the ports of a server: certificates that are missing, expired, of another authority or of the wrong
-//! role.
+//! Certificate verification on a server's ports: certificates that are missing, expired, from another CA or for the
+//! wrong role.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! Histories of clients while servers are killed, stopped and cut off: each must be one that a single machine doing
-//! one thing at a time could have given. Writes without a clear answer count as unknown.
+//! Checks that client histories are linearizable while servers are killed, paused and partitioned. Writes without a
+//! definite response have an unknown outcome.
 //!
-//! `TRIBUNE_CHAOS_SECONDS` says how long each run lasts. Default reads are not linearizable in Consul when a
-//! leader is stopped or cut off; against it only consistent reads are made. That the runs find something is seen
-//! when stale reads are passed off as others.
+//! `TRIBUNE_CHAOS_SECONDS` sets the duration of each run. Consul's default reads are not linearizable when a leader is
+//! paused or partitioned, so only consistent reads are used against it. A run that substitutes stale reads verifies
+//! that the checks detect violations.
 
 mod faults;
 mod kv;

@@ -1,4 +1,4 @@
-//! Unmodified programs that find services through us, with three real HTTP servers behind.
+//! Unmodified third-party clients that discover three real HTTP backends through Tribune.
 
 mod browser;
 mod dig;

@@ -1,4 +1,4 @@
-//! A datacenter of three servers and client agents: it forms, and it survives what its machines do.
+//! Formation and fault tolerance of a datacenter with three servers and client agents.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -249,7 +249,7 @@ fn leaves_without(lose: ClusterAction, regain: ClusterAction) {
         lose(&mut cluster, leader).unwrap();
         cluster.node(leaving).put("/v1/agent/leave", &json!(null)).unwrap();
         cluster.node_mut(leaving).wait_end().unwrap();
-        let left = cluster.node(leaving).log().contains("the other servers go on without this one");
+        let left = cluster.node(leaving).log().contains("removed this server from the raft configuration");
         println!("{}", cluster.node(leaving).log_tail());
         regain(&mut cluster, leader).unwrap();
         cluster.restart(leaving).unwrap();

@@ -1,6 +1,6 @@
-//! `kill -9` at random moments under many writers: what was acknowledged is there, and nothing is half there.
+//! `kill -9` at random times under concurrent writes: acknowledged writes survive, and no write is partially applied.
 //!
-//! `TRIBUNE_CRASH_ROUNDS` sets how often the program is killed; a release is tested with 200.
+//! `TRIBUNE_CRASH_ROUNDS` sets the number of kills; releases are tested with 200.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Damaged and lost files after `kill -9`: a server starts with every acknowledged write, or refuses and names the file.
+//! Corrupt and missing files after `kill -9`: a server either starts with every acknowledged write, or fails to start
+//! and names the file.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Two datacenters as an operator sets them up by Consul's documentation: configuration folders with Consul's keys,
-//! default ports, a machine for each agent, and our program in the place of `consul`.
+//! Two datacenters set up by following Consul's documentation: configuration directories with Consul's keys, default
+//! ports, one machine per agent, and Tribune in place of `consul`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

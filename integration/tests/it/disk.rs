@@ -1,4 +1,4 @@
-//! A full disk and a file that may not grow: a clear error, and earlier data is intact.
+//! Full disks and file size limits: writes fail with a clear error, and earlier data stays intact.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! The leader goes: how soon the next write is acknowledged, what is still there, and what watchers saw.
+//! Leader failover: time to the next acknowledged write, durability of earlier writes, and the changes that watchers
+//! observe.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

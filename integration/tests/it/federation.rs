@@ -1,4 +1,4 @@
-//! Datacenters that know each other, over links that can be bad.
+//! Federated datacenters, connected by links that inject faults.
 
 mod access_control;
 mod addresses;

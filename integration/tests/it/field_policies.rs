@@ -1,5 +1,5 @@
-//! The policies that people write for agents, DNS, Prometheus, Vault, Patroni, Terraform and their own services: each is
-//! enough for what its user does, and one step beyond is refused.
+//! Real-world ACL policies for agents, DNS, Prometheus, Vault, Patroni, Terraform and user services: each permits what
+//! its client needs and denies anything beyond that.
 
 use std::fmt::Write as _;
 

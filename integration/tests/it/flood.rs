@@ -1,5 +1,4 @@
-//! Clients that are slow, that stop half-way, and too many of them: others are served, nobody is dropped in
-//! silence.
+//! Slow, stalled and excessive clients: other clients are still served, and no connection is dropped silently.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

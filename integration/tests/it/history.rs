@@ -1,4 +1,4 @@
-//! What happened, as programs follow it: from server to server, through a lost leader and a restart of all.
+//! Following the change history across servers, through a leader failure and a full restart.
 
 use std::net::SocketAddr;
 

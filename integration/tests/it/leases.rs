@@ -1,5 +1,5 @@
-//! Locks and their sessions while leaders die: who renews keeps its lock, who does not loses it, but not before twice
-//! its time to live, and then it stays free for the lock delay.
+//! Locks and sessions across leader failures. A renewed session keeps its lock. One that is not renewed loses it, but
+//! no earlier than twice its TTL, and the lock then stays free for the lock delay.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Auth methods, binding rules and logins beside a Consul, as [`crate::acl_api`] compares them.
+//! Compares auth methods, binding rules and logins with Consul, in the same way as [`crate::acl_api`].
 
 use crate::acl_api::compare;
 

@@ -1,4 +1,4 @@
-//! Tests of the real program from outside: one binary, one module per subject.
+//! Black-box tests of the real binary: one test executable with one module per subject.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic as tests do")]
 

@@ -1,7 +1,7 @@
-//! Dashboards and alerts that were made for Consul find their metrics: the same names, types and labels.
+//! Checks that metrics have Consul's names, types and labels, so that existing dashboards and alerts keep working.
 //!
-//! `metrics.txt` lists what Consul offers after the requests below, and why some of it is not offered here. With
-//! `TRIBUNE_TEST_PEER=consul` the list itself is tested.
+//! `metrics.txt` lists the metrics that Consul exposes after the requests below, and why Tribune omits some of them.
+//! `TRIBUNE_TEST_PEER=consul` validates the list itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What applications see through a client agent while its servers pause or restart. Faults that need network namespaces
+//! Application requests through a client agent while its servers pause or restart. Faults that need network namespaces
 //! are in `partitions`.
 
 use std::fs;

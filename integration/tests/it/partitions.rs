@@ -1,5 +1,5 @@
-//! Networks that are there only in part: one link cut, a chain, one direction, flapping, a side of two. Each server
-//! is a machine of its own; where there can be none the tests are skipped.
+//! Partial network partitions: a single broken link, a chain, one-way loss, flapping, and a two-server side. Each
+//! server runs in its own network namespace; the tests are skipped where namespaces are unavailable.
 
 mod client_agent;
 mod zones;

@@ -1,5 +1,5 @@
-//! Agents that come back: restarted ones keep their services in DNS, a whole datacenter finds itself again, an agent
-//! without its data is taken back, and data of another datacenter is not used.
+//! Rejoining agents: restarted agents keep their services in DNS, a whole datacenter re-forms, an agent that lost its
+//! data is readmitted, and data from another datacenter is not used.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -261,7 +261,7 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
     former.restart(0).unwrap();
     for cluster in [&production, &former] {
         eventually("it says why they do not join", LIMIT, || {
-            Ok(cluster.node(0).log().contains("servers of two clusters do not join"))
+            Ok(cluster.node(0).log().contains("servers of different clusters cannot join"))
         })
         .map_err(|error| error.context(cluster.log_tails()))
         .unwrap();

@@ -1,7 +1,7 @@
 //! Runs every wire scenario, each against a fresh server.
 //!
-//! With `TRIBUNE_TEST_PEER=consul` they run against that program instead: what they expect must be true
-//! there too, but for steps that are marked as ours only. `TRIBUNE_SCENARIO=part/of/path` runs only some.
+//! With `TRIBUNE_TEST_PEER=consul` they run against Consul instead, and must pass there too, except for steps marked
+//! `tribune only`. `TRIBUNE_SCENARIO=part/of/path` selects a subset.
 
 use std::path::Path;
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! Attacks on the whole program: each was possible once, and its test fails without what was done about it.
+//! End-to-end security regression tests. Each attack once succeeded, and its test fails without the fix.
 
 mod acl_replication;
 mod auto_encrypt;

@@ -1,4 +1,4 @@
-//! Who asks for a service: told by every server, whichever one was asked, over HTTP or DNS.
+//! Every server reports a service's clients, whichever server they queried over HTTP or DNS.
 
 use std::thread;
 

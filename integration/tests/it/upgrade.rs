@@ -1,4 +1,4 @@
-//! Old and new servers work together while a datacenter is upgraded, and after a step back.
+//! Old and new servers interoperate during a rolling upgrade and after a rollback.
 
 use std::cell::Cell;
 

@@ -1,45 +1,45 @@
-//! What is wrong with a configuration: keys that nobody knows, values that do not fit, and what those say who give the
-//! keys their meaning. Everything is collected, so that one run shows every mistake.
+//! Configuration diagnostics: unknown keys, invalid values, and errors reported while resolving settings. All are
+//! collected, so that one run reports every error.
 
 use tribune_api::hcl::{ConfigNode, ConfigValue, Diagnostic, SourceLocation, nearest_name};
 
 use super::{Config, ConfigError, KeyEffect};
 
 impl Config {
-    /// Notes that the value of a key will not do; `why` follows the name of the key.
+    /// Records an error for a key. `why` is appended to the key's name.
     pub(crate) fn refuse(&mut self, key: &str, why: &str) {
         let place = self.place_of(key);
         self.refusals.push(Diagnostic { place, text: format!("{key} {why}") });
     }
 
-    /// Notes what is wrong with a definition, which harms only that one; `effect` is what becomes of it.
+    /// Records an error that affects only one definition. `effect` describes the consequence.
     pub(crate) fn tell_fault(&mut self, fault: Diagnostic, effect: &'static str) {
         self.faults.push((fault, effect));
     }
 
-    /// The same of one that is left out for that reason.
+    /// Like `tell_fault`, for a definition that is skipped as a result.
     pub(crate) fn leave_out(&mut self, fault: Diagnostic, effect: &'static str) {
         self.left_out.push(fault.clone());
         self.tell_fault(fault, effect);
     }
 
-    /// What was left out so far.
+    /// Takes the errors of the definitions skipped so far.
     pub(crate) fn take_left_out(&mut self) -> Vec<Diagnostic> {
         std::mem::take(&mut self.left_out)
     }
 
-    /// Notes what whoever wrote a key should know; `why` follows the name of the key.
+    /// Records a warning for a key. `why` is appended to the key's name.
     pub(crate) fn warn(&mut self, key: &str, why: &str) {
         let place = self.place_of(key);
         self.warnings.push(Diagnostic { place, text: format!("{key} {why}") });
     }
 
-    /// Notes what whoever wrote something should know of it.
+    /// Records a warning at the location of `node`.
     pub(crate) fn warn_of_node(&mut self, node: &ConfigNode, text: String) {
         self.warnings.push(node.diagnostic(text));
     }
 
-    /// Where the value that counts was written, or a list begins.
+    /// Returns the location of the key's effective value, or of the first item of a list.
     pub(super) fn place_of(&self, key: &str) -> SourceLocation {
         let written = self.find(key);
         let first_item = written.iter().find_map(|node| match &node.value {
@@ -52,8 +52,8 @@ impl Config {
         }
     }
 
-    /// All warnings, or why the configuration cannot be used. Mistakes with keys go first: what is refused may follow
-    /// from them.
+    /// Returns all warnings, or the errors if the configuration is invalid. Key errors take precedence because they may
+    /// have caused the other errors.
     pub(crate) fn finish(self) -> Result<Vec<Diagnostic>, ConfigError> {
         let checked = self.check_keys();
         let (refused, told): (Vec<_>, Vec<_>) = self.faults.into_iter().partition(|_| self.refuses_faults);
@@ -68,7 +68,7 @@ impl Config {
         if mistakes.is_empty() { Ok(warnings) } else { Err(ConfigError(mistakes)) }
     }
 
-    /// Warnings of keys without effect; or all keys that nobody has read, and values that do not fit.
+    /// Returns warnings for ignored keys, or errors for unknown keys and invalid values.
     pub(crate) fn check_keys(&self) -> Result<Vec<Diagnostic>, ConfigError> {
         let (mut mistakes, mut warnings) = (Vec::new(), Vec::new());
         for source in &self.sources {
@@ -80,7 +80,7 @@ impl Config {
         if mistakes.is_empty() { Ok(warnings) } else { Err(ConfigError(mistakes)) }
     }
 
-    /// `section` is the path of the block with a dot behind it, or empty.
+    /// `section` is the block's path with a trailing dot, or empty.
     fn check_block(
         &self,
         block: &ConfigNode,
@@ -110,7 +110,7 @@ impl Config {
     fn unknown_key_message(&self, name: &str, section: &str) -> String {
         let path = format!("{section}{name}");
         let beside = self.keys.keys().filter_map(|key| key.strip_prefix(section));
-        // Dots part sections, but there is a key with one in its name.
+        // Dots separate sections, but one key has a dot in its name.
         let beside = beside.map(|key| match key.split_once('.') {
             Some((inner_section, _)) if !name.contains('.') => inner_section,
             _ => key,
@@ -118,21 +118,22 @@ impl Config {
         let elsewhere = self.keys.keys().filter_map(|key| path_of_inner(key, name));
         let elsewhere = elsewhere.min_by_key(|path| path.matches('.').count());
         match (elsewhere, nearest_name(name, beside)) {
-            (Some(other), _) => format!("unknown key {path:?}; it belongs into its section: {other:?}"),
+            (Some(other), _) => format!("unknown key {path:?}; move it into its section: {other:?}"),
             (None, Some(other)) => format!("unknown key {path:?}; did you mean {other:?}?"),
             (None, None) => format!("unknown key {path:?}; remove it"),
         }
     }
 }
 
-/// The path up to `name`, if that is the name of a key or a section within another section.
+/// Returns the path up to `name`, if `name` is a key or section nested in another section.
 fn path_of_inner<'a>(key: &'a str, name: &str) -> Option<&'a str> {
     let at = format!("{key}.").find(&format!(".{name}."))?;
     Some(&key[..at + 1 + name.len()])
 }
 
 impl KeyEffect {
-    /// What is said of a value at a path. One that asks for nothing (`false`, `""`, an empty list) needs no warning.
+    /// Returns the warning for a value at a path. A value that enables nothing (`false`, `""`, an empty list) needs
+    /// none.
     fn warning(self, path: &str, value: &ConfigValue) -> Option<String> {
         let asks_for_nothing = match value {
             ConfigValue::Bool(it) => !it,
@@ -144,13 +145,13 @@ impl KeyEffect {
         };
         match self {
             Self::AlwaysTrue(instead) if *value == ConfigValue::Bool(false) => {
-                Some(format!("{path} = false is not acted on by this version: {instead}"))
+                Some(format!("{path} = false is ignored by this version: {instead}"))
             }
             Self::Unsupported(meaning) if !asks_for_nothing => {
                 let meaning = if meaning.is_empty() { String::new() } else { format!(": {meaning}") };
-                Some(format!("{path} is known but not acted on by this version{meaning}"))
+                Some(format!("{path} is recognized but ignored by this version{meaning}"))
             }
-            Self::Renamed(key) => Some(format!("{path} is an old spelling; write {key}")),
+            Self::Renamed(key) => Some(format!("{path} is a legacy name; use {key}")),
             Self::Deprecated(key) => Some(format!("The '{path}' field is deprecated. Use the '{key}' field instead.")),
             _ => None,
         }

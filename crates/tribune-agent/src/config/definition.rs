@@ -1,6 +1,5 @@
-//! Definitions of services and checks in a configuration. Their fields are those of the HTTP API, in any spelling that
-//! differs in letter case and underscores only. Here they are brought into one that the API's decoder reads, which
-//! alone knows what fields there are.
+//! Service and check definitions in configuration files. They have the same fields as in the HTTP API, ignoring case
+//! and underscores. This module normalizes the names for the API's decoder, which alone defines the valid fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +10,19 @@ use tribune_api::agent::{AgentCheckDefinition, DefinitionOrigin, ServiceDefiniti
 use tribune_api::decode::DecodeReason;
 use tribune_api::hcl::{ConfigNode, ConfigValue, Diagnostic, Entries, nearest_name};
 
-/// Fields that the decoder knows in order to refuse them with an explanation to clients of the API.
+/// Fields that the decoder recognizes only to reject them with an explanation.
 const REFUSED_FIELDS: [&str; 5] = ["Namespace", "Partition", "ProxyGRPC", "ProxyHTTP", "Script"];
 
-/// Where a service holds checks: for itself and for its sidecar. Elsewhere a field of that name is no list.
+/// Paths at which a service holds checks: its own and its sidecar's. Elsewhere, a field of that name is not a list.
 const CHECK_HOLDERS: [&[&str]; 2] = [&[], &["connect", "sidecar_service"]];
 
-/// Fields as configurations write them, by their plain names; `None` where names are the user's own.
+/// Configuration field names, keyed by normalized name. `None` if the names are user-defined.
 type FieldNames = Option<Arc<BTreeMap<String, String>>>;
 
-/// What the decoder has said, by kind and path: a file may hold thousands of definitions.
+/// A cache of the decoder's field names by kind and path, because a file may hold thousands of definitions.
 static KNOWN_FIELDS: Mutex<BTreeMap<(DefinitionKind, String), FieldNames>> = Mutex::new(BTreeMap::new());
 
-/// What a definition defines.
+/// The kind of a definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DefinitionKind {
     Service,
@@ -31,7 +30,7 @@ pub(crate) enum DefinitionKind {
 }
 
 impl DefinitionKind {
-    /// The keys that hold one definition or several.
+    /// Returns the keys that hold definitions of this kind.
     pub(super) fn keys(self) -> [&'static str; 2] {
         match self {
             Self::Service => ["service", "services"],
@@ -45,7 +44,7 @@ impl DefinitionKind {
         known.entry((self, path.join("."))).or_insert_with(|| self.ask_decoder(path)).clone()
     }
 
-    /// The decoder is given a field that nobody knows, and names in its refusal those that it would have taken.
+    /// Discovers the valid fields by passing the decoder an unknown one: its error lists the fields it accepts.
     fn ask_decoder(self, path: &[&str]) -> FieldNames {
         let unknown = path.iter().rfold(json!({"?": true}), |inner, name| json!({ *name: inner }));
         let refused = match self {
@@ -54,12 +53,12 @@ impl DefinitionKind {
         };
         let DecodeReason::UnknownField { known, .. } = refused.reason else { return None };
         let offered = known.into_iter().filter(|field| !REFUSED_FIELDS.contains(field));
-        // Of several spellings the last one is that of configurations.
+        // If a field has several spellings, the last one is used in configuration files.
         Some(Arc::new(offered.map(|field| (plain_name(field), field.to_lowercase())).collect()))
     }
 }
 
-/// One definition or a list of them, and what cannot be understood. That is in them still, for the decoder to refuse.
+/// Reads one definition or a list, and returns any errors. Invalid parts are left in place for the decoder to reject.
 pub(super) fn read(kind: DefinitionKind, node: &ConfigNode) -> (Vec<ConfigNode>, Vec<Diagnostic>) {
     let mut mistakes = Vec::new();
     (read_definitions(kind, node, &mut mistakes), mistakes)
@@ -73,7 +72,7 @@ fn read_definitions(kind: DefinitionKind, node: &ConfigNode, mistakes: &mut Vec<
         other => {
             let [name, _] = kind.keys();
             let found = other.kind_name();
-            mistakes.push(node.diagnostic(format!("a {name} is defined by a block {{ … }}, not by {found}")));
+            mistakes.push(node.diagnostic(format!("a {name} definition must be a block {{ … }}, not {found}")));
             vec![node.clone()]
         }
     }
@@ -102,7 +101,7 @@ fn rename_fields(kind: DefinitionKind, path: &[&str], node: &ConfigNode, mistake
     ConfigNode { place: node.place.clone(), value: ConfigValue::Map(renamed) }
 }
 
-/// Checks written as several blocks add up.
+/// Appends items, so that checks in repeated blocks accumulate.
 fn add_items(entries: &mut Entries, name: &str, written: &ConfigNode, mut items: Vec<ConfigNode>) {
     match entries.iter_mut().find(|(other, _)| other == name) {
         Some((_, ConfigNode { value: ConfigValue::List(present), .. })) => present.append(&mut items),
@@ -113,16 +112,16 @@ fn add_items(entries: &mut Entries, name: &str, written: &ConfigNode, mut items:
     }
 }
 
-/// `deregister_critical_service_after` and `DeregisterCriticalServiceAfter` come to the same.
+/// Normalizes a name, so that `deregister_critical_service_after` equals `DeregisterCriticalServiceAfter`.
 fn plain_name(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
 fn unknown_field_message(name: &str, known: &[&str]) -> String {
     match (name, nearest_name(name, known.iter().copied())) {
-        ("script", _) => "unknown key \"script\"; write args = [\"program\", \"argument\"] instead".to_owned(),
+        ("script", _) => "unknown key \"script\"; use args = [\"program\", \"argument\"] instead".to_owned(),
         (_, Some(other)) => format!("unknown key {name:?}; did you mean {other:?}?"),
-        (_, None) => format!("unknown key {name:?}; known here are {}", known.join(", ")),
+        (_, None) => format!("unknown key {name:?}; valid keys are {}", known.join(", ")),
     }
 }
 
@@ -172,12 +171,12 @@ mod tests {
     fn unknown_fields_are_refused_with_the_nearest_one() {
         refuse("nmae = \"web\"", "x.hcl:1:1: unknown key \"nmae\"; did you mean \"name\"?");
         refuse("check { intervall = \"1s\" }", "did you mean \"interval\"?");
-        refuse("check { script = \"x\" }", "write args");
+        refuse("check { script = \"x\" }", "use args");
         refuse("check { host { pat = \"/\" } }", "did you mean \"path\"?");
         refuse("weights { pasing = 1 }", "did you mean \"passing\"?");
         refuse("tagged_addresses { lan { prot = 1 } }", "did you mean \"port\"?");
         refuse("check { deregister_critical_after = \"1m\" }", "did you mean \"deregister_critical_service_after\"?");
-        refuse("wobble = 1", "known here are address, check, checks, connect, enable_tag_override, id, kind");
+        refuse("wobble = 1", "valid keys are address, check, checks, connect, enable_tag_override, id, kind");
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl ConfigEnvironment {
     }
 }
 
-/// The sources may hold tokens and keys.
+/// Omits the sources, which may contain tokens and keys.
 impl std::fmt::Debug for ConfigEnvironment {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ConfigEnvironment").field("directory", &self.directory).finish_non_exhaustive()

@@ -1,5 +1,5 @@
-//! Keys that Consul knows and that change nothing here, by what their values look like. What is neither read nor listed
-//! here is unknown. A key that protects something must either work or be listed in `unenforced.rs` as well.
+//! Consul keys that are accepted but have no effect, grouped by value type. A key that is neither read nor listed here
+//! is unknown. A security-relevant key must either be implemented or also be listed in `unenforced.rs`.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ const BOOL: TypeCheck = check_type::<bool>;
 const COUNT: TypeCheck = check_type::<u64>;
 const DURATION: TypeCheck = check_type::<Duration>;
 
-const ALWAYS_ENCRYPTED: &str = "an agent with `encrypt` refuses every gossip message in clear text and sends none; give the key to all \
-                         agents of the datacenter at once";
+const ALWAYS_ENCRYPTED: &str = "an agent with `encrypt` never sends or accepts plaintext gossip; deploy the key to \
+                 all agents of the datacenter at once";
 
-/// Keys separated by blanks. `Silent` are those without which this program behaves in the same way.
+/// Space-separated keys. `Silent` keys are those whose absence makes no difference to Tribune's behavior.
 pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (
         Silent,

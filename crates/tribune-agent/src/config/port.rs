@@ -11,7 +11,7 @@ pub enum ConfiguredPort {
     /// The listener is disabled.
     #[default]
     Off,
-    /// The system chooses a free port.
+    /// The OS chooses a free port.
     Auto,
     /// A fixed port.
     Number(u16),

@@ -1,5 +1,5 @@
-//! Where a configuration comes from: files and folders as the command line names them (a folder's files by name), then
-//! the environment, then `-hcl` fragments, then flags.
+//! Configuration sources, in order: files and directories from the command line (a directory's files sorted by name),
+//! the environment, `-hcl` fragments, and flags.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,43 +8,43 @@ use tribune_api::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, 
 
 use super::{Config, ConfigEnvironment};
 
-/// Largest configuration file. Ten thousand service definitions fit; something larger is a mistake, such as a
-/// log file in a configuration directory.
+/// Maximum size of a configuration file, enough for 10,000 service definitions. A larger file is probably a mistake,
+/// such as a log file in a configuration directory.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A source named on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// `-config-file`; also taken for a directory, as Consul does.
+    /// `-config-file`. As in Consul, it may also be a directory.
     Path(PathBuf),
     /// `-hcl`.
     Fragment(String),
 }
 
-/// Where a configuration comes from; kept so that a reload can read it again.
+/// The sources of a configuration, retained for reloads.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigSources {
-    /// Files, folders and fragments in the order of the command line; fragments are read after all files.
+    /// Files, directories and fragments in command-line order. Fragments are read after all files.
     pub files: Vec<ConfigSource>,
-    /// What environment variables add.
+    /// Configuration from environment variables.
     pub environment: ConfigEnvironment,
-    /// Format of files whatever their name (`-config-format`).
+    /// Format of all files, regardless of extension (`-config-format`).
     pub format: Option<ConfigFormat>,
-    /// Keys set by flags, over everything else.
+    /// Keys set by flags, which override all other sources.
     pub flags: Vec<(String, ConfigNode)>,
     /// Whether the defaults are those of `-dev`.
     pub is_dev: bool,
-    /// Whether only the text is looked at, and not the certificates that it names (`validate -text-only`).
+    /// Whether to skip loading referenced certificates (`validate -text-only`).
     pub text_only: bool,
-    /// Whether wrong definitions of services and checks are errors, and not only told of (`validate`).
+    /// Whether invalid service and check definitions are errors instead of warnings (`validate`).
     pub refuses_faults: bool,
 }
 
-/// A whole source, or why it cannot be read.
+/// A parsed source, or the error from reading it.
 pub(super) type ParsedSource = Result<ConfigNode, Diagnostic>;
 
 impl ConfigSources {
-    /// Reads everything. What is wrong with it is said by the configuration.
+    /// Reads all sources. Errors are recorded in the returned configuration.
     pub(crate) fn read(&self) -> Config {
         let is_fragment = |source: &&ConfigSource| matches!(source, ConfigSource::Fragment(_));
         let (last, first): (Vec<_>, Vec<_>) = self.files.iter().partition(is_fragment);
@@ -65,7 +65,7 @@ impl ConfigSources {
     }
 }
 
-/// The value as a configuration that holds it at `path` and nothing else.
+/// Returns a configuration that contains only `node`, at `path`.
 pub(super) fn nest_at_path(path: &str, node: ConfigNode) -> ConfigNode {
     path.rsplit('.').fold(node, |node, name| {
         let place = node.place.clone();
@@ -73,7 +73,7 @@ pub(super) fn nest_at_path(path: &str, node: ConfigNode) -> ConfigNode {
     })
 }
 
-/// Adds what one source says. `forced` is the format of files whatever their names.
+/// Parses one source into `parsed`. `forced` overrides the format implied by file extensions.
 fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
     match source {
         ConfigSource::Path(path) if path.is_dir() => read_folder(path, forced, parsed),
@@ -81,14 +81,14 @@ fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut
             Some(format) => parsed.push(read_file(path, format)),
             None => parsed.push(refuse_file(
                 path,
-                "the name must end in .hcl or .json; for another name say -config-format=hcl or json",
+                "the file name must end in .hcl or .json; otherwise pass -config-format=hcl or json",
             )),
         },
         ConfigSource::Fragment(text) => parsed.push(hcl::parse(text, "-hcl", ConfigFormat::Hcl)),
     }
 }
 
-/// The files of a folder in the order of their names; other files and folders within are passed over.
+/// Reads a directory's configuration files in name order, skipping other files and subdirectories.
 fn read_folder(folder: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
     let listed = fs::read_dir(folder)
         .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>());
@@ -109,7 +109,7 @@ fn read_file(path: &Path, format: ConfigFormat) -> ParsedSource {
     if length > FILE_BYTES_MAX {
         return refuse_file(
             path,
-            &format!("is {length} bytes long; a configuration file has at most {FILE_BYTES_MAX}"),
+            &format!("is {length} bytes long; the limit for a configuration file is {FILE_BYTES_MAX}"),
         );
     }
     match fs::read(path).map(String::from_utf8) {

@@ -1,5 +1,5 @@
-//! Consul's settings that protect something and that this program cannot enforce. They stop the start, because an operator
-//! who misses a warning would rely on a protection that does not exist.
+//! Consul security settings that Tribune cannot enforce. They fail startup, because an operator who missed a warning
+//! would rely on a protection that does not exist.
 
 use serde_json::Value;
 
@@ -34,7 +34,7 @@ const UNENFORCED_KEYS: &[(&str, AsksForProtection, &str)] = &[
 ];
 
 impl Config {
-    /// Refuses every protection that is turned on and would not be enforced.
+    /// Rejects every protection that is enabled but would not be enforced.
     pub(crate) fn refuse_unenforced(&mut self) {
         for (key, asks_for_protection, advice) in UNENFORCED_KEYS {
             let values = self.find(key).into_iter().map(|node| match node.to_json() {
@@ -43,7 +43,7 @@ impl Config {
                 value => value,
             });
             let requests: Vec<bool> = values.map(|value| asks_for_protection(&value)).collect();
-            // Entries of several files add up. For other keys the last file wins.
+            // These keys are merged across files. For other keys the last file wins.
             let is_merged = ["config_entries", "segments"].contains(key);
             if requests.last() == Some(&true) || (is_merged && requests.contains(&true)) {
                 self.refuse(key, &format!("cannot be enforced by this version, remove it: {advice}"));

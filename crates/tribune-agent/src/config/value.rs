@@ -1,5 +1,5 @@
-//! What a key can hold: each type says how it is written, and takes it over what was there. A list of one value stands for
-//! that value, as in Consul.
+//! Value types of configuration keys, each with its syntax and merge behavior. As in Consul, a single-item list is
+//! equivalent to that item.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,28 +10,28 @@ use tribune_api::hcl::{ConfigValue, whole};
 
 /// The type of a key.
 pub(crate) trait ConfigType: Default + 'static {
-    /// Takes over what one source says: lists and blocks add up, everything else is replaced. The error says what is
-    /// expected, and follows the name of the key.
+    /// Merges a value from one source: lists and blocks accumulate, and everything else is replaced. The error
+    /// describes the expected value and is appended to the key's name.
     fn accept(&mut self, written: &ConfigValue) -> Result<(), String>;
 
-    /// Whether this stands for a key that is not written: what templates leave of an empty variable.
+    /// Returns whether the value counts as unset, as when a template renders an empty variable.
     fn is_unset(_written: &ConfigValue) -> bool {
         false
     }
 
-    /// What could be written, without its quotes; shown in errors.
+    /// An unquoted example value, shown in errors.
     const EXAMPLE: &'static str = "value";
 
-    /// A default as users would write it; nothing where there is none.
+    /// Formats a default in configuration syntax. Empty if there is none.
     fn show(&self) -> String {
         String::new()
     }
 }
 
-/// Names with their values.
+/// A map of names to string values.
 pub(crate) type TextMap = BTreeMap<String, String>;
 
-/// A string that nobody may see, not even in errors.
+/// A string that is never displayed, not even in errors.
 #[derive(Clone, Default)]
 pub(crate) struct SecretText(pub(crate) String);
 
@@ -40,16 +40,16 @@ pub(super) fn check_type<T: ConfigType>(written: &ConfigValue) -> Result<(), Str
     T::default().accept(written)
 }
 
-/// Whether a value is a number, whole or not.
+/// Checks that a value is a number, integer or not.
 pub(super) fn check_number(written: &ConfigValue) -> Result<(), String> {
     if matches!(written, ConfigValue::Number(_)) { Ok(()) } else { mismatch("a number", written) }
 }
 
-/// A whole number within bounds.
+/// Parses an integer within `bounds`.
 pub(super) fn whole_number(written: &ConfigValue, bounds: &RangeInclusive<i64>) -> Result<i64, String> {
     let expected = match (bounds.start(), bounds.end()) {
-        (min, &i64::MAX) => format!("a whole number of at least {min}"),
-        (min, max) => format!("a whole number from {min} to {max}"),
+        (min, &i64::MAX) => format!("an integer of at least {min}"),
+        (min, max) => format!("an integer from {min} to {max}"),
     };
     let ConfigValue::Number(number) = written.unwrap_single_item() else { return mismatch(&expected, written) };
     whole(number).filter(|it| bounds.contains(it)).ok_or_else(|| format!("must be {expected}, not {number}"))
@@ -178,7 +178,7 @@ impl<T: ConfigType> ConfigType for BTreeMap<String, T> {
     }
 }
 
-/// `None` stands for a key that is not written.
+/// `None` means that the key is not set.
 impl<T: ConfigType> ConfigType for Option<T> {
     fn accept(&mut self, written: &ConfigValue) -> Result<(), String> {
         self.get_or_insert_default().accept(written)

@@ -1,7 +1,7 @@
-//! What a leader does for access control: it makes the objects that are there before anybody makes one, and removes
-//! tokens that have expired. In a secondary datacenter it replaces the secrets of global tokens by hashes.
+//! The leader's ACL tasks: creating the built-in objects and deleting expired tokens. In a secondary datacenter, the
+//! leader also replaces the secrets of global tokens with hashes.
 //!
-//! Also the file by which somebody who can write to the leader's disk may have a first token made once more.
+//! Also handles the reset file, which lets an operator with write access to the leader's disk bootstrap ACLs again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,43 +20,43 @@ use uuid::Uuid;
 
 use super::current_timestamp;
 
-/// How many expired tokens one entry of the log removes, so that no entry holds up the others.
+/// Maximum number of expired tokens deleted per log entry, so that one entry does not delay the others.
 const EXPIRED_TOKENS_MAX: usize = 256;
 
-/// Longest time between two rounds in which nothing changed.
+/// Maximum time between rounds when nothing changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Least time between two rounds. It doubles while rounds fail: a new leader first has to learn what all servers
-/// understand.
+/// Minimum time between rounds. Doubles while rounds fail, because a new leader must first learn which features all
+/// servers support.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The file with the number that a refused bootstrap names.
+/// The file that holds the reset index reported by a rejected bootstrap.
 const BOOTSTRAP_RESET_FILE: &str = "acl-bootstrap-reset";
 
-/// What a leader has to know for access control.
+/// Configuration of the leader's ACL tasks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AclDutiesConfig {
-    /// Whether this datacenter copies policies and global tokens from another one, and so makes none.
+    /// Whether this datacenter replicates policies and global tokens from the primary instead of creating them.
     pub(crate) copies_primary: bool,
     /// The name of this datacenter, if it is the primary.
     pub(crate) primary: Option<DatacenterName>,
-    /// The secret of the first token, if the configuration gives it (`acl.tokens.initial_management`).
+    /// Secret of the initial management token, if configured (`acl.tokens.initial_management`).
     pub(crate) initial_management: Option<TokenSecret>,
 }
 
-/// The duties of a leader in a datacenter with access control.
+/// The leader's tasks in a datacenter with ACLs enabled.
 pub(crate) struct AclDuties {
     replica: Replica,
     config: AclDutiesConfig,
 }
 
 impl AclDuties {
-    /// The duties of the server with this replica.
+    /// Creates the tasks for the server that owns `replica`.
     pub(crate) fn new(replica: Replica, config: AclDutiesConfig) -> Self {
         Self { replica, config }
     }
 
-    /// Does them whenever this server leads, until `stop`.
+    /// Runs the tasks whenever this server is the leader, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut leadership = self.replica.watch_leadership();
         let mut role = leadership.next_role().await;
@@ -91,13 +91,13 @@ impl AclDuties {
             for change in changes {
                 has_failed |= !self.propose(term, change).await;
             }
-            // Also keeps rounds apart when there is nobody left who would wait for a change.
+            // Also spaces out rounds if the wait for a change returns immediately.
             tokio::time::sleep(pause).await;
             if has_failed {
                 pause = (pause * 2).min(ROUND_INTERVAL);
             } else {
                 pause = ROUND_PAUSE;
-                // A token that has just expired is not waited for again and again.
+                // The lower bound avoids spinning on a token that has just expired.
                 let wait = until_expiry.clamp(ROUND_PAUSE, ROUND_INTERVAL);
                 self.replica.changed(&Topic::Acl, seen, Instant::now() + wait).await;
             }
@@ -143,7 +143,7 @@ impl AclDuties {
         }
     }
 
-    /// What is missing, and what has expired.
+    /// Returns the changes that create missing objects and delete expired tokens.
     fn due_changes(&self, acl: &AclTable, now: Timestamp) -> Vec<AclChange> {
         let mut changes = Vec::new();
         if !self.config.copies_primary {
@@ -153,7 +153,7 @@ impl AclDuties {
             }
             changes.extend(self.first_token(acl, now));
         }
-        // Copies go when their originals do.
+        // Replicated tokens are deleted when their originals are.
         let is_own =
             |accessor: &&AclId| !self.config.copies_primary || acl.token(accessor).is_some_and(|token| token.is_local);
         let expired = acl.expired_tokens(now).filter(is_own).take(EXPIRED_TOKENS_MAX);
@@ -164,7 +164,7 @@ impl AclDuties {
         changes
     }
 
-    /// The token that the configuration asks for, as long as there was no first one.
+    /// Returns the change that creates the configured initial token, unless ACLs are already bootstrapped.
     fn first_token(&self, acl: &AclTable, now: Timestamp) -> Option<AclChange> {
         let secret = self.config.initial_management.clone().filter(|_| acl.bootstrapped() == Index(0))?;
         let accessor = AclId::from_bytes(Uuid::new_v4().into_bytes());
@@ -172,30 +172,30 @@ impl AclDuties {
         Some(AclChange::Bootstrap { token, reset: None })
     }
 
-    /// Whether it was done, or needs no doing any more.
+    /// Proposes a change and returns whether it was applied.
     async fn propose(&self, term: u64, change: AclChange) -> bool {
         let what = match &change {
-            AclChange::Put { .. } => "a built-in object of access control was made",
-            AclChange::Bootstrap { .. } => "the first token was made as configured",
-            _ => "expired tokens were removed",
+            AclChange::Put { .. } => "created a built-in ACL object",
+            AclChange::Bootstrap { .. } => "created the configured initial management token",
+            _ => "deleted expired tokens",
         };
         match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
-            Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "the state refuses what access control needs"),
+            Ok(CommandOutcome::Refused(refusal)) => warn!(?refusal, "ACL maintenance change was rejected"),
             Ok(_) => {
                 info!("{what}");
                 return true;
             }
             Err(error @ (Error::NoLeader(_) | Error::Deposed(_))) => {
-                debug!(%error, "what access control needs is written later");
+                debug!(%error, "deferring ACL maintenance change");
             }
-            Err(error) => warn!(%error, "could not write what access control needs"),
+            Err(error) => warn!(%error, "failed to write ACL maintenance change"),
         }
         false
     }
 }
 
-/// Makes a built-in policy, or gives it back its rules: a later version may know more resources. Its name and
-/// description belong to the users.
+/// Creates a built-in policy or restores its rules, because a later version may add resources. Preserves the name and
+/// description, which users may edit.
 fn restore_policy(builtin: AclPolicy, acl: &AclTable) -> Option<AclChange> {
     let (object, is_new) = match acl.policy(&builtin.id) {
         None => (builtin, true),
@@ -207,16 +207,16 @@ fn restore_policy(builtin: AclPolicy, acl: &AclTable) -> Option<AclChange> {
     Some(AclChange::Put { object: AclObject::Policy(object), is_new })
 }
 
-/// The number that somebody has written into the data directory to have a first token made once more.
+/// Reads the reset index that an operator has written to the data directory to allow another ACL bootstrap.
 pub(crate) async fn read_bootstrap_reset(data_dir: &Path) -> Option<Index> {
     let text = tokio::fs::read_to_string(data_dir.join(BOOTSTRAP_RESET_FILE)).await.ok()?;
     text.trim().parse().ok().map(Index)
 }
 
-/// Removes the file, which works once.
+/// Removes the reset file, which is valid only once.
 pub(crate) async fn remove_bootstrap_reset(data_dir: &Path) {
     if let Err(error) = tokio::fs::remove_file(data_dir.join(BOOTSTRAP_RESET_FILE)).await {
-        warn!(%error, "{BOOTSTRAP_RESET_FILE} could not be removed; its number is used up all the same");
+        warn!(%error, "failed to remove {BOOTSTRAP_RESET_FILE}; its index cannot be reused");
     }
 }
 

@@ -1,13 +1,13 @@
-//! The copy of access control outside the primary datacenter: the leader of each other datacenter has policies, roles and
-//! global tokens written as they are there, except that secrets are stored as hashes.
+//! ACL replication. The leader of each secondary datacenter copies policies, roles and global tokens from the primary,
+//! storing secrets as hashes.
 //!
 //! ```text
-//!  leads ─▶ ask for what differs ─▶ write it ─▶ ask for what changes ─▶ write it ─▶ …
-//!                 ▲                                     │ no answer
-//!                 └───────────── pause ◀────────────────┘
+//!  leader ─▶ fetch differences ─▶ write ─▶ wait for changes ─▶ write ─▶ …
+//!                    ▲                            │ no response
+//!                    └───────── backoff ◀─────────┘
 //! ```
 //!
-//! While the primary datacenter cannot be reached, the copy stays as it is and goes on counting.
+//! While the primary datacenter is unreachable, the replicated data stays in effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,33 +26,33 @@ use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, For
 
 use super::current_timestamp;
 
-/// How long the primary datacenter is asked to wait for a change. This is also the time after which what was changed
-/// here meanwhile is set right, and how old the last success may be while all is well.
+/// Wait time of the blocking query to the primary. It also bounds how long local divergence persists, and the age of
+/// the last success while replication is healthy.
 const QUERY_WAIT: Duration = Duration::from_secs(10);
 
-/// Pause between two answers: what changes more often is copied together.
+/// Minimum time between updates. More frequent changes are batched.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
-/// Pause after a failure; doubles with each further one.
+/// Initial backoff after a failure. Doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 
-/// Longest pause after a failure.
+/// Maximum backoff after a failure.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// What is shown to the primary datacenter, if anything is (`acl.tokens.replication`). It can change at any time.
+/// Returns the current replication token, if any (`acl.tokens.replication`). It can change at any time.
 pub(crate) type ReplicationToken = Arc<dyn Fn() -> Option<TokenSecret> + Send + Sync>;
 
-/// How the copy is doing. Clones share it.
+/// The replication status, shared between clones.
 #[derive(Clone)]
 pub(crate) struct SharedReplicationStatus(Arc<ArcSwap<AclReplicationStatus>>);
 
 impl SharedReplicationStatus {
-    /// That of a copy which has not begun.
+    /// Creates the status of a replication that has not started.
     pub(crate) fn new(primary: DatacenterName) -> Self {
         Self(Arc::new(ArcSwap::from_pointee(AclReplicationStatus::new(primary))))
     }
 
-    /// How it is now.
+    /// Returns the current status.
     pub(crate) fn load(&self) -> AclReplicationStatus {
         AclReplicationStatus::clone(&self.0.load())
     }
@@ -64,7 +64,7 @@ impl SharedReplicationStatus {
     }
 }
 
-/// Writes the gauges of a copy. All kinds of objects are copied together, but Consul has gauges for each.
+/// Records the replication gauges. All kinds of objects are replicated together, but Consul has gauges for each.
 pub(crate) fn record_replication_gauges(status: &AclReplicationStatus) {
     let is_healthy = status.last_success.is_some() && status.current_error().is_none();
     for kind in ["acl-policies", "acl-roles", "acl-tokens"] {
@@ -75,7 +75,7 @@ pub(crate) fn record_replication_gauges(status: &AclReplicationStatus) {
     metrics::gauge!("tribune.acl.replication_age_seconds").set(age.unwrap_or(f64::NAN));
 }
 
-/// Copies access control from the primary datacenter while this server leads.
+/// Replicates ACLs from the primary datacenter while this server is the leader.
 pub(crate) struct AclReplicator {
     pub(crate) replica: Replica,
     pub(crate) forwarder: Forwarder,
@@ -95,17 +95,17 @@ impl AdmissionWriter for ReplicaAdmissionWriter {
     }
 }
 
-/// A moment at which the copy was the same as the original.
+/// A point at which the local ACLs matched the primary's.
 struct SyncPoint {
     /// The index in the primary datacenter.
     index: Index,
-    /// The index here, and the digests of what was here then.
+    /// The local index at that point, followed by the digests of the local ACLs.
     own_index: Index,
     digests: AclDigests,
 }
 
 impl AclReplicator {
-    /// Copies whenever this server leads, until `stop`.
+    /// Replicates whenever this server is the leader, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut leadership = self.replica.watch_leadership();
         let mut role = leadership.next_role().await;
@@ -125,7 +125,7 @@ impl AclReplicator {
         }
     }
 
-    /// Copies as the leader of this term. Does not end.
+    /// Replicates as the leader of `term`. Never returns.
     async fn follow_primary(&self, term: u64) {
         let (mut synced, mut pause) = (None, BACKOFF_MIN);
         loop {
@@ -137,7 +137,7 @@ impl AclReplicator {
                 }
                 Err(error) => {
                     self.note_failure(&format!("{error:#}"));
-                    // Whether the primary datacenter answers again is to be known at once, not when something changes.
+                    // Make the next query non-blocking, so that recovery is detected immediately.
                     synced = None;
                     sleep(pause).await;
                     pause = (pause * 2).min(BACKOFF_MAX);
@@ -146,15 +146,15 @@ impl AclReplicator {
         }
     }
 
-    /// Asks for what differs, or will soon, and writes it.
+    /// Fetches the differences from the primary, blocking if there are none, and writes them.
     async fn copy_changes(&self, term: u64, synced: Option<&SyncPoint>) -> anyhow::Result<SyncPoint> {
         let (_, digests) = self.own_digests(synced).await?;
-        // What was changed here in between is set right at once.
+        // If the local ACLs have diverged, do not block, so that they are repaired immediately.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
         let wait_ms = u64::try_from(QUERY_WAIT.as_millis())?;
         let mut question = AclCopyRequest { known, first: 0, digests, wait_ms, accepts_hashes: true };
         let mut update = self.ask_primary(&question).await?;
-        // Whatever changes while the rest is fetched is newer than this.
+        // Any change made while the remaining pages are fetched has a higher index.
         let index = update.index;
         let mut held_back = None;
         loop {
@@ -187,7 +187,7 @@ impl AclReplicator {
         self.forwarder.fetch_acl_update(&self.primary, question, &authority).await
     }
 
-    /// The digests of what is here, which are worked out only when that has changed.
+    /// Returns the index and digests of the local ACLs, recomputing the digests only after a change.
     async fn own_digests(&self, synced: Option<&SyncPoint>) -> anyhow::Result<(Index, AclDigests)> {
         let state = self.replica.state();
         let index = state.index_of(&Topic::Acl);
@@ -229,22 +229,22 @@ impl AclReplicator {
         let command = Command::Acl(Box::new(AclChange::Copy { put, removed }));
         let outcome = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await?;
         if let CommandOutcome::Refused(refusal) = outcome {
-            bail!("the copy was refused here: {refusal:?}");
+            bail!("local state rejected the replicated ACLs: {refusal:?}");
         }
-        info!(from = %self.primary, changed = counts.0, removed = counts.1, "access control is copied");
+        info!(from = %self.primary, changed = counts.0, removed = counts.1, "replicated ACL changes");
         Ok(())
     }
 
     fn note_success(&self, index: Index) {
         if self.status.load().current_error().is_some() {
-            info!(from = %self.primary, "access control is copied again");
+            info!(from = %self.primary, "ACL replication recovered");
         }
         self.status.update(|status| (status.index, status.last_success) = (index, Some(current_timestamp())));
     }
 
     fn note_failure(&self, error: &str) {
         if self.status.load().current_error() != Some(error) {
-            warn!(from = %self.primary, error, "access control is not copied; what was copied before goes on counting");
+            warn!(from = %self.primary, error, "ACL replication failed; previously replicated ACLs stay in effect");
         }
         self.status.update(|status| status.last_error = Some((current_timestamp(), error.to_owned())));
     }

@@ -1,4 +1,4 @@
-//! Says in the log of every server who leads its datacenter, and that nobody does.
+//! Logs leader changes, and the absence of a leader, on every server.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_raft::Replica;
 
-/// How often a server looks who leads.
+/// Interval between checks for the current leader.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long there may be no leader before that is news: an election usually takes less.
+/// Time without a leader before the first warning. An election usually takes less.
 const ELECTION_TOLERATED: Duration = Duration::from_secs(5);
 
-/// How long after the first warning the next one comes.
+/// Interval between repeated warnings.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Follows who leads until `stop`.
+/// Logs leader changes until `stop`.
 pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) {
     let mut news = LeaderNews::new(Instant::now());
     while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
@@ -25,14 +25,14 @@ pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) 
             Some(Announcement::Elected(payload)) => info!(payload, "New leader elected"),
             Some(Announcement::Missing(time)) => warn!(
                 seconds = time.as_secs(),
-                "No cluster leader: writes and consistent reads fail until a majority of the servers is back"
+                "No cluster leader: writes and consistent reads fail until a quorum of servers is available"
             ),
             None => {}
         }
     }
 }
 
-/// What the log has told of the leader.
+/// The leader state that was last logged.
 #[derive(Debug)]
 struct LeaderNews {
     leader: Option<String>,
@@ -42,9 +42,9 @@ struct LeaderNews {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Announcement {
-    /// This server leads now.
+    /// The named server has become the leader.
     Elected(String),
-    /// Nobody has led for this time.
+    /// There has been no leader for this long.
     Missing(Duration),
 }
 
@@ -53,7 +53,7 @@ impl LeaderNews {
         Self { leader: None, seen_at: now, next_warning: now + ELECTION_TOLERATED }
     }
 
-    /// What is to be told when this server leads, or nobody does.
+    /// Records the current leader, if any, and returns the announcement to log.
     fn observe(&mut self, leader: Option<String>, now: Instant) -> Option<Announcement> {
         if let Some(name) = leader {
             self.seen_at = now;
@@ -65,7 +65,7 @@ impl LeaderNews {
         if now < self.next_warning {
             return None;
         }
-        // The one that comes back after this is news, even if it is the same.
+        // Announce the next leader even if it is the same server.
         self.leader = None;
         self.next_warning = now + REMINDER_INTERVAL;
         Some(Announcement::Missing(now - self.seen_at))

@@ -1,5 +1,5 @@
-//! Runs the autopilot, which decides who takes part in Raft: each round checks members and servers, changes the Raft
-//! configuration by at most one step, and keeps its health report for operators.
+//! The autopilot loop, which manages Raft membership. Each round checks members and servers, changes the Raft
+//! configuration by at most one step, and stores a health report for operators.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -22,18 +22,18 @@ use crate::membership;
 /// Time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The health report of the last round; `None` on a server that does not lead.
+/// The health report of the last round. `None` unless this server is the leader.
 pub(crate) type SharedHealthReport = Arc<ArcSwapOption<AutopilotReport>>;
 
-/// Runs the autopilot on a server that leads.
+/// Runs autopilot on the leader.
 pub(crate) struct AutopilotLoop {
     pub(crate) replica: Replica,
     /// Failed servers are not removed while the guard applies.
     pub(super) mass_failure_guard: Arc<MassFailureGuard>,
     pub(crate) certified_servers: Arc<CertifiedServers>,
-    /// How many servers the datacenter is meant to start with.
+    /// The number of servers that the datacenter is expected to start with.
     pub(crate) bootstrap_expect: usize,
-    /// The configuration that this server was started with; it holds until operators set another.
+    /// The configuration that this server started with. It applies until operators set another.
     pub(crate) initial_config: Config,
     pub(crate) health_report: SharedHealthReport,
 }
@@ -46,26 +46,26 @@ impl AutopilotLoop {
         loop {
             match self.replica.admin().replication_progress().await {
                 Ok(progress) => self.run_round(&mut autopilot, &progress).await,
-                Err(error) => debug!(%error, "could not read the replication progress of the servers"),
+                Err(error) => debug!(%error, "failed to read the replication progress of the servers"),
             }
             sleep(ROUND_INTERVAL).await;
         }
     }
 
-    /// The first leader of a datacenter writes its configuration to the log; it holds for all from then on.
+    /// Writes this server's configuration to the log if none is stored yet. It then applies to all servers.
     async fn write_initial_config(&self, term: u64) {
         if self.replica.state().autopilot().is_some() {
             return;
         }
         let command = Command::SetAutopilot { config: self.initial_config.clone(), expected: None };
         if let Err(error) = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
-            warn!(%error, "the autopilot's configuration could not be written; this leader goes by its own until it is set");
+            warn!(%error, "failed to write the autopilot configuration; using the local configuration until one is set");
         }
     }
 
     async fn run_round(&self, autopilot: &mut Autopilot, progress: &[ReplicationProgress]) {
         let view = self.replica.cluster();
-        // One that leaves has itself removed from the Raft configuration; it must not be added again meanwhile.
+        // A leaving server requests its own removal from the Raft configuration and must not be re-added meanwhile.
         let stays = |member: &&Gossiped| {
             member.status != MemberStatus::Leaving || progress.iter().any(|peer| peer.server.id == member.id)
         };
@@ -92,7 +92,7 @@ impl AutopilotLoop {
         if let Some(step) = round.step
             && let Err(error) = self.take_step(&step).await
         {
-            warn!(?step, %error, "could not change the raft configuration; the next round decides again");
+            warn!(?step, %error, "failed to change the raft configuration; re-evaluating in the next round");
         }
     }
 
@@ -105,15 +105,15 @@ impl AutopilotLoop {
         match step {
             AutopilotStep::AddLearner(id) => {
                 let Some(server) = self.server_info(id) else { return Ok(()) };
-                info!(server = %server.name, %id, address = %server.address, "a server joins; it gets the log first");
+                info!(server = %server.name, %id, address = %server.address, "adding server as a learner");
                 admin.add_learner(server).await
             }
             AutopilotStep::Promote(id) => {
-                info!(server = %id, "a server has caught up and gets a vote");
+                info!(server = %id, "promoting caught-up server to voter");
                 admin.promote_learner(id).await
             }
             AutopilotStep::Demote(id) => {
-                info!(server = %id, "a server loses its vote");
+                info!(server = %id, "demoting server to non-voter");
                 admin.demote_voter(id).await
             }
             AutopilotStep::Remove(id, departure) => {
@@ -131,9 +131,9 @@ impl AutopilotLoop {
 fn departure_reason(departure: RemovalReason) -> &'static str {
     match departure {
         RemovalReason::Left => "it left",
-        RemovalReason::Failed => "it failed and the others are enough",
-        RemovalReason::NotAMember => "it is no member any more",
-        RemovalReason::LostLog => "it came back without its log and is added again",
+        RemovalReason::Failed => "it failed and enough servers remain",
+        RemovalReason::NotAMember => "it is no longer a member",
+        RemovalReason::LostLog => "it lost its log and will be re-added",
     }
 }
 

@@ -1,8 +1,8 @@
-//! Which members that call themselves servers have shown a server's certificate.
+//! Tracks which members that claim to be servers have presented a server certificate.
 //!
-//! Gossip proves nothing where it is not encrypted: whoever reaches its port can join and claim to be a server. So a
-//! leader calls each of them, which succeeds only with a server's certificate, and asks for the id; until then the
-//! member is neither put into the catalog nor added to the Raft configuration.
+//! Unencrypted gossip is unauthenticated: any host that reaches the port can join and claim to be a server. The leader
+//! therefore requests the ID of each such member over RPC, which succeeds only with a server certificate. Until then,
+//! the member is added to neither the catalog nor the Raft configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,28 +23,28 @@ use tribune_raft::{Replica, ServerInfo};
 
 use crate::membership;
 
-/// Asks for this server's id.
+/// RPC path that returns this server's ID.
 pub(crate) const IDENTITY_PATH: &str = "/rpc/identity";
 
-/// How long a server may take to show its certificate.
+/// Timeout for the identity request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Calls at a time, so that many who do not answer hold up others for moments only.
+/// Maximum number of concurrent calls. High enough that many unresponsive members delay the others only briefly.
 const CALLS_MAX: usize = 64;
-/// Pause before those who did not show one are called again.
+/// Delay before retrying members that presented no certificate.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// The servers that have shown their certificate. While a server leads it runs [`CertifiedServers::certify_servers`].
+/// The servers that have presented their certificate. The leader runs [`CertifiedServers::certify_servers`].
 pub(crate) struct CertifiedServers {
     pool: GossipPool,
     replica: Replica,
-    /// `None` without TLS, where there is nothing to show.
+    /// `None` without TLS, where there are no certificates to verify.
     rpc_client: Option<NodeClient>,
     datacenter: DatacenterName,
-    /// The address at which each has shown it, by id.
+    /// The verified address of each server, keyed by ID.
     certified: Mutex<BTreeMap<String, SocketAddr>>,
-    /// Id and address of those who showed none when called last.
+    /// ID and address of each member that failed its last verification.
     unanswered: Mutex<BTreeSet<(String, SocketAddr)>>,
-    /// Wakes when one more server has shown its certificate.
+    /// Notified when another server has been verified.
     pub(super) newly_certified: Notify,
 }
 
@@ -66,7 +66,7 @@ impl CertifiedServers {
         }
     }
 
-    /// The members without those who only claim to be servers, or use the id of a living server under another name.
+    /// Returns the members, excluding unverified servers and members that use a live server's ID under another name.
     pub(crate) fn trusted_members(&self) -> Vec<GossipMember> {
         let unproven: BTreeSet<(String, SocketAddr)> = self.uncertified_servers().into_iter().collect();
         let (members, cluster) = (self.pool.members(), self.replica.cluster());
@@ -84,7 +84,7 @@ impl CertifiedServers {
         members.iter().filter(is_trusted).cloned().collect()
     }
 
-    /// Calls those who have not shown a certificate yet, again and again.
+    /// Repeatedly calls the members that have not presented a certificate yet.
     pub(crate) async fn certify_servers(&self) {
         let Some(rpc_client) = &self.rpc_client else { return std::future::pending().await };
         let mut changes = self.pool.changes();
@@ -98,8 +98,8 @@ impl CertifiedServers {
             {
                 warn!(
                     %id, %address, count = left.len(),
-                    "a member says that it is a server but shows no server's certificate there: it is left out; \
-                     set `encrypt`, and nobody without the key can join"
+                    "ignoring a member that claims to be a server but presents no server certificate; set `encrypt` \
+                     so that only agents with the key can join"
                 );
             }
             let wait = if left.is_empty() { Duration::MAX } else { RETRY_PAUSE };
@@ -113,7 +113,7 @@ impl CertifiedServers {
 
     async fn call_uncertified(&self, rpc_client: &NodeClient) {
         let mut unproven = self.uncertified_servers();
-        // Whoever has just come does not wait behind those who have shown nothing before.
+        // Call new members before those that have already failed verification.
         let unanswered: BTreeSet<(String, SocketAddr)> = std::mem::take(&mut *self.unanswered.lock());
         unproven.sort_by_key(|it| unanswered.contains(it));
         let calls = unproven.into_iter().map(async |(id, address)| {
@@ -142,7 +142,7 @@ impl CertifiedServers {
         let mut certified = self.certified.lock();
         certified.retain(|id, _| members.iter().any(|member| member.id == *id));
         let takes_part = |id: &str| cluster.servers.iter().any(|it| it.server.id == id);
-        // Those who have failed are left to the autopilot.
+        // Autopilot handles failed members.
         let servers = members.iter().filter(|member| {
             membership::member_liveness(member.status, false) == Liveness::Alive
                 && membership::is_server(member)
@@ -153,13 +153,14 @@ impl CertifiedServers {
     }
 }
 
-/// A member without an address for calls is no server, whatever it says: the call to its gossip port fails.
+/// Returns the member's RPC address. Falls back to the gossip address, where the call fails, because a member without
+/// an RPC address is not a server.
 fn call_address(member: &GossipMember) -> SocketAddr {
     membership::rpc_address(member).unwrap_or(member.address)
 }
 
-/// Whether the server with this id answers there. One of the version before does not know the call, but has shown its
-/// certificate by refusing it.
+/// Returns whether the server with `id` responds at `to`. A server of the previous version does not implement the call,
+/// but its error response still proves its certificate.
 pub(crate) async fn confirms_identity(rpc_client: &NodeClient, to: &NodeEndpoint, id: &str) -> bool {
     let question = Request::post(IDENTITY_PATH).body(Bytes::new()).unwrap_or_default();
     match rpc_client.send(to, question, Instant::now() + ANSWER_TIMEOUT).await {

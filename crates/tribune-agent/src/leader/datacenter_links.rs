@@ -1,4 +1,4 @@
-//! Notes in the history when another datacenter is cut off, and when it is reached again.
+//! Records in the history when a remote datacenter becomes unreachable and when it recovers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use tribune_core::{Authority, Command, DatacenterName};
 use tribune_raft::Replica;
 use tribune_remote::Forwarder;
 
-/// How often the leader asks each datacenter something small.
+/// Interval at which the leader probes each datacenter.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long that may take: longer than any distance on earth, and than the choice of another server there.
+/// Probe timeout. Covers any intercontinental round trip and failover to another remote server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Questions without an answer in a row before a datacenter counts as cut off: one may hit an election there.
+/// Consecutive failed probes before a datacenter counts as unreachable. A single probe may coincide with an election.
 const FAILURES_MIN: u32 = 2;
 
-/// Watches the links of datacenter `own` while this server leads it, until `stop`.
+/// Monitors the links of datacenter `own` while this server is its leader, until `stop`.
 pub(crate) async fn watch_datacenter_links(
     (own, replica): (DatacenterName, Replica),
     forwarder: Forwarder,
@@ -57,12 +57,12 @@ async fn note_link(replica: &Replica, datacenter: DatacenterName, is_cut: bool) 
         return;
     }
     if is_cut {
-        warn!(%datacenter, "this datacenter is cut off: none of its servers can be reached");
+        warn!(%datacenter, "remote datacenter unreachable: no server responded");
     } else {
-        info!(%datacenter, "this datacenter is reached again");
+        info!(%datacenter, "remote datacenter reachable again");
     }
     let command = Command::SetDatacenterLink { datacenter, is_cut };
     if let Err(error) = replica.propose(&Authority::Unrestricted, command).await {
-        warn!(%error, "the history does not tell of it yet");
+        warn!(%error, "failed to record datacenter link change");
     }
 }

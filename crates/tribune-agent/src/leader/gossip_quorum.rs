@@ -1,28 +1,29 @@
-//! Whether gossip can be trusted to show all members: only while it shows a quorum of the voters. A leader that is cut
-//! off from gossip, or has an old keyring, still leads, and sees itself alone: by that list every node would be gone.
+//! Decides whether the gossip member list can be trusted to be complete, which requires it to contain a quorum of the
+//! voters. A leader that is partitioned from gossip, or has an old keyring, still leads but sees only itself, and would
+//! otherwise remove every node.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tribune_core::membership::{Liveness, Member, UnknownNodes};
 
-/// For so long a majority of the voters must have been among the members before a node that is no member counts as
-/// gone: two full exchanges, after which a pool knows everybody who can be reached.
+/// How long a quorum of the voters must have been members before a non-member node counts as gone. Covers two push-pull
+/// exchanges, after which a pool knows every reachable member.
 const QUORUM_TIME_MIN: Duration = Duration::from_secs(60);
 
-/// The same before a node counts as replaced by a member with its name. Gossip admits such a member only after probing
-/// the holder of the name, so this only has to cover a server that has just started and is still joining.
+/// The same threshold before a node counts as replaced by a member with its name. Gossip admits such a member only
+/// after probing the holder of the name, so this only has to cover a server that has just started and is still joining.
 const REPLACEMENT_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// What one leader has seen of the voters since it leads.
+/// One leader's observations of the voters during its term.
 #[derive(Debug, Default)]
 pub(super) struct GossipQuorum {
-    /// Since when a majority of the voters have been alive among the members.
+    /// Since when a quorum of the voters has been alive in gossip.
     majority_since: Option<Instant>,
 }
 
 impl GossipQuorum {
-    /// What to do with catalog nodes that are no members, given the members and the voters' ids of this moment.
+    /// Decides how to treat catalog nodes that are not members, given the current members and voter IDs.
     pub(super) fn judge_unknown_nodes<'a>(
         &mut self,
         members: &[Member],
@@ -43,7 +44,7 @@ impl GossipQuorum {
         }
     }
 
-    /// Whether a majority of the voters were alive at the last judgement.
+    /// Returns whether a quorum of the voters was alive at the last evaluation.
     pub(super) fn has_majority(&self) -> bool {
         self.majority_since.is_some()
     }

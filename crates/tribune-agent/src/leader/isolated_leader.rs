@@ -1,4 +1,4 @@
-//! Tests of a leader without gossip: what it does to the catalog while it sees no member but itself.
+//! Tests of how a leader that is partitioned from gossip treats the catalog.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Decides when the mass-failure guard applies, and reports it. What it keeps is decided by [`MassFailure`].
+//! Decides when the mass-failure guard applies, and reports it. [`MassFailure`] selects the instances to keep.
 //!
 //! ```text
 //!  Off ── suspects may make a majority ──▶ Deciding ── more than half have failed ──▶ Engaged
@@ -17,14 +17,14 @@ use tribune_core::FoldedName;
 use tribune_core::membership::MassFailure;
 use tribune_gossip::{GossipMember, MemberStatus, Suspicions};
 
-/// Fewer failures are never a mass failure: in a tiny datacenter, most members are one or two.
+/// Minimum number of failures for a mass failure. In a tiny datacenter, one or two members are already a majority.
 const FAILURES_MIN: usize = 3;
 
 /// Failures within this time are one event. Gossip needs several seconds to detect them all.
 const FAILURE_WINDOW: Duration = Duration::from_secs(20);
 
-/// How long the guard stays engaged once the failed are no majority any more. When a partition heals, members return
-/// over a reconnect interval or two, and the last ones must not be dropped just before they do.
+/// How long the guard stays engaged after the failed members cease to be a majority. When a partition heals, members
+/// return over a reconnect interval or two, and the last ones must not be dropped just before they do.
 const RELEASE_DELAY: Duration = Duration::from_secs(15);
 
 /// Whether the guard applies.
@@ -61,7 +61,7 @@ impl MassFailureGuard {
         self.history.lock().is_off
     }
 
-    /// Forgets the last update, because this server no longer leads.
+    /// Clears the history when this server loses leadership.
     pub(super) fn reset(&self) {
         *self.history.lock() = GuardHistory::default();
         record_gauge(false);

@@ -1,5 +1,5 @@
-//! With access control, keeps gossip from changing what only a node's token may change. The rules are in
-//! `tribune-core/src/membership/ownership.rs`; this file knows which members are exempt, and reports the others.
+//! With ACLs enabled, prevents gossip from changing node data that requires the node's token. The rules are in
+//! `tribune-core/src/membership/ownership.rs`. This file decides which members are exempt and reports the others.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,8 +30,8 @@ impl MemberRestriction {
         Self { warnings: LogThrottle::per_minute(1), unverified_servers: BTreeMap::new() }
     }
 
-    /// Restricts all members but the servers that Raft has at the same address: those have responded there with a
-    /// server's certificate, which is worth more than any token.
+    /// Restricts all members except servers that Raft has at the same address. Those have responded there with a server
+    /// certificate, which is stronger evidence than any token.
     pub(super) fn apply(
         &mut self,
         members: &mut [Member],
@@ -74,8 +74,8 @@ fn is_server(member: &Member, server: &ServerInfo) -> bool {
     member.node.id == server.id && member.node.name == server.name && address() == Some(server.address)
 }
 
-/// Keeps telling the pool the addresses that its members have in the catalog, so that an agent gets its name back from
-/// an impostor. Runs on every server with access control, and never returns.
+/// Continuously passes the members' catalog addresses to the pool, so that an agent can reclaim its name from an
+/// impostor. Runs on every server with ACLs enabled, and never returns.
 pub(crate) async fn share_registered_addresses(replica: &Replica, pool: &GossipPool) {
     let mut changes = pool.changes();
     loop {

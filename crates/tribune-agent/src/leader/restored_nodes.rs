@@ -1,5 +1,5 @@
-//! Nodes of a restored state whose agents are not back yet. No member stands behind them, and without this the leader
-//! would remove them at once, with their services, sessions and locks.
+//! A grace period for nodes of a restored snapshot whose agents have not rejoined yet. These nodes are not members, so
+//! the leader would otherwise remove them immediately, along with their services, sessions and locks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, RestoreMark, View};
 use tribune_core::{Command, Deregistration, DeregistrationTarget, FoldedName};
 
-/// What one leader knows of the last restore.
+/// One leader's state for the most recent restore.
 #[derive(Debug)]
 pub(super) struct RestoredNodes {
-    /// How long agents have time to come back.
+    /// How long agents have to rejoin.
     timeout: Duration,
     mark: RestoreMark,
-    /// The nodes whose agents were not seen since.
+    /// Nodes whose agents have not been seen since the restore.
     awaited: BTreeSet<FoldedName>,
 }
 
@@ -24,8 +24,8 @@ impl RestoredNodes {
         Self { timeout, mark: RestoreMark::default(), awaited: BTreeSet::new() }
     }
 
-    /// Adds the awaited nodes to the members, as ones that nothing is known of: their catalog entries stay as they are.
-    /// Who had left before the restore is awaited too. `now` is in seconds since 1970.
+    /// Adds the awaited nodes to `members` as unconfirmed, which leaves their catalog entries unchanged. Members that
+    /// left before the restore are awaited too. `now` is in seconds since the Unix epoch.
     pub(super) fn add_awaited(&mut self, members: &mut Vec<Member>, view: View<'_>, now: u64) {
         let mark = view.state().restored();
         if mark != self.mark {
@@ -35,7 +35,7 @@ impl RestoredNodes {
                 .filter(|node| node.check(LIVENESS_CHECK).is_some_and(|liveness| liveness.check.modified <= mark.at));
             self.awaited = restored.map(|node| node.name().folded()).collect();
         }
-        // A clock that was set back must not keep them for ever.
+        // A clock that was set back must not retain the nodes forever.
         if now.abs_diff(mark.seconds) >= self.timeout.as_secs() {
             self.awaited.clear();
         }
@@ -54,7 +54,7 @@ impl RestoredNodes {
         }));
     }
 
-    /// Takes the instances of servers off the awaited nodes: who looks for the servers must not find former ones.
+    /// Deregisters the server instances on awaited nodes, so that lookups do not return former servers.
     pub(super) fn retire_servers(&self, view: View<'_>) -> Vec<Command> {
         let nodes = self.awaited.iter().filter_map(|name| view.node(name.as_str()));
         let servers = nodes.filter_map(|node| Some((node.name().clone(), node.instance(SERVER_INSTANCE)?)));

@@ -1,19 +1,19 @@
-//! The leases of sessions, timed by the leader: it ends sessions that are not renewed, and the lock delays of keys
+//! Session leases, timed by the leader. It expires sessions that are not renewed, and ends the lock delays of keys
 //! whose holders have ended.
 //!
-//! Renewals come from any server as calls to the leader and write nothing to the log. What has expired is proposed.
-//! The leader reads from the state which leases there are, so a change of leader loses nothing; a lease that is new to
-//! it starts with its full time. Before it answers the first renewal it has written that it keeps the leases from now
-//! on: what an earlier leader found expired, and may still be on its way, is refused after that.
+//! Any server forwards renewals to the leader, and they write nothing to the log. Only expirations are proposed. The
+//! leader derives the set of leases from the state, so a leader change loses nothing, and a lease that is new to it
+//! starts with its full duration. Before serving the first renewal, it commits an entry that claims the leases. This
+//! fences off in-flight expirations from an earlier leader.
 //!
-//! Time runs only while a majority answers. A leader that loses it goes on leading, but nobody can renew, and an end
-//! that it proposed would wait in its log until the others are back. So it proposes none then, and restarts all leases
-//! when it is answered again.
+//! Leases elapse only while a quorum responds. A leader that loses its quorum remains the leader, but no client can
+//! renew, and a proposed expiration would stay in its log until the quorum returns. It therefore proposes none, and
+//! restarts all leases once the quorum is back.
 //!
 //! ```text
-//!   leads ─▶ write "I keep the leases" ─▶ follow state ─▶ wait for a change or a deadline ─┐
-//!                                            ▲                                             │
-//!                                            └───────── propose what has expired ◀─────────┘
+//!   leader ─▶ claim the leases ─▶ follow state ─▶ wait for a change or a deadline ─┐
+//!                                    ▲                                             │
+//!                                    └──────────── propose expirations ◀───────────┘
 //! ```
 
 use std::sync::Arc;
@@ -37,37 +37,37 @@ use tribune_raft::{LeaderService, RaftRole, Replica};
 /// Longest time between two checks of the state while there are no leases.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Longest time between two checks whether a majority answers, while there are leases.
+/// Maximum time between quorum checks while there are leases.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without a majority after which all leases restart. A shorter one does no harm: a session lasts for twice the
-/// time it asked for, which leaves ten seconds for a late renewal to the shortest that are usually allowed.
+/// Time without a quorum after which all leases restart. A shorter gap is harmless: a session lasts twice its TTL,
+/// which leaves ten seconds for a late renewal even at the usual minimum TTL.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// Time before a proposal that failed is made again.
+/// Delay before retrying a failed proposal.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest time that a renewal waits for a new leader to keep the leases, or for an expiry to be committed.
-/// Servers wait longer for its answer.
+/// Maximum time that a renewal waits for a new leader to claim the leases, or for an expiration to commit. Forwarding
+/// servers wait longer than this for the response.
 const LEASES_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Most leases that one command ends: thousands may expire together, above all after a fail-over.
+/// Maximum number of leases ended by one command. Thousands may expire together, especially after a failover.
 const EXPIRED_MAX: usize = 512;
 
-/// The leases of the datacenter, which this server keeps while it leads.
+/// The datacenter's leases, tracked while this server is the leader.
 pub(crate) struct SessionLeases {
     replica: Replica,
     authority: Authority,
-    /// The zero of the clock by which leases are timed; it only runs forward.
+    /// Origin of the monotonic clock that times the leases.
     clock_start: Instant,
-    /// `None` while this server does not keep the leases. Locked for a few look-ups only.
+    /// `None` while this server does not track the leases. The lock is held only for a few lookups.
     leases: Mutex<Option<LeaseTimers>>,
-    /// Wakes renewals that came before this server kept the leases, also when it will not keep them.
+    /// Wakes renewals that arrived before this server claimed the leases, even if it then loses leadership.
     leases_started: Notify,
 }
 
 impl SessionLeases {
-    /// Registers with `replica` as the service that answers renewals while this server leads.
+    /// Registers with `replica` as the service that handles renewals while this server is the leader.
     pub(crate) fn new(replica: Replica) -> Arc<Self> {
         let (authority, clock_start) = (Authority::unrestricted(), Instant::now());
         let (leases, leases_started) = (Mutex::new(None), Notify::new());
@@ -76,7 +76,7 @@ impl SessionLeases {
         sessions
     }
 
-    /// Keeps the leases whenever this server leads, until `stop`.
+    /// Tracks the leases whenever this server is the leader, until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut leadership = self.replica.watch_leadership();
         let mut role = leadership.next_role().await;
@@ -96,7 +96,7 @@ impl SessionLeases {
         }
     }
 
-    /// Keeps the leases as the leader of this term.
+    /// Tracks the leases as the leader of `term`.
     async fn measure_leases(&self, term: u64) {
         while !self.propose_change(term, SessionChange::KeepLeases { term }).await {
             sleep(RETRY_PAUSE).await;
@@ -105,7 +105,7 @@ impl SessionLeases {
         self.leases_started.notify_waiters();
         let mut answered = Instant::now();
         loop {
-            // Succeeds only while a majority answers.
+            // Succeeds only while a quorum responds.
             let Ok(state) = self.replica.read(ReadConsistency::Default).await else {
                 sleep(RETRY_PAUSE).await;
                 continue;
@@ -116,14 +116,14 @@ impl SessionLeases {
                 self.wait_for_deadline(state.index()).await;
             } else {
                 self.end_expired(term, &state, expired).await;
-                // What is still in the state then is ended again: the write failed, or a restore has brought it back.
+                // Expire again any lease still in the state by then: the write failed, or a restore brought it back.
                 let again = self.elapsed_time() + RETRY_PAUSE;
                 self.with_leases(|leases| leases.retry_expired(again));
             }
         }
     }
 
-    /// The leases are out of date once this server does not lead: the next leader renews them without telling it.
+    /// Discards the leases, which become stale once another leader handles renewals.
     fn drop_leases(&self) {
         if !Fault::SessionTimesKept.is_planted() {
             *self.leases.lock() = None;
@@ -131,8 +131,8 @@ impl SessionLeases {
         self.leases_started.notify_waiters();
     }
 
-    /// Brings the leases up to date with the state and returns what has expired. `silence` is the time since a majority
-    /// answered before.
+    /// Updates the leases from the state and returns the expired ones. `silence` is the time since a quorum last
+    /// responded.
     fn update_leases(&self, state: &State, silence: Duration) -> ExpiredLeases {
         let now = self.elapsed_time();
         self.with_leases(|leases| {
@@ -145,16 +145,16 @@ impl SessionLeases {
         .unwrap_or_default()
     }
 
-    /// Proposes the end of what has expired.
+    /// Proposes the expirations.
     ///
-    /// The state of an old version may say that the leases are kept in a term that no leader has reached, and then
-    /// refuses what any other leader found expired. There each session is ended by itself, which every version applies.
-    /// It is as safe: what a leader proposes enters the log in its own term or never.
+    /// State written by an old version may record a lease term that no leader has reached, and then rejects every
+    /// leader's expirations. In that case each session is destroyed individually, which every version applies. This is
+    /// equally safe, because a leader's proposal enters the log in its own term or not at all.
     async fn end_expired(&self, term: u64, state: &State, expired: ExpiredLeases) {
         let ExpiredLeases { sessions, lock_delays: delays } = expired;
         if !sessions.is_empty() {
             let (count, begun) = (sessions.len(), Instant::now());
-            debug!(sessions = count, "sessions were not renewed in time");
+            debug!(sessions = count, "session TTLs expired");
             if state.lease_term() > term {
                 let ends = sessions.into_iter().map(|id| self.propose_change(term, SessionChange::Destroy(id)));
                 join_all(ends).await;
@@ -173,18 +173,18 @@ impl SessionLeases {
         let command = Command::Session(Box::new(change));
         match self.replica.propose_as_leader(term, &self.authority, command).await {
             Ok(CommandOutcome::Refused(refusal)) => {
-                warn!(?refusal, "the end of leases was refused");
+                warn!(?refusal, "session lease change was rejected");
                 false
             }
             Ok(_) => true,
             Err(error) => {
-                warn!(%error, "could not write the end of leases");
+                warn!(%error, "failed to write session lease change");
                 false
             }
         }
     }
 
-    /// Waits until the leases in the state change, or one expires. A renewal only moves that further away.
+    /// Waits until the leases in the state change or one expires. A renewal can only postpone the deadline.
     async fn wait_for_deadline(&self, seen: Index) {
         let deadline = self.with_leases(|leases| leases.next_deadline()).flatten();
         let until = match deadline {
@@ -241,7 +241,7 @@ impl LeaderService for SessionLeases {
                 metrics::histogram!("session.renew").record(begun.elapsed().as_secs_f64() * 1e3);
                 renewal.map(|renewal| Bytes::from_static(renewal.as_str().as_bytes()))
             }
-            None => Err("this server does not understand the question".to_owned()),
+            None => Err("this server does not support the request".to_owned()),
         }
     }
 }

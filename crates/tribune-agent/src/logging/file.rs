@@ -1,20 +1,20 @@
-//! The log file: when it ends and a new one begins, and which old ones are removed.
+//! The log file, with rotation and pruning of old files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Where the log file is and when it is replaced.
+/// Location and rotation settings of the log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFileSettings {
-    /// The file; its name gets the time of its beginning (`name-<nanoseconds>.log`).
+    /// Base path. The creation time is added to the name (`name-<nanoseconds>.log`).
     pub path: PathBuf,
-    /// Age at which a new file begins.
+    /// Age at which the file is rotated.
     pub duration: Duration,
-    /// Size in bytes at which a new file begins; `None` for no bound.
+    /// Size in bytes at which the file is rotated. `None` means no limit.
     pub bytes: Option<u64>,
-    /// Older files that are kept: `None` keeps all.
+    /// Number of rotated files to keep. `None` keeps all.
     pub files_max: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! One log event as a line, for people or for machines, in the formats that tools for Consul's logs read.
+//! Formats a log event as a text or JSON line, compatible with tools that parse Consul's logs.
 
 use std::fmt::{self, Write as _};
 
@@ -7,10 +7,10 @@ use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-/// Most bytes of a message or field.
+/// Maximum length of a message or field, in bytes.
 const VALUE_BYTES_MAX: usize = 1024;
 
-/// How a line is written.
+/// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// `2021-03-01T10:00:00.123Z [INFO]  agent.server: message: key=value`
@@ -23,7 +23,7 @@ pub enum LogFormat {
 #[derive(Debug, Default)]
 pub(super) struct LogRecord {
     message: String,
-    /// Texts are strings, all else is what JSON has for it.
+    /// Numbers and booleans keep their JSON type. All other values are strings.
     fields: Vec<(&'static str, Value)>,
 }
 
@@ -34,7 +34,7 @@ impl LogRecord {
         words
     }
 
-    /// Adds how many lines like this one were left out before it.
+    /// Adds the number of similar lines that were suppressed before this one.
     pub(super) fn add_left_out(&mut self, lines: u64) {
         if lines > 0 {
             self.fields.push(("left_out", lines.into()));
@@ -49,7 +49,7 @@ impl LogRecord {
         }
     }
 
-    /// The line, with its line break.
+    /// Formats the line, including the trailing newline.
     pub(super) fn format_line(&self, form: LogFormat, now: &Zoned, level: Level, target: &str) -> String {
         match form {
             LogFormat::Text => self.format_text(now, level, target),
@@ -112,7 +112,7 @@ impl Visit for LogRecord {
     }
 }
 
-/// The beginning of a text: much of what is logged is what clients have sent, and must not fill the disk.
+/// Truncates a value. Much logged data comes from clients and must not fill the disk.
 fn truncate_text(text: &str) -> String {
     match text.len() {
         ..=VALUE_BYTES_MAX => text.to_owned(),
@@ -120,7 +120,7 @@ fn truncate_text(text: &str) -> String {
     }
 }
 
-/// The module name that operators of Consul search for, from the Rust module that logs.
+/// Maps a Rust module path to the module name that Consul operators search for.
 pub(super) fn module_name(target: &str) -> &str {
     const NAMES: &[(&str, &str)] = &[
         ("tribune_http", "agent.http"),
@@ -146,7 +146,7 @@ fn format_time(now: &Zoned) -> String {
     if now.offset().is_zero() { format!("{time}Z") } else { format!("{time}{}", now.strftime("%z")) }
 }
 
-/// What a client sent must not be able to forge a log line.
+/// Escapes control characters, so that client input cannot forge a log line.
 fn escape_control(text: &str) -> String {
     if text.contains(char::is_control) { text.escape_debug().to_string() } else { text.to_owned() }
 }

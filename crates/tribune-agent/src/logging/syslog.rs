@@ -1,5 +1,5 @@
-//! The host's syslog: each line is one datagram to its local socket, in the form of RFC 3164 that every syslog daemon and
-//! journald read there.
+//! Syslog output. Each line is one datagram to the local socket, in the RFC 3164 format that all syslog daemons and
+//! journald accept.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use jiff::Zoned;
 use tracing::Level;
 
-/// Where syslog daemons listen, by system.
+/// Socket paths of syslog daemons on different systems.
 const SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
-/// What the lines are from: filters that were written for Consul's log go by it.
+/// The program name in the syslog tag, which filters written for Consul's log match on.
 const PROGRAM: &str = "consul";
 
 /// Facilities by their codes; "" stands for those without a name.
@@ -22,13 +22,13 @@ const FACILITIES: [&str; 24] = [
     "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4", "LOCAL5", "LOCAL6", "LOCAL7",
 ];
 
-/// How long one line waits for a daemon that does not keep up.
+/// Timeout for sending one line to a slow daemon.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a daemon that does not take lines is left alone. Lines are lost meanwhile, and counted.
+/// Delay before reconnecting after a failure. Lines are dropped and counted in the meantime.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The part of a system that a line is filed under.
+/// A syslog facility.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyslogFacility(u8);
 
@@ -52,7 +52,7 @@ impl FromStr for SyslogFacility {
     }
 }
 
-/// Sends lines to the syslog daemon, and finds it again when it was restarted.
+/// Sends lines to the syslog daemon, reconnecting after it restarts.
 #[derive(Debug)]
 pub(super) struct SyslogSender {
     facility: SyslogFacility,
@@ -62,7 +62,7 @@ pub(super) struct SyslogSender {
 }
 
 impl SyslogSender {
-    /// A sender to this facility, and why nobody listens now, if so.
+    /// Creates a sender for `facility`. Also returns the connection error if no daemon is listening.
     pub(super) fn open(facility: SyslogFacility) -> (Self, Option<io::Error>) {
         let (socket, error) = match connect(&SOCKETS.map(Path::new)) {
             Ok(socket) => (Some(socket), None),
@@ -95,7 +95,9 @@ impl SyslogSender {
     fn send(&mut self, level: Level, line: &str) -> bool {
         let Some(socket) = &self.socket else { return false };
         let send = |level, text: &str| socket.send(&format_datagram(self.facility, level, &Zoned::now(), text)).is_ok();
-        if self.lost > 0 && send(Level::WARN, &format!("{} log lines were lost: syslog did not take them", self.lost)) {
+        if self.lost > 0
+            && send(Level::WARN, &format!("{} log lines were dropped because syslog did not accept them", self.lost))
+        {
             self.lost = 0;
         }
         send(level, line.trim_end())
@@ -163,7 +165,7 @@ mod tests {
             let length = daemon.recv(&mut bytes).unwrap();
             String::from_utf8_lossy(&bytes[..length]).into_owned()
         };
-        assert!(read().ends_with(": 2 log lines were lost: syslog did not take them"));
+        assert!(read().ends_with(": 2 log lines were dropped because syslog did not accept them"));
         let line = read();
         assert!(line.starts_with("<134>") && line.ends_with("]: hello"), "{line}");
     }

@@ -1,4 +1,4 @@
-//! How much one callsite may log: many lines come of what clients do, and must not fill the disk.
+//! Per-callsite log rate limiting. Clients can trigger many log lines and must not be able to fill the disk.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -7,16 +7,16 @@ use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tribune_core::LogThrottle;
 
-/// Lines of one callsite in an interval: enough for all services of a large host.
+/// Maximum lines per callsite and interval: enough for all services of a large host.
 const LINES_MAX: u32 = 1000;
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// What each callsite has logged lately. There are as many as the program has statements that log.
+/// The recent log rate of each callsite. Bounded by the number of log statements in the binary.
 #[derive(Debug, Default)]
 pub(super) struct CallsiteThrottle(Mutex<HashMap<Identifier, LogThrottle<Instant>>>);
 
 impl CallsiteThrottle {
-    /// Whether a line is written now; if so, how many of the same callsite were left out before it.
+    /// Returns the number of lines suppressed since the callsite last logged, or `None` to suppress this one.
     pub(super) fn admit(&self, callsite: Identifier, now: Instant) -> Option<u64> {
         let mut callsites = self.0.lock();
         callsites.entry(callsite).or_insert_with(|| LogThrottle::new(INTERVAL, LINES_MAX, 1)).admit((), now)

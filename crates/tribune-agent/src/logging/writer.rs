@@ -10,29 +10,28 @@ use tracing::Level;
 use super::file::RotatingLogFile;
 use super::syslog::SyslogSender;
 
-/// Lines waiting to be written; the line beyond is dropped and counted, as a log that nobody reads must not
-/// stop the agent.
+/// Maximum number of queued lines. Further lines are dropped and counted, because a blocked log must not stall the
+/// agent.
 const LINES_WAITING_MAX: usize = 16_384;
 
-/// How long the end of the program waits for the log to be written. A reader that has stopped reading would
-/// hold it for ever.
+/// How long process exit waits for the log to flush. A stalled reader would otherwise block it forever.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 enum LoggingCommand {
     Line(Level, String),
-    /// Prints the banner to standard output, then the lines held back.
+    /// Prints the banner to standard output, followed by the buffered lines.
     PrintBanner(String),
     Close,
 }
 
-/// Hands lines to the writing thread.
+/// Sends lines to the writer thread.
 #[derive(Debug)]
 pub(super) struct LogLineSender {
     commands: SyncSender<LoggingCommand>,
     dropped: std::sync::Arc<AtomicU64>,
 }
 
-/// The writing thread. Dropping it writes what is waiting and ends the thread.
+/// The writer thread. Dropping it flushes the queue and stops the thread.
 #[derive(Debug)]
 pub struct LoggingThread {
     commands: SyncSender<LoggingCommand>,
@@ -65,7 +64,7 @@ impl LogLineSender {
 }
 
 impl LoggingThread {
-    /// Prints the banner and lets the lines held back, and all later ones, follow it.
+    /// Prints the banner, followed by the buffered lines and all later ones.
     pub fn print_banner(&self, banner: &str) {
         let _ = self.commands.send(LoggingCommand::PrintBanner(banner.to_owned()));
     }
@@ -73,7 +72,7 @@ impl LoggingThread {
 
 impl Drop for LoggingThread {
     fn drop(&mut self) {
-        // A full queue to a reader that has stopped would hold this send as well.
+        // A blocking send would hang if the queue is full and the reader has stalled.
         let _ = self.commands.try_send(LoggingCommand::Close);
         let _ = self.done.recv_timeout(CLOSE_WAIT);
     }
@@ -106,7 +105,7 @@ impl LogSink {
         if let Some(file) = &mut self.file
             && let Err(error) = file.write(line.as_bytes())
         {
-            eprintln!("the log file cannot be written any more: {error}");
+            eprintln!("failed to write the log file, disabling it: {error}");
             self.file = None;
         }
         if let Some(syslog) = &mut self.syslog {
@@ -131,12 +130,12 @@ impl LogSink {
     fn report_dropped(&self, stdout: &mut impl Write) {
         let dropped = self.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 && self.held.is_none() {
-            write_all(stdout, &format!("... {dropped} log lines were dropped: they came faster than they are read\n"));
+            write_all(stdout, &format!("... {dropped} log lines were dropped because the output is too slow\n"));
         }
     }
 }
 
-/// Standard output that is closed is no reason to stop.
+/// Ignores errors, because a closed standard output must not stop the agent.
 fn write_all(stdout: &mut impl Write, text: &str) {
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }

@@ -1,5 +1,5 @@
-//! What follows access control while a node runs: DNS answers on the authority of its token, registrations are written
-//! with the tokens in force, and servers say when they disagree on whether there is access control at all.
+//! Background tasks that track ACL changes. They keep DNS authorized with its token, resync registrations with the
+//! current tokens, and warn when servers disagree on whether ACLs are enabled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,20 +15,20 @@ use super::{RunningNode, RunningRole};
 use crate::agent_tokens::AgentTokenPurpose;
 use crate::membership::{self, ACCESS_CONTROL_TAG};
 
-/// How soon a token is looked at again that is unknown, or that no server could be asked about.
+/// Delay before retrying a token that is unknown or could not be resolved by any server.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a round takes at least.
+/// Minimum duration of a round.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long one wait for a change of the ACLs lasts.
 const ACL_WAIT: Duration = Duration::from_secs(10);
 
-/// How often DNS judges anew what it has prepared: what it may see by the default policy alone is counted for an hour only
-/// (`tribune acl status`).
+/// Interval at which DNS re-authorizes its prepared answers, because access allowed only by the default policy is
+/// reported for just one hour (`tribune acl status`).
 const DNS_RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Whether no rule lets somebody see any node or service, where one is needed.
+/// Returns whether the default policy is deny and no rule grants read access to any node or service.
 fn sees_nothing(authority: &Authority) -> bool {
     let Authority::Token(token) = authority else { return false };
     let is_seen =
@@ -37,7 +37,7 @@ fn sees_nothing(authority: &Authority) -> bool {
 }
 
 impl RunningNode {
-    /// Has DNS answer on the authority of its token, whatever becomes of either.
+    /// Keeps DNS authorized with its token as the token or its permissions change.
     pub(crate) async fn follow_dns_authority(&self) {
         let mut tokens_changed = self.parts.tokens.subscribe();
         let (mut is_known, mut sees_something) = (true, true);
@@ -51,8 +51,8 @@ impl RunningNode {
                 let is_blind = sees_nothing(authority);
                 if is_blind && sees_something {
                     warn!(
-                        "DNS may see no node and no service, and finds nothing: give this agent a token for it with tribune \
-                         acl setup, or set acl.tokens.dns"
+                        "the DNS token cannot read any node or service, so lookups return nothing: create one with \
+                         tribune acl setup, or set acl.tokens.dns"
                     );
                 }
                 sees_something = !is_blind;
@@ -62,7 +62,7 @@ impl RunningNode {
             }
             is_known = resolved != Err(AuthorizeError::UnknownToken);
             match (&resolved, &self.parts.role) {
-                // What was known stays in force.
+                // Keep the last known permissions.
                 (Err(AuthorizeError::Call(_)), _) => {}
                 (_, RunningRole::Server(..)) => self.parts.dns_config.authorize(usable),
                 // The servers filter the slices by the token.
@@ -97,7 +97,7 @@ impl RunningNode {
         }
     }
 
-    /// Waits until a token may be worth something else than it was.
+    /// Waits until the permissions of a token may have changed.
     fn until_acl_changes(&self, index: Index) -> BoxFuture<'static, ()> {
         match &self.parts.role {
             RunningRole::Server(server, _) => {
@@ -105,7 +105,7 @@ impl RunningNode {
                 Box::pin(async move {
                     let (topic, wait) = (Topic::Acl, ACL_WAIT);
                     let changed = Catalog::wait_for_change(&replica, &topic, index, wait, &Authority::Unrestricted);
-                    // A replica that is stopping says at once that nothing more will change.
+                    // A stopping replica returns immediately, so enforce a minimum delay.
                     let (changed, ()) = tokio::join!(changed, sleep(ROUND_PAUSE));
                     if changed.is_err() {
                         sleep(RETRY_PAUSE).await;
@@ -116,8 +116,8 @@ impl RunningNode {
         }
     }
 
-    /// Writes the registrations of this node again when its tokens have changed, or what they are worth as far as that is
-    /// known here: some may have been refused.
+    /// Resyncs this node's registrations when its tokens or the locally known ACLs change, because earlier attempts may
+    /// have been denied.
     pub(crate) async fn follow_tokens(&self) {
         let mut tokens_changed = self.parts.tokens.subscribe();
         loop {
@@ -132,13 +132,13 @@ impl RunningNode {
                 () = worth_changed => {}
             }
             if let Err(error) = self.parts.local_agent.sync_now().await {
-                info!(error = error.reason(), "the registrations could not be written with the new tokens yet");
+                info!(error = error.reason(), "failed to sync registrations after a token or ACL change");
             }
         }
     }
 
-    /// Says which servers differ from this one in whether they have access control: what a client may do would depend
-    /// on whom it happens to ask.
+    /// Warns about servers whose `acl.enabled` differs from this one's, because a client's permissions would then
+    /// depend on which server it reaches.
     pub(crate) async fn watch_access_control(&self) {
         let (pool, enabled) = (&self.parts.lan_pool, self.settings.load().acl.enabled);
         let own = u8::from(enabled).to_string();
@@ -151,7 +151,7 @@ impl RunningNode {
             let differing = others.filter(|member| member.tags.get(ACCESS_CONTROL_TAG).is_some_and(|tag| *tag != own));
             let differing: BTreeSet<String> = differing.map(|member| member.name.clone()).collect();
             for server in differing.difference(&told) {
-                warn!(server, enabled, "a server differs in acl.enabled: set it to the same on all agents");
+                warn!(server, enabled, "another server has a different acl.enabled: set the same value on all agents");
             }
             told = differing;
             if changes.changed().await.is_err() {

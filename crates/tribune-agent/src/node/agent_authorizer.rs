@@ -1,5 +1,5 @@
-//! Authorizes whoever asks an agent about itself: everybody whom the datacenter knows, and the bearer of the agent's
-//! recovery token, for which no server is needed. Servers do not know that one, and so it opens nothing else.
+//! Authorization for the agent's own endpoints. Accepts the datacenter's tokens and the agent's recovery token, which
+//! needs no server. Servers do not know the recovery token, so it grants no other access.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 pub(crate) struct AgentAuthorizer {
     datacenter: Arc<dyn Authorizer>,
     tokens: Arc<AgentTokenStore>,
-    /// What the recovery token allows.
+    /// Permissions of the recovery token.
     recovery: Arc<Rights>,
     /// With `auto_encrypt`, an agent needs its token before it can resolve tokens in the usual way.
     renewal: Option<CertificateRenewal>,
 }
 
 impl AgentAuthorizer {
-    /// For the agent on `node`.
+    /// Creates the authorizer for the agent on `node`.
     pub(crate) fn new(datacenter: Arc<dyn Authorizer>, tokens: Arc<AgentTokenStore>, node: &NodeName) -> Self {
         let rules = [
             Rule::exact(Resource::Agent, node.as_str(), AccessLevel::Write),

@@ -21,12 +21,12 @@ use tribune_raft::ServerInfo;
 use super::server_agent::ServerAgent;
 use crate::data_dir::write_atomically;
 
-/// The call with which a server fetches the CA of another.
+/// RPC path for fetching another server's CA.
 pub(crate) const AGENT_CA_PATH: &str = "/rpc/agent-ca";
 
 const FILE_NAME: &str = "auto-encrypt-ca.json";
 
-/// For the agent's user only.
+/// Accessible only to the agent's user.
 const FILE_MODE: u32 = 0o600;
 
 /// How often servers are compared until a majority has the same CA, and from then on.
@@ -36,7 +36,7 @@ const SETTLED_INTERVAL: Duration = Duration::from_secs(30);
 /// How long another server may take to respond.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The CA as one server knows it.
+/// One server's copy of the CA.
 pub(crate) struct AgentCaStore {
     /// `None` keeps the CA in memory.
     file: Option<PathBuf>,

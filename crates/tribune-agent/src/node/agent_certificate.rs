@@ -1,5 +1,4 @@
-//! The client agent's side of `auto_encrypt`: requests and renews the certificate that it shows to servers, and the one for
-//! its HTTPS port.
+//! The client side of `auto_encrypt`: requests and renews the agent's RPC certificate and its HTTPS certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,31 +22,31 @@ use super::certificate_issuer::{
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::membership;
 
-/// A new certificate is asked for after half the time of the last one.
+/// Certificates are renewed halfway through their lifetime.
 const RENEW_AFTER: Duration = Duration::from_secs(ISSUED_DAYS as u64 * 24 * 3600 / 2);
 
-/// Pause after a first failure; each later one is twice as long, up to [`RETRY_PAUSE_MAX`].
+/// Initial backoff after a failure. Doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// From this pause on failures are reported: an agent that has just started knows no server yet.
+/// Failures are logged once the backoff reaches this value, because a newly started agent knows no server yet.
 const REPORTED_FROM: Duration = Duration::from_secs(2);
 
-/// How often it is looked whether all servers refuse the certificate, because theirs or its CA was replaced.
+/// Interval between checks for whether all servers reject the certificate because theirs or the CA was replaced.
 const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a certificate is kept at least that follows a refused one; each later one is kept for twice as long, up to
-/// [`KEPT_MAX`]. A refusal that the next certificate does not end would ask for ever more.
+/// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`KEPT_MAX`], so that a persistent
+/// rejection does not cause a flood of requests.
 const KEPT_MIN: Duration = Duration::from_secs(1);
 const KEPT_MAX: Duration = Duration::from_secs(20);
 
-/// How long one server may take to answer.
+/// Timeout for a request to one server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no other.
 const HTTPS_FALLBACK_AFTER: Duration = Duration::from_secs(5);
 
-/// Keeps certificates in the credentials of this agent.
+/// Obtains and renews the certificates in this agent's credentials.
 pub(crate) struct CertificateRenewal {
     pub(crate) datacenter: DatacenterName,
     pub(crate) node: NodeName,
@@ -57,7 +56,7 @@ pub(crate) struct CertificateRenewal {
     /// The credentials of the HTTPS port, if it needs an issued certificate.
     pub(crate) https: Option<TlsCredentials>,
     pub(crate) requested_names: Vec<String>,
-    /// Shows no certificate.
+    /// A client that presents no certificate.
     pub(crate) client: NodeClient,
     pub(crate) refusals: PeerRefusals,
 }
@@ -101,12 +100,12 @@ impl CertificateRenewal {
         }
     }
 
-    /// Repeats a request for the certificate for `purpose` with exponential backoff, and at once with a new token.
+    /// Retries a certificate request with exponential backoff, or immediately after a token change.
     async fn retry_until_issued<F: Future<Output = anyhow::Result<()>>>(&self, purpose: &str, renew: impl Fn() -> F) {
         let (mut pause, mut reported) = (RETRY_PAUSE, String::new());
         let mut token_changes = self.tokens.subscribe();
         while let Err(error) = renew().await {
-            // The same reason again says nothing new.
+            // Log each distinct error only once in a row.
             let why = format!("{error:#}");
             if why != reported && pause >= REPORTED_FROM {
                 warn!(purpose, %why, "failed to obtain an auto_encrypt certificate; retrying");
@@ -115,7 +114,7 @@ impl CertificateRenewal {
             let _elapsed = timeout(pause, token_changes.changed()).await;
             pause = (pause * 2).min(RETRY_PAUSE_MAX);
         }
-        info!(purpose, days = ISSUED_DAYS, "a server has given this agent a certificate (auto_encrypt)");
+        info!(purpose, days = ISSUED_DAYS, "obtained an auto_encrypt certificate");
     }
 
     async fn renew(&self) -> anyhow::Result<()> {
@@ -143,7 +142,7 @@ impl CertificateRenewal {
         self.tokens.load().for_use(AgentTokenPurpose::Agent)
     }
 
-    /// Sends a request to one server after the other.
+    /// Sends a request to each server in turn until one succeeds.
     async fn request<T: DeserializeOwned>(&self, path: &str, secret: &TokenSecret, body: &[u8]) -> anyhow::Result<T> {
         let mut token = HeaderValue::from_bytes(secret.expose_secret().as_bytes()).context("acl.tokens.agent")?;
         token.set_sensitive(true);
@@ -154,7 +153,7 @@ impl CertificateRenewal {
             let deadline = tokio::time::Instant::now() + ANSWER_TIMEOUT;
             match self.client.fetch(&to, request.body(self.pool.seal_proof(body))?, deadline).await {
                 Ok(response) => return rmp_serde::from_slice(&response).with_context(|| to.to_string()),
-                Err(error) => last_error = anyhow!(error).context("a server refused"),
+                Err(error) => last_error = anyhow!(error).context("request to a server failed"),
             }
         }
         Err(last_error)
@@ -166,10 +165,10 @@ impl CertificateRenewal {
         servers.filter_map(membership::rpc_address).collect()
     }
 
-    /// Waits until the certificate is half over, or no server accepts it any more.
+    /// Waits until half of the certificate's lifetime has passed, or all servers reject it.
     async fn wait_until_due(&self, kept_min: Duration) {
         let since = Instant::now();
-        // One of a server whose own ends soon ends with it.
+        // A certificate expires no later than that of the issuing server.
         let left = self.credentials.expiry().and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
         let due = RENEW_AFTER.min(left.unwrap_or_default() / 2).max(KEPT_MAX);
         let is_refused = || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
@@ -179,13 +178,14 @@ impl CertificateRenewal {
     }
 }
 
-/// How long the next certificate is kept at least, after one that was to be kept for `kept_min` and lasted for `lasted`.
+/// Returns the minimum time to keep the next certificate, given the previous minimum and how long that one was in use.
 fn next_kept_min(kept_min: Duration, lasted: Duration) -> Duration {
     if lasted > 2 * KEPT_MAX { Duration::ZERO } else { (kept_min * 2).clamp(KEPT_MIN, KEPT_MAX) }
 }
 
-/// Whether there are servers, and all refuse. One that does for itself, for instance because it has no `allow_tls`, would
-/// refuse the next certificate too, and all connections to the others would be made anew for nothing.
+/// Returns whether there is at least one server and all of them reject the certificate. A single server that rejects
+/// it, for example because it lacks `allow_tls`, would reject the next one too, and renewing would needlessly reconnect
+/// to the others.
 fn refuse_all(servers: &[SocketAddr], refuses: impl Fn(SocketAddr) -> bool) -> bool {
     !servers.is_empty() && servers.iter().all(|server| refuses(*server))
 }

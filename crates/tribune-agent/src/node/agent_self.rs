@@ -1,4 +1,5 @@
-//! What `/v1/agent/self` and `info` say: the configuration in force and the figures of each part. No secrets.
+//! The data behind `/v1/agent/self` and `info`: the effective configuration and per-component statistics, without
+//! secrets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,7 +45,7 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
     }
 }
 
-/// The node's network coordinate as far as it knows. That of a client agent is known to the servers alone.
+/// Returns the node's network coordinate if it is known locally. A client agent's is stored only on the servers.
 fn node_coordinate(node: &RunningNode, record: &Record) -> Place {
     let known = node
         .require_server()
@@ -53,7 +54,7 @@ fn node_coordinate(node: &RunningNode, record: &Record) -> Place {
     known.unwrap_or_else(Place::unknown)
 }
 
-/// The settings in force under the names that Consul's users read them by.
+/// Returns the effective settings under Consul's field names.
 fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Value> {
     let (cluster, checks, telemetry) = (&settings.cluster, &settings.checks, &settings.telemetry);
     let (network, advertised, served) = (&settings.network, &node.parts.advertised, &node.parts.served);
@@ -81,7 +82,7 @@ fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Val
         ("CheckOutputMaxSize", json!(checks.output_bytes_max)),
         ("CheckUpdateInterval", json!(go_duration(checks.update_interval))),
         ("ClientAddrs", json!(network.client)),
-        // Nomad asks for it before it places jobs that need a service mesh.
+        // Nomad checks this before placing jobs that need a service mesh.
         ("ConnectEnabled", json!(false)),
         ("DNSAddrs", json!(address_urls(&served.dns, "udp"))),
         ("DNSAltDomain", json!(zone.alt_domain.as_ref().map(ToString::to_string))),
@@ -123,7 +124,7 @@ fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Val
         ("Telemetry", metrics),
         ("Version", json!(version::CONSUL)),
     ];
-    // Consul shows that there are such keys, never whether they are set.
+    // Consul lists these keys but never reveals whether they are set.
     let hidden = ["ACLAgentMasterToken", "ACLAgentToken", "ACLMasterToken", "ACLReplicationToken", "ACLToken"];
     let hidden = hidden.map(|name| (name, json!("hidden")));
     entries.into_iter().chain(hidden).map(|(name, value)| (name.to_owned(), value)).collect()
@@ -142,7 +143,7 @@ fn http_urls(addresses: &[SocketAddr], sockets: &[PathBuf]) -> Vec<String> {
     sockets.chain(address_urls(addresses, "tcp")).collect()
 }
 
-/// The port that all of them share, or -1 for an interface that is off.
+/// Returns the port shared by all addresses, or -1 if the interface is disabled.
 fn first_port(addresses: &[SocketAddr]) -> i32 {
     addresses.first().map_or(-1, |address| i32::from(address.port()))
 }
@@ -207,13 +208,13 @@ fn pool_section(name: &str, pool: &GossipPool) -> (String, StatsSection) {
     named_section(name, entries)
 }
 
-/// What the files define wrongly, so that it is not there: where it is written or what it is, and why.
+/// Lists the definitions that were skipped as invalid, by location or ID, with the reason.
 fn left_out_definitions(node: &RunningNode, settings: &Settings) -> StatsSection {
     let written = settings.left_out.iter().map(|fault| (fault.place.to_string(), fault.text.clone()));
     written.chain(node.parts.local_agent.orphaned_checks()).collect()
 }
 
-/// The services that are written to the catalog without any token, by id with their names.
+/// Lists the names of the services that are synced to the catalog without a token, keyed by ID.
 fn services_without_token(node: &RunningNode, settings: &Settings) -> StatsSection {
     if !settings.acl.enabled {
         return StatsSection::new();
@@ -246,7 +247,7 @@ fn link_sections(federation: &Federation) -> Vec<(String, StatsSection)> {
     sections.collect()
 }
 
-/// When the certificate that is shown to other nodes ends.
+/// Reports the expiry of the certificate presented to other nodes.
 fn certificate_section(ends: SystemTime) -> (String, StatsSection) {
     let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
     let ends = ends.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! The server's side of `auto_encrypt`: authorizes requests for certificates and issues them.
 //!
 //! A request needs a gossip key, with which its body is sealed, and with ACLs a token that has `node:write` on the node
-//! that it names. A certificate that the agent already has counts for nothing, so renewal has the same requirements.
+//! that it names. A certificate that the agent already has is not considered, so renewal has the same requirements.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,13 +26,14 @@ use super::rpc_server::{RpcRefusal, encode_message, read_body};
 use crate::membership;
 use crate::settings::{CERTIFICATE_NAMES_MAX, Settings};
 
-/// Requests the certificate that an agent shows to servers. The body is a public key; the response is a certificate chain.
+/// Requests the certificate that an agent presents to servers. The body is a public key; the response is a certificate
+/// chain.
 pub(crate) const CERTIFICATE_PATH: &str = "/rpc/certificate";
 
 /// Requests the certificate for an agent's HTTPS port, with an [`HttpsCertificateRequest`].
 pub(crate) const HTTPS_CERTIFICATE_PATH: &str = "/rpc/https-certificate";
 
-/// Asks whether a token has `agent:write` on a node, so that an agent without a certificate can be given its token.
+/// Checks whether a token has `agent:write` on a node, so that an agent without a certificate can be given its token.
 pub(crate) const AGENT_ACCESS_PATH: &str = "/rpc/agent-access";
 
 /// The calls that need no certificate.
@@ -44,7 +45,7 @@ pub(crate) const NODE_HEADER: &str = "x-tribune-certificate-node";
 /// Has room for a public key and [`CERTIFICATE_NAMES_MAX`] names.
 const REQUEST_BYTES_MAX: usize = 32 * 1024;
 
-/// How long a body may take to arrive.
+/// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]

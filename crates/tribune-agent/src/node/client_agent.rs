@@ -1,4 +1,4 @@
-//! What only a client agent has: its uplink to the servers of its datacenter.
+//! The part specific to a client agent: its uplink to the servers of its datacenter.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::verified_servers::VerifiedServers;
 use crate::membership;
 use crate::settings::Settings;
 
-/// The uplink of a client agent to the servers of this datacenter, which the pool knows.
+/// Creates a client agent's uplink to the servers discovered through `pool`.
 pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &NodeSecurity) -> Uplink {
     let client = Arc::new(security.lan_client());
     let own_datacenter = settings.datacenter.clone();

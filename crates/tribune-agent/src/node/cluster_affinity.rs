@@ -1,9 +1,9 @@
-//! The cluster affinity of a client agent: it asks the servers of one cluster only.
+//! Cluster affinity, which restricts a client agent to the servers of one cluster.
 //!
-//! Usually all servers in its pool belong to one. Where an agent has joined two clusters, servers of both are members,
-//! and what is written at the wrong ones is lost to the others. So a client agent stays with its cluster while any
-//! server of that is known, failed or not. It follows when the servers themselves go on as another one, as after
-//! `operator raft recover`.
+//! Usually all servers in the pool belong to one cluster. If an agent has joined two clusters, servers of both are
+//! members, and a write sent to the wrong cluster is lost to the other. A client agent therefore stays with its cluster
+//! while any of its servers is known, even a failed one. It follows when those servers take on a new cluster ID, as
+//! after `operator raft recover`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use tracing::warn;
 use tribune_gossip::{CLUSTER_TAG, GossipMember, MemberStatus};
 
-/// For so long after the first server was seen the choice may still move to the larger cluster: servers become known
-/// one after the other, and the first may be of the wrong one.
+/// How long after the first server is seen the choice may still switch to a larger cluster. Servers are discovered one
+/// at a time, and the first may belong to the wrong cluster.
 const CHOICE_OPEN_TIME: Duration = Duration::from_secs(10);
 
-/// The cluster that this agent has chosen. Read for every request, so nothing is locked; two updates at once give the
-/// same result.
+/// The cluster that this agent has chosen. Lock-free because it is read for every request; concurrent updates produce
+/// the same result.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterAffinity(ArcSwapOption<ChosenCluster>);
 
@@ -35,7 +35,7 @@ struct ChosenCluster {
 }
 
 impl ClusterAffinity {
-    /// Those of the servers that belong to this agent's cluster, or to none yet.
+    /// Returns the servers that belong to this agent's cluster or to no cluster yet.
     pub(crate) fn own_servers<'a>(&self, mut servers: Vec<&'a GossipMember>, now: Instant) -> Vec<&'a GossipMember> {
         let before = self.0.load();
         let chosen = choose_cluster(before.as_deref(), &servers, now);
@@ -46,7 +46,8 @@ impl ClusterAffinity {
         let is_news = before.as_ref().is_none_or(|before| before.foreign_servers != chosen.foreign_servers);
         if is_news && alive_servers(&servers).any(|server| chosen.foreign_servers.contains(&server.name)) {
             let (cluster, foreign_servers) = (&chosen.id, &chosen.foreign_servers);
-            warn!(%cluster, ?foreign_servers, "servers of another cluster are in this pool and are not asked: correct retry_join, or stop them; if they replace lost ones, force-leave those");
+            warn!(%cluster, ?foreign_servers, "ignoring servers of another cluster in this pool: correct retry_join \
+                             or stop them; if they replace lost servers, force-leave the lost ones");
         }
         servers.retain(|server| !chosen.foreign_servers.contains(&server.name));
         servers
@@ -75,7 +76,7 @@ fn choose_cluster(before: Option<&ChosenCluster>, servers: &[&GossipMember], now
     })
 }
 
-/// The id that a cluster has now; `None` when none of its servers is left.
+/// Returns the current ID of the chosen cluster, or `None` if none of its servers remain.
 fn follow_cluster<'a>(chosen: &ChosenCluster, clusters: &BTreeMap<&'a str, Vec<&GossipMember>>) -> Option<&'a str> {
     let same = clusters.get_key_value(chosen.id.as_str());
     if same.is_none_or(|(_, servers)| alive_servers(servers).next().is_none()) {

@@ -1,18 +1,18 @@
-//! How many connections each kind of port may hold: parts of the files that this process may have open. What is left is
-//! for the log, the DNS server, gossip, probes and connections to other nodes.
+//! Connection limits for each kind of port, as shares of the open-file limit. The remainder is reserved for the log,
+//! the DNS server, gossip, probes and outgoing connections.
 
 use nix::sys::resource::{Resource, getrlimit};
 use tribune_net::AcceptorLimits;
 
-/// Of sixteen files, so many are for clients of the HTTP API, over all its ports together: thousands of them may wait
-/// for changes.
+/// Sixteenths of the open-file limit for HTTP API clients, across all ports. Thousands of them may hold blocking
+/// queries.
 pub(crate) const CLIENT_SIXTEENTHS: usize = 10;
-/// The same for nodes of this datacenter.
+/// Sixteenths for nodes of this datacenter.
 pub(crate) const NODE_SIXTEENTHS: usize = 2;
-/// The same for servers of other datacenters.
+/// Sixteenths for servers of other datacenters.
 pub(crate) const WAN_SIXTEENTHS: usize = 1;
 
-/// The limits, with no more connections than so many of sixteen files that may be open.
+/// Returns `limits` with the connection count capped at `sixteenths`/16 of the open-file limit.
 pub(crate) fn share_open_files(limits: &AcceptorLimits, sixteenths: usize) -> AcceptorLimits {
     let soft = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     let share = usize::try_from(soft).unwrap_or(usize::MAX) / 16 * sixteenths;

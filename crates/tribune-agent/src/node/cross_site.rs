@@ -1,10 +1,9 @@
-//! Protects an agent from web pages that are open on its host: they can do only what the configuration allows.
+//! Protects an agent from web pages open on its host, limiting them to what the configuration allows.
 //!
-//! A browser sends requests for any page that is open in it. A page may have its own name point to this host (DNS
-//! rebinding); it then reads and writes as if it came from here. So a client on this host must ask for a name that
-//! is the agent's, and so must every page that writes. And a page of another origin may send requests without seeing
-//! their answers (cross-site request forgery); browsers say in `Origin` whose page it is, and in `Sec-Fetch-Site`
-//! whether what is fetched belongs to another site.
+//! With DNS rebinding, a page points its own name at this host and then reads and writes as the same origin. Local
+//! clients, and every page that writes, must therefore use one of the agent's own names. With cross-site request
+//! forgery, a page of another origin sends requests without seeing the responses. Browsers reveal this in the `Origin`
+//! and `Sec-Fetch-Site` headers.
 
 use std::net::{IpAddr, SocketAddrV4};
 
@@ -14,7 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Uri};
 
 use crate::settings::Settings;
 
-/// Names for loopback that no DNS server may give to others (RFC 6761).
+/// The domain reserved for loopback (RFC 6761).
 const LOCALHOST: &str = "localhost";
 
 /// The names of this agent, and the origins whose pages may use it.
@@ -22,11 +21,11 @@ const LOCALHOST: &str = "localhost";
 pub(crate) struct CrossSiteGuard {
     /// Host names in lower case.
     names: Vec<String>,
-    /// Those of them whose pages may write here, whatever their port (`http_config.allowed_hosts`).
+    /// The subset of names whose pages may write, on any port (`http_config.allowed_hosts`).
     writers: Vec<String>,
-    /// Domains, each with everything below it.
+    /// Domains, including their subdomains.
     domains: Vec<String>,
-    /// Pages that the configuration allows to read answers (`http_config.response_headers`).
+    /// The origin that may read responses (`http_config.response_headers`).
     allowed_origin: Option<HeaderValue>,
 }
 
@@ -48,8 +47,8 @@ impl CrossSiteGuard {
         }
     }
 
-    /// Why a request is refused, if it is. `client` is where it comes from over a connection that anybody could open
-    /// for a page; a certificate that the browser has checked proves the name already.
+    /// Returns the reason to reject a request, if any. `client` is the peer address of a plaintext connection. Over TLS
+    /// it is `None`, because the certificate that the browser verified already proves the name.
     pub(crate) fn refusal_reason<B>(&self, request: &Request<B>, client: Option<IpAddr>) -> Option<String> {
         let asked = || requested_authority(request.uri(), request.headers());
         let is_local = client.is_some_and(|client| client.to_canonical().is_loopback());
@@ -60,23 +59,23 @@ impl CrossSiteGuard {
             && !self.is_own_host(name)
         {
             return Some(format!(
-                "{name:?} is not a name of this agent: ask for localhost, or add the name to \
-                 http_config.allowed_hosts"
+                "{name:?} is not a name of this agent: use localhost, or add the name to http_config.allowed_hosts"
             ));
         }
         let only_reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method());
         if only_reads {
             let is_refused = self.allowed_origin.is_none() && is_cross_site_fetch(request.headers());
             return is_refused.then(|| {
-                "pages of other sites may not fetch anything here: name those that should in \
-                 Access-Control-Allow-Origin in http_config.response_headers"
+                "cross-site requests are not allowed: to allow an origin, set Access-Control-Allow-Origin in \
+                 http_config.response_headers"
                     .to_owned()
             });
         }
         let origin = request.headers().get(ORIGIN)?;
         (!self.may_write(origin, asked().as_ref())).then(|| {
             format!(
-                "pages of {origin:?} may not write here: add their host to http_config.allowed_hosts if they should"
+                "origin {origin:?} may not write to this agent: to allow it, add its host to \
+                 http_config.allowed_hosts"
             )
         })
     }
@@ -89,8 +88,8 @@ impl CrossSiteGuard {
         is_ip_address(&host) || self.names.contains(&host) || self.domains.iter().any(is_below)
     }
 
-    /// Whether a page of `origin` may write to an agent that it calls `asked`. Everybody's pages may read where the
-    /// configuration says `*`; that is no leave to write.
+    /// Returns whether a page of `origin` may write to an agent that it addresses as `asked`. A configured `*` allows
+    /// all origins to read, but not to write.
     fn may_write(&self, origin: &HeaderValue, asked: Option<&Authority>) -> bool {
         if self.allowed_origin.as_ref().is_some_and(|readers| readers == origin) {
             return true;
@@ -102,20 +101,19 @@ impl CrossSiteGuard {
         let usual = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
         let port = |authority: &Authority| authority.port_u16().unwrap_or(usual);
         let is_same = |asked: &Authority| page.host().eq_ignore_ascii_case(asked.host()) && port(page) == port(asked);
-        // The name of the page may point here for a moment only.
+        // With DNS rebinding, the page's own name may temporarily point here.
         asked.is_some_and(|asked| is_same(asked) && self.is_own_host(asked.host()))
             || self.writers.iter().any(|name| page.host().eq_ignore_ascii_case(name))
     }
 }
 
-/// Whether a browser fetches this for a page of another site: an image, a script, data. Following a link does not
-/// count.
+/// Returns whether a browser is fetching a subresource for a page of another site. Navigation does not count.
 fn is_cross_site_fetch(headers: &HeaderMap) -> bool {
     let says = |name, value| headers.get(name).is_some_and(|it: &HeaderValue| it == value);
     says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
 }
 
-/// Whether a request is for `127.0.0.1:8500` or its like. Such a one needs no parsing as a name.
+/// Returns whether the host is an IPv4 address and port, such as `127.0.0.1:8500`, which needs no parsing as a name.
 fn names_ipv4_address<B>(request: &Request<B>) -> bool {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     request.uri().authority().is_none() && host.is_some_and(|host| host.parse::<SocketAddrV4>().is_ok())

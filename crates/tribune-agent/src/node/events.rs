@@ -37,8 +37,8 @@ impl RunningNode {
         }
     }
 
-    /// Collects the events that have arrived and concern this node. Each is checked once, when it arrives: one for the
-    /// nodes of a service is not for those that run it days later.
+    /// Collects the new events that target this node. Each is evaluated once, on arrival, so that an event for a
+    /// service does not match a node that starts running it days later.
     fn collect_events(&self) {
         let mut seen = self.seen_event_ids.lock();
         let arrived = self.parts.lan_pool.events();

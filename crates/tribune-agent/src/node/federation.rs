@@ -1,5 +1,5 @@
-//! A server as a gateway of its datacenter: the pool of all servers, and the port for calls of other datacenters.
-//! Everything goes over mutual TLS.
+//! A server's role as a gateway of its datacenter: the WAN pool, and the port for calls from other datacenters. All
+//! traffic uses mTLS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,20 +35,20 @@ use crate::settings::Settings;
 pub(crate) const GOSSIP_PACKET_PATH: &str = "/gossip/packet";
 pub(crate) const GOSSIP_EXCHANGE_PATH: &str = "/gossip/exchange";
 
-/// How long a packet may be on its way; the pool has given it up by then.
+/// Timeout for sending a packet. The pool considers it lost by then.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an exchange may take; the pool bounds it more tightly.
+/// Timeout for an exchange. The pool applies a tighter one.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of the links to one datacenter.
 pub(crate) struct DatacenterLink {
     pub(crate) datacenter: DatacenterName,
-    /// Its servers that take requests, and how many of them answer.
+    /// Number of gateways, and how many of them respond.
     pub(crate) gateways: usize,
     pub(crate) gateways_up: usize,
-    /// The shortest round trip to one of those.
+    /// The shortest round trip to a responding gateway.
     pub(crate) round_trip: Option<Duration>,
-    /// When anything was last received from there.
+    /// Time of the last response from that datacenter.
     pub(crate) last_answer: Option<Instant>,
 }
 
@@ -58,21 +58,21 @@ pub(crate) struct Federation {
     pub(crate) pool: GossipPool,
     pub(crate) own_datacenter: DatacenterName,
     pub(crate) forwarder: Forwarder,
-    /// Executes prepared queries for DNS, and knows parts of other datacenters' catalogs.
+    /// Executes prepared queries for DNS, and caches parts of other datacenters' catalogs.
     pub(crate) query_executor: PreparedQueryExecutor,
-    /// Which datacenters have healthy instances of which services.
+    /// Summaries of the services that have healthy instances in each datacenter.
     pub(crate) summaries: ServiceSummaries,
-    /// How the copy of the primary datacenter's access control is doing.
+    /// Status of ACL replication from the primary datacenter.
     pub(crate) acl_replication: SharedReplicationStatus,
     /// Also uses the reverse tunnels that servers of other datacenters opened.
     transport: TwoWayTransport,
     client: NodeClient,
-    /// The runtime that answers requests of clients and other datacenters.
+    /// The runtime that serves requests from clients and other datacenters.
     pub(crate) request_runtime: Handle,
 }
 
 impl Federation {
-    /// Starts the pool and the transport to other datacenters; joins nobody yet.
+    /// Starts the WAN pool and the transport to other datacenters, without joining yet.
     pub(crate) async fn start(
         context: &StartContext<'_>,
         lan: &GossipPool,
@@ -116,8 +116,8 @@ impl Federation {
         Ok((federation, running))
     }
 
-    /// Has the leader copy access control from the primary datacenter until `stop`, unless this is it. `token` is shown
-    /// there if there is one.
+    /// Starts ACL replication on the leader until `stop`, unless this is the primary datacenter. Requests to the
+    /// primary carry `token`, if set.
     pub(crate) fn replicate_acl(
         &self,
         replica: Replica,
@@ -133,16 +133,16 @@ impl Federation {
         let replicator = AclReplicator { replica, forwarder, primary, token, status };
         tasks.spawn(async move {
             replicator.run(stop).await;
-            "the copy of access control"
+            "the ACL replication task"
         });
     }
 
-    /// Has the leader note when another datacenter is cut off, until `stop`.
+    /// Starts monitoring the reachability of other datacenters on the leader, until `stop`.
     pub(crate) fn watch_links(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: CancellationToken) {
         let watching = watch_datacenter_links((self.own_datacenter.clone(), replica), self.forwarder.clone(), stop);
         tasks.spawn(async move {
             watching.await;
-            "the watch of the links to other datacenters"
+            "the datacenter link monitor"
         });
     }
 
@@ -164,7 +164,7 @@ impl Federation {
         others.map(link).collect()
     }
 
-    /// Takes calls of other datacenters until `stop`.
+    /// Serves calls from other datacenters until `stop`.
     pub(crate) fn serve_datacenters(
         &self,
         (listener, tls): (TcpListener, TlsCredentials),
@@ -177,12 +177,12 @@ impl Federation {
         let acceptor = Acceptor::new(listener, share_open_files(&settings.node_limits, WAN_SIXTEENTHS));
         let networks = settings.network.wan_networks.clone();
         let acceptor = acceptor.with_client_filter(move |client| networks.admits(client));
-        // Other datacenters have to show a certificate of one of their servers.
+        // Peers must present a server certificate of their datacenter.
         let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
         let (summaries, stopped) = (self.summaries.clone(), stop.clone());
         let following = async move {
             stopped.run_until_cancelled(summaries.follow(has_access_control)).await;
-            "the summaries of other datacenters"
+            "the service summary task"
         };
         tasks.spawn_on(following, &self.request_runtime);
         let last_contacts = LastContacts::default();
@@ -198,11 +198,11 @@ impl Federation {
         let stopped = stop.clone();
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;
-            "the connections for requests of other datacenters"
+            "the reverse tunnel task"
         });
         tasks.spawn(async move {
             acceptor.serve(wan_service, stop.cancelled_owned()).await;
-            "the port between datacenters"
+            "the WAN listener"
         });
         Ok(())
     }
@@ -210,9 +210,9 @@ impl Federation {
 
 /// Carries the gossip between servers of all datacenters over HTTP/2.
 struct WanGossipTransport {
-    /// To servers whose datacenter is known.
+    /// For servers whose datacenter is known.
     transport: TwoWayTransport,
-    /// To addresses of which only one thing is known: a server of some datacenter must answer there.
+    /// For addresses whose datacenter is unknown. Accepts a server of any datacenter.
     any_datacenter_client: NodeClient,
     own_datacenter: DatacenterName,
 }
@@ -242,7 +242,7 @@ impl WanGossipTransport {
 impl GossipTransport for WanGossipTransport {
     async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
         if let Err(error) = self.post(to, GOSSIP_PACKET_PATH, bytes, PACKET_TIMEOUT).await {
-            tracing::trace!(to = %to.socket, %error, "a packet was lost");
+            tracing::trace!(to = %to.socket, %error, "failed to send WAN gossip packet");
         }
     }
 
@@ -251,7 +251,7 @@ impl GossipTransport for WanGossipTransport {
             Err(_) if to.datacenter.is_none() && is_consul_agent(to.socket).await => {
                 Err(CallError::Refused(ConsulAgentFound.to_string()))
             }
-            // It was called as one of our own datacenter, which it need not be.
+            // The endpoint names our own datacenter only as a placeholder, so omit it from the error.
             Err(error) if to.datacenter.is_none() => Err(error.without_peer(self.endpoint(to))),
             answer => answer,
         }

@@ -14,7 +14,7 @@ use crate::data_dir::{self, DataDir};
 use crate::membership;
 use crate::settings::JoinSettings;
 
-/// The folder of the data directory.
+/// The gossip subdirectory of the data directory.
 pub(super) const GOSSIP_FOLDER: &str = "serf";
 
 pub(crate) async fn start_lan_pool(
@@ -27,7 +27,7 @@ pub(crate) async fn start_lan_pool(
     let mut config = Config::new(name, id, settings.datacenter.clone(), advertised.lan);
     config.tags = membership::gossip_tags(settings, id, advertised, security.uses_tls());
     config.tags.extend(security.certificate_end_tag());
-    // In the tags from the first message on, so that nobody of another cluster joins while the log is read.
+    // Advertise the ID from the first message on, so that no node of another cluster joins while the log is being read.
     config.tags.extend(stored_cluster_id(context)?.map(|cluster| (CLUSTER_TAG.to_owned(), cluster)));
     config.allowed_networks = settings.network.lan_networks.clone();
     config.sweeps = settings.cluster.is_server();
@@ -48,7 +48,7 @@ pub(crate) async fn start_lan_pool(
     Ok(tribune_gossip::start_lan_pool(config, udp, tcp).await?)
 }
 
-/// The pool of all servers of the federation.
+/// Starts the WAN pool, which contains all servers of the federation.
 pub(crate) async fn start_wan_pool(
     context: &StartContext<'_>,
     lan_pool: &GossipPool,
@@ -68,7 +68,7 @@ pub(crate) async fn start_wan_pool(
     Ok(tribune_gossip::start_wan_pool(config, transport).await?)
 }
 
-/// The cluster that the data of a server belongs to.
+/// Returns the cluster ID stored in a server's data directory.
 fn stored_cluster_id(context: &StartContext<'_>) -> anyhow::Result<Option<String>> {
     let Some(data_dir) = context.data_dir.filter(|_| context.settings.cluster.is_server()) else {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! The front end of the HTTP API: applies the access rules of the configuration, then hands a request to the backend.
-//! Rules and backend are swapped as one when the configuration is read again.
+//! The front end of the HTTP API, which applies the configured access rules and passes requests to the backend. Rules
+//! and backend are swapped atomically on reload.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -42,18 +42,18 @@ const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca
 
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
 const ACCESS_RESTRICTED: &str = "Access is restricted";
-const NOT_FOR_NODES: &str = "an agent's own endpoints are not answered for other nodes: ask its HTTP port";
-const AGENT_STARTING: &str = "the agent is starting; ask again";
+const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
+const AGENT_STARTING: &str = "the agent is starting; try again";
 
-/// Which requests are refused.
+/// Rules for rejecting requests.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HttpAccessRules {
-    /// Path prefixes that are refused (`http_config.block_endpoints`).
+    /// Blocked path prefixes (`http_config.block_endpoints`).
     pub(crate) blocked_prefixes: Vec<String>,
     /// Networks from which writes are accepted; empty means all
     /// (`http_config.allow_write_http_from`).
     pub(crate) write_networks: Vec<IpNet>,
-    /// Keeps out web pages that are open on this host.
+    /// Rejects cross-site requests from browsers.
     pub(crate) cross_site_guard: CrossSiteGuard,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct HttpAccessRules {
 #[derive(Clone)]
 pub(crate) struct HttpFrontend {
     active: Arc<ArcSwapOption<ActiveBackend>>,
-    /// One of them is for requests that come without.
+    /// Provides the default token for requests without one.
     tokens: Arc<AgentTokenStore>,
     listener: ListenerKind,
 }
@@ -69,71 +69,71 @@ pub(crate) struct HttpFrontend {
 /// Which kind of listener a request came through.
 #[derive(Debug, Clone, Copy)]
 enum ListenerKind {
-    /// Clients, to whom the rules apply.
+    /// Plaintext clients, to which all rules apply.
     Http,
-    /// Clients over TLS, where no page can use a name of its own for this host.
+    /// TLS clients, where DNS rebinding is not possible.
     Https,
-    /// Programs of this host that may open a file; web pages cannot.
+    /// Local processes with access to the socket file. Web pages cannot connect.
     UnixSocket,
-    /// Other nodes; an agent's own endpoints are not for them.
+    /// Other nodes, which may not use the agent endpoints.
     Nodes,
 }
 
-/// The rules, and what answers the requests that they let through.
+/// The access rules and the handlers for requests that pass them.
 struct ActiveBackend {
     rules: HttpAccessRules,
     backend: Backend,
     ui: Option<WebInterface>,
 }
 
-/// What answers the requests to a node.
+/// The handler for a node's requests.
 pub(crate) enum Backend {
-    /// A server knows its datacenter, and forwards requests for others.
+    /// A server handles its own datacenter and forwards requests for others.
     Server(DcLayer, Arc<HttpService>),
-    /// A client agent knows itself, and has servers answer everything else.
+    /// A client agent handles its own endpoints and forwards everything else to the servers.
     Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
 }
 
 impl HttpFrontend {
-    /// One that refuses every request until [`HttpFrontend::set_backend`].
+    /// Creates a front end that rejects every request until [`HttpFrontend::set_backend`] is called.
     pub(crate) fn new(tokens: Arc<AgentTokenStore>) -> Self {
         Self { active: Arc::new(ArcSwapOption::empty()), tokens, listener: ListenerKind::Http }
     }
 
-    /// The same front end for clients that come over TLS.
+    /// Adapts the front end for a TLS listener.
     pub(crate) fn over_tls(self) -> Self {
         Self { listener: ListenerKind::Https, ..self }
     }
 
-    /// The same front end for clients that come through a Unix socket.
+    /// Adapts the front end for a Unix socket listener.
     pub(crate) fn over_unix_socket(self) -> Self {
         Self { listener: ListenerKind::UnixSocket, ..self }
     }
 
-    /// The same front end for other nodes.
+    /// Adapts the front end for requests from other nodes.
     pub(crate) fn for_nodes(self) -> Self {
         Self { listener: ListenerKind::Nodes, ..self }
     }
 
-    /// The service for a listener of connections.
+    /// Converts the front end into a tower service for a listener.
     pub(crate) fn into_service(
         self,
     ) -> impl Service<Request<RequestBody>, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
         let frontend = Arc::new(self);
         tower::service_fn(move |request: Request<RequestBody>| {
             let frontend = Arc::clone(&frontend);
-            // A body that there is costs an allocation.
+            // Avoid allocating for an empty body.
             let mut request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
             async move { Ok(frontend.answer(&mut request).await) }
         })
     }
 
-    /// The same for what runs in this process.
+    /// Converts the front end into an agent for in-process clients.
     pub(crate) fn into_agent(self) -> InProcessAgent {
         InProcessAgent::new(move |request| Box::pin(self.clone().answer_in_process(request)))
     }
 
-    /// The API for pages, which ask as their readers would.
+    /// Converts the front end into the API for the web UI, which makes requests on behalf of its users.
     pub(crate) fn into_page_api(self) -> tribune_ui::Api {
         tribune_ui::Api::new(move |mut request| {
             if let Some(ReaderAddress(address)) = request.extensions().get().copied() {
@@ -143,7 +143,7 @@ impl HttpFrontend {
         })
     }
 
-    /// The answer to a request from this process, with its whole body.
+    /// Handles an in-process request and buffers the whole response body.
     pub(crate) async fn answer_in_process(self, request: http::Request<Bytes>) -> http::Response<Bytes> {
         let (head, body) = self.answer(&mut request.map(Body::from)).await.into_parts();
         match axum::body::to_bytes(body, tribune_client::Config::RESPONSE_BYTES_MAX).await {
@@ -156,7 +156,7 @@ impl HttpFrontend {
         }
     }
 
-    /// The same as a fallback of other routes.
+    /// Converts the front end into a router, for use as the fallback of other routes.
     pub(crate) fn into_router(self) -> Router {
         Router::new().fallback(async move |mut request| self.answer(&mut request).await)
     }
@@ -172,24 +172,24 @@ impl HttpFrontend {
         foreign.or_else(|| rules.refusal_reason(request.method(), path, client).map(Cow::Borrowed))
     }
 
-    /// Answers by these routes, under these rules, from now on.
+    /// Replaces the rules, the backend and the web UI.
     pub(crate) fn set_backend(&self, rules: HttpAccessRules, backend: Backend, ui: Option<WebInterface>) {
         self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui })));
     }
 
-    /// The request is lent down to whoever takes it: each future that was given it would keep room for it twice, for as long
-    /// as a blocking query waits.
+    /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
+    /// whole duration of a blocking query.
     async fn answer(&self, request: &mut Request) -> Response {
         let Some(active) = self.active.load_full() else {
             return refusal_response(StatusCode::SERVICE_UNAVAILABLE, AGENT_STARTING.into());
         };
         if let Some(text) = self.refusal_reason(&active.rules, request) {
-            debug!(method = %request.method(), path = request.uri().path(), %text, "a request was refused");
+            debug!(method = %request.method(), path = request.uri().path(), %text, "rejected HTTP request");
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
         record_client_address(request);
         if matches!(self.listener, ListenerKind::Nodes) {
-            // They show the tokens of their clients.
+            // Nodes forward their clients' tokens.
             accept_origin(request);
             let response = active.backend.answer(request).await;
             let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
@@ -201,7 +201,7 @@ impl HttpFrontend {
                 return Redirect::temporary(&ui.path).into_response();
             }
             if path.starts_with(&ui.path) {
-                // In a box, so that all other requests are no larger for it.
+                // Boxed to keep the future of all other requests small.
                 return Box::pin(ui.answer(take(request))).await;
             }
         }
@@ -261,7 +261,7 @@ fn refusal_response(status: StatusCode, text: Cow<'static, str>) -> Response {
     response
 }
 
-/// Whether each agent answers this itself: about the agent, its events, and all paths outside the API.
+/// Returns whether every agent serves this path itself: agent endpoints, events, and all paths outside the API.
 fn is_answered_by_agent(path: &str) -> bool {
     let routed = routed_path(path);
     !is_api_path(path) || routed.starts_with(AGENT_PREFIX) || routed.starts_with(EVENT_PREFIX)

@@ -1,4 +1,4 @@
-//! How a member asks the servers of its datacenter about the gossip keyring: over TLS, so only a holder of a server's
+//! Keyring requests from a member to the servers of its datacenter. They use TLS, so only the holder of a server
 //! certificate can respond.
 
 use std::fmt;
@@ -14,13 +14,13 @@ use tribune_net::{NodeClient, NodeEndpoint, NodeTransport as _};
 
 use crate::membership;
 
-/// The call by which a member has a keyring operation confirmed, or fetches newer keys.
+/// RPC path for confirming a keyring operation or fetching newer keys.
 pub(crate) const KEYRING_PATH: &str = "/rpc/keyring";
 
-/// How long all servers together may take: half of what the sender of an operation waits.
+/// Timeout for all servers together: half of the time that the sender of an operation waits.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Most members that are asked. Anybody may claim to be a server, so those that have been alive longest come first.
+/// Maximum number of members to call. Any member can claim to be a server, so those alive the longest come first.
 const SERVERS_MAX: usize = 32;
 
 /// Calls the members that claim to be servers.

@@ -1,4 +1,4 @@
-//! What `/v1/agent/host` tells about the machine: memory, processors, system, disk.
+//! Host information for `/v1/agent/host`: memory, CPUs, operating system and disk.
 
 use std::collections::BTreeMap;
 use std::fs;

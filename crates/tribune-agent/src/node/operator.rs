@@ -1,4 +1,4 @@
-//! What operators can ask of this server and change: Raft, the autopilot, gossip keys, other datacenters.
+//! Operator actions on a server: Raft, autopilot, gossip keys and other datacenters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,18 +25,18 @@ use super::server_agent::ServerAgent;
 use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
 
-/// How long the leader, or another datacenter, may take to answer a forwarded call.
+/// Timeout for a call forwarded to the leader or another datacenter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest answer to a forwarded call, in bytes.
+/// Maximum response size of a forwarded call, in bytes.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How long each server may take when all are asked: one that is down must not hold up what the others say.
+/// Per-server timeout when querying all servers, so that one that is down does not delay the other responses.
 const ALL_SERVERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RunningNode {
     pub(super) fn require_server(&self) -> Result<&ServerAgent, OperationError> {
         match &self.parts.role {
             RunningRole::Server(server, _) => Ok(server),
-            RunningRole::Client(_) => Err(host_error("this is a client agent: ask a server")),
+            RunningRole::Client(_) => Err(host_error("this is a client agent: send the request to a server")),
         }
     }
 
@@ -97,7 +97,7 @@ impl ServerOperations for RunningNode {
         let request = build_request(call)?.map(Full::new);
         let asking = async { collect_response(federation.forwarder.answer(datacenter, request).await).await };
         let answered = tokio::time::timeout(FORWARD_TIMEOUT, asking).await;
-        answered.map_err(|_| host_error("the other datacenter did not answer in time"))?
+        answered.map_err(|_| host_error("the remote datacenter did not respond in time"))?
     }
 
     fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
@@ -166,11 +166,11 @@ impl ServerOperations for RunningNode {
         }
     }
 
-    /// The pool of all servers lies inside mutual TLS and has no keys of its own.
+    /// Applies only to the LAN pool. The WAN pool runs over mTLS and has no keys of its own.
     async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
         let datacenter = self.settings.load().datacenter.to_string();
         match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
-            // A list names those who did not answer beside what the others have.
+            // A partial listing reports the unresponsive members along with the keys of the others.
             (Ok(report), _) | (Err(KeyringError::Partial { report, .. }), KeyringCommand::List) => {
                 Ok(vec![pool_keys(datacenter, report)])
             }
@@ -232,7 +232,7 @@ async fn apply_keyring_command(pool: &GossipPool, operation: &KeyringCommand) ->
     }
 }
 
-/// What went wrong with the keys, and with which members, as Consul lists errors.
+/// Formats a keyring error and the per-member errors in Consul's multi-error format.
 fn keyring_failure(datacenter: &str, error: &str, messages: &BTreeMap<String, String>) -> OperationError {
     let all = [format!("{datacenter} (LAN) error: {error}")].into_iter();
     let all = all.chain(messages.iter().map(|(node, why)| format!("{node}: {why}")));

@@ -11,11 +11,11 @@ use tribune_raft::{BODY_BYTES_MAX, RaftMethod, RaftTransport, ServerInfo};
 
 use super::server_addresses::ServerAddresses;
 
-const _: () = assert!(BODY_BYTES_MAX <= tribune_net::ANSWER_BYTES_MAX, "answers must fit");
+const _: () = assert!(BODY_BYTES_MAX <= tribune_net::ANSWER_BYTES_MAX, "responses must fit");
 
-/// Carries the calls of Raft between the servers of a datacenter. Heartbeats, entries and snapshots have connections of
-/// their own, so that none waits behind another. So has what a client's request may ask of the leader: its connections
-/// live on the runtime of the requests, the others on that of consensus.
+/// Carries Raft RPCs between the servers of a datacenter. Heartbeats, entries and snapshots use separate connections to
+/// avoid head-of-line blocking. So do calls made to the leader for client requests: their connections run on the
+/// request runtime, and the others on the consensus runtime.
 pub(crate) struct HttpRaftTransport {
     pub(crate) datacenter: DatacenterName,
     pub(crate) server_addresses: Arc<ServerAddresses>,
@@ -38,7 +38,7 @@ impl RaftTransport for HttpRaftTransport {
         let to = NodeEndpoint { address, datacenter: self.datacenter.clone() };
         let path = format!("/raft/{}", method.as_str());
         let answered = match method {
-            // There is one of each of these at a time, and writes and reads wait for them.
+            // Only one of each is in flight at a time, and writes and reads wait for them.
             RaftMethod::AppendEntries => self.log_client.post_sequential(&to, &path, body, deadline).await,
             RaftMethod::ReadIndex | RaftMethod::CurrentVote => {
                 self.request_client.post_sequential(&to, &path, body, deadline).await

@@ -1,5 +1,5 @@
-//! Recursors that the configuration gives by name. They are looked up at the start and after a reload, as in Consul; one that
-//! is not found keeps no agent from starting, and is looked up until it is.
+//! Resolves recursors that are configured by name. As in Consul, they are resolved at startup and on reload. A failed
+//! lookup does not prevent startup and is retried until it succeeds.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::settings::Settings;
 
 const DNS_PORT: u16 = 53;
 
-/// Pause after a first look-up that finds not all; each later one is twice as long, up to [`RETRY_PAUSE_MAX`].
+/// Initial backoff after a failed lookup. Doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 impl RunningNode {
-    /// Has DNS ask the recursors that are named, as soon as their addresses are known.
+    /// Passes the named recursors to the DNS server as soon as they resolve.
     pub(crate) async fn follow_recursors(&self) {
         let mut pause = RETRY_PAUSE;
         loop {
@@ -46,7 +46,7 @@ impl RunningNode {
                     dns.recursors.extend(address.filter(|address| !dns.recursors.contains(address)));
                 }
                 Err(error) => {
-                    warn!(%error, "a recursor is not asked until its name is found");
+                    warn!(%error, "failed to resolve recursor; skipping it until its name resolves");
                     found_all = false;
                 }
             }

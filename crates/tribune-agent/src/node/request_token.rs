@@ -1,5 +1,5 @@
-//! Has every request of a client show its token in one place, the header that goes along wherever the request is
-//! forwarded, so that no other part has to look for it, and no address that is logged or kept holds a secret.
+//! Moves each client request's token into the header that is passed along when forwarding. No other code has to search
+//! for the token, and no logged or cached URL contains a secret.
 
 use axum::extract::Request;
 use http::header::{AUTHORIZATION, LOCATION};
@@ -11,25 +11,25 @@ use tribune_core::acl::TokenSecret;
 
 const TOKEN: HeaderName = HeaderName::from_static(headers::TOKEN);
 
-/// Stands for a text that cannot be a token.
+/// Placeholder for a value that cannot be a token.
 const NO_TOKEN: &str = "invalid";
 
 /// The parameter that holds a token.
 const PARAMETER: &str = "token";
 
-/// Moves the token of a request from its query into the header; one that has none gets the `default`. Returns the
-/// parameter as it was written.
+/// Moves a request's token from the query string to the header, using `default` if there is none. Returns the original
+/// query parameter.
 pub(super) fn move_token_to_header(request: &mut Request, default: Option<&TokenSecret>) -> Option<String> {
     let moved = take_parameter(request.uri_mut());
     let text = |name: &HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or(NO_TOKEN));
     let none = QueryParameters::default();
     let query = moved.as_deref().and_then(|parameter| QueryParameters::parse(parameter).ok()).unwrap_or(none);
     let shown = headers::find_token(&query, text(&TOKEN), text(&AUTHORIZATION));
-    // What is in a header already stays there.
+    // A token that is already in a header stays there.
     let wanted = if query.get_non_empty(PARAMETER).is_some() { shown } else { None };
     let wanted = wanted.or_else(|| default.filter(|_| shown.is_none()).map(TokenSecret::expose_secret));
     if let Some(wanted) = wanted {
-        // What no header can hold is no token, and is refused as one that nobody knows.
+        // A value that is invalid in a header cannot be a token and is rejected as unknown.
         let mut value = HeaderValue::from_str(wanted).unwrap_or(HeaderValue::from_static(NO_TOKEN));
         value.set_sensitive(true);
         request.headers_mut().insert(TOKEN, value);
@@ -37,7 +37,7 @@ pub(super) fn move_token_to_header(request: &mut Request, default: Option<&Token
     moved
 }
 
-/// Has a redirect lead to an address with the parameter that was taken away: the client comes back without the header.
+/// Adds the removed parameter back to a redirect's location, because the client follows it without the header.
 pub(super) fn restore_in_redirect(response: &mut axum::response::Response, parameter: Option<String>) {
     let Some(parameter) = parameter.filter(|_| response.status() == StatusCode::MOVED_PERMANENTLY) else { return };
     let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
@@ -47,14 +47,14 @@ pub(super) fn restore_in_redirect(response: &mut axum::response::Response, param
     }
 }
 
-/// Takes the parameter out of a query, however it is escaped; the others stay as they are.
+/// Removes the token parameter from the query string, however it is escaped. Other parameters are unchanged.
 fn take_parameter(uri: &mut Uri) -> Option<String> {
     let query = uri.query().filter(|query| may_name(query, PARAMETER))?;
     let is_token = |part: &&str| {
         QueryParameters::parse(part).is_ok_and(|parameters| parameters.pairs().any(|(name, _)| name == PARAMETER))
     };
     let (taken, kept): (Vec<&str>, Vec<&str>) = query.split('&').partition(is_token);
-    // Of several the first counts.
+    // The first occurrence wins.
     let first = (*taken.first()?).to_owned();
     let mark = if kept.is_empty() { "" } else { "?" };
     let rest: PathAndQuery = format!("{}{mark}{}", uri.path(), kept.join("&")).parse().ok()?;

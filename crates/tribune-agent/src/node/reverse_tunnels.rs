@@ -1,8 +1,8 @@
-//! Reverse tunnels, for servers that can only dial out (behind NAT, or a firewall that lets nothing in): a connection
-//! that they open to another datacenter carries that datacenter's requests back to them.
+//! Reverse tunnels for servers that can only dial out, such as behind NAT or a firewall. A connection that they open to
+//! another datacenter carries that datacenter's requests back to them.
 //!
-//! Datacenters that reach each other gossip every few seconds. One from which nothing arrives here may not be able to
-//! reach this server: then tunnels are opened to its servers and served, for as long as they last.
+//! Datacenters that can reach each other gossip every few seconds. A silent datacenter may be unable to reach this
+//! server, so tunnels to its servers are opened and served for as long as they last.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use tribune_core::DatacenterName;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
 use tribune_net::{NodeClient, NodeEndpoint};
 
-/// After so much silence a datacenter cannot reach this server: several rounds of gossip.
+/// Silence after which a datacenter is assumed unable to reach this server. Covers several gossip rounds.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Time between two checks of who is silent.
+/// Interval between checks for silent datacenters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Most tunnels that are held open.
+/// Maximum number of open tunnels.
 const TUNNELS_MAX: usize = 256;
 
-/// When something last arrived from each datacenter.
+/// Time of the last inbound request from each datacenter.
 pub(crate) type LastContacts = Arc<Mutex<HashMap<DatacenterName, Instant>>>;
 
 /// Opens the tunnels and serves the requests that arrive through them.
@@ -37,7 +37,7 @@ pub(crate) struct ReverseTunnels {
 }
 
 impl ReverseTunnels {
-    /// Opens tunnels to silent datacenters; does not end. They are closed when this is dropped.
+    /// Opens tunnels to silent datacenters. Never returns; dropping the future closes them.
     pub(crate) async fn run(self) {
         let mut tunnels: HashMap<NodeEndpoint, AbortHandle> = HashMap::new();
         let mut tasks = JoinSet::new();
@@ -68,8 +68,8 @@ impl ReverseTunnels {
         }
     }
 
-    /// The servers of other datacenters. One that cannot answer this server's probes counts as failed here, though
-    /// it may well be reached.
+    /// Returns the servers of other datacenters, including failed ones: a server that cannot respond to this server's
+    /// probes may still be reachable from here.
     fn known_servers(&self) -> HashSet<NodeEndpoint> {
         let members = self.pool.members();
         let others = members.iter().filter(|member| {
@@ -87,12 +87,12 @@ async fn keep_tunnel_open(client: NodeClient, endpoint: NodeEndpoint, wan_servic
     loop {
         match client.open_reverse(&endpoint).await {
             Ok(tunnel) => {
-                info!(%endpoint, "that datacenter does not reach this server; opened a reverse tunnel to it");
+                info!(%endpoint, "remote datacenter cannot reach this server; opened a reverse tunnel to it");
                 if let Err(error) = tunnel.serve(wan_service.clone(), std::future::pending()).await {
                     debug!(%endpoint, %error, "a reverse tunnel to another datacenter ended");
                 }
             }
-            Err(error) => debug!(%endpoint, %error, "could not open a reverse tunnel to another datacenter"),
+            Err(error) => debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter"),
         }
         sleep(CHECK_INTERVAL.mul_f64(1.0 + rand::random::<f64>())).await;
     }

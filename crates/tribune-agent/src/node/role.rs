@@ -1,4 +1,4 @@
-//! What a node runs beside what all nodes have: a server holds the catalog, a client agent asks the servers.
+//! The role-specific part of a node. A server holds the catalog, and a client agent queries the servers.
 
 use std::sync::Arc;
 
@@ -12,17 +12,17 @@ use super::security::NodeSecurity;
 use super::server_agent::ServerAgent;
 use super::start::StartContext;
 
-/// What a node runs for its role: a server takes part in the consensus, a client agent asks the servers.
+/// The running components of a node's role.
 #[derive(Clone)]
 pub(crate) enum RunningRole {
     /// Holds the catalog; with a federation it is a gateway to other datacenters.
     Server(ServerAgent, Option<Box<Federation>>),
-    /// Asks the servers.
+    /// Forwards requests to the servers.
     Client(Uplink),
 }
 
 impl RunningRole {
-    /// Starts what the node's role needs; a gateway to other datacenters also joins the pool of all servers.
+    /// Starts the components of the node's role. A gateway to other datacenters also starts the WAN pool.
     pub(crate) async fn start(
         context: &StartContext<'_>,
         lan: &GossipPool,
@@ -56,7 +56,7 @@ impl RunningRole {
         }
     }
 
-    /// What says who may do what: this server, by its own state, or the servers.
+    /// Returns the authorizer, which uses local state on a server and queries the servers on a client agent.
     pub(crate) fn authorizer(&self) -> Arc<dyn Authorizer> {
         match self {
             Self::Server(server, _) => server.authorizer.clone(),
@@ -64,7 +64,7 @@ impl RunningRole {
         }
     }
 
-    /// Ends what must be ended in order.
+    /// Stops the components that need a graceful shutdown.
     pub(crate) async fn shutdown(&self) {
         if let Self::Server(server, _) = self {
             server.replica.shutdown().await;

@@ -1,21 +1,21 @@
-//! The cluster port of a server: calls of Raft, of client agents, and requests that they forward.
+//! A server's RPC port: Raft RPCs, calls from client agents, and the requests that they forward.
 //!
-//! | path | who may call | what it does |
+//! | path | allowed callers | purpose |
 //! |---|---|---|
-//! | `/raft/<method>` | servers | a call of Raft |
-//! | `/rpc/identity` | servers and client agents | asks which server this is |
-//! | `/rpc/found` | servers | asks for this server's vote to bootstrap the datacenter |
+//! | `/raft/<method>` | servers | Raft RPC |
+//! | `/rpc/identity` | servers and client agents | returns this server's ID |
+//! | `/rpc/found` | servers | requests this server's vote to bootstrap the datacenter |
 //! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
 //! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and of `node:write` | issues a certificate |
-//! | `/rpc/agent-access` | holders of a gossip key | whether a token may manage an agent that has no certificate yet |
+//! | `/rpc/agent-access` | holders of a gossip key | checks whether a token may manage an agent that has no certificate yet |
 //! | `/rpc/keyring` | servers and client agents that have a gossip key | confirms a keyring operation, or returns newer keys |
 //! | `/rpc/propose` | servers and client agents | proposes a command |
-//! | `/rpc/slice` | servers and client agents | a part of the catalog, now or when it has changed |
-//! | `/rpc/query` | servers and client agents | what a prepared query finds, now or when that has changed |
-//! | `/rpc/authorize` | servers and client agents | what the bearer of a token may do |
-//! | `/v1/…` | servers and client agents | the HTTP API, for a client that asked them |
+//! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
+//! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
+//! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |
+//! | `/v1/…` | servers and client agents | the HTTP API, for forwarded client requests |
 //!
-//! Programs and web pages are not served here, whatever they ask.
+//! Applications and web pages are never served on this port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,31 +47,31 @@ use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter
 use crate::leader::IDENTITY_PATH;
 use crate::runtimes::run_on;
 
-/// How long a body may take to arrive.
+/// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest request about the keyring: all keys of a member, or its name and one key.
+/// Maximum size of a keyring request, which holds all keys of a member, or its name and one key.
 const KEYRING_REQUEST_BYTES_MAX: usize = 4096;
 
-/// What the cluster port needs to answer.
+/// The state of the RPC port's handlers.
 pub(crate) struct RpcServer {
     pub(crate) datacenter: DatacenterName,
     pub(crate) id: String,
     pub(crate) replica: Replica,
     pub(crate) bootstrap_voter: Arc<BootstrapVoter>,
-    /// Answers forwarded requests for the HTTP API.
+    /// Handles forwarded HTTP API requests.
     pub(crate) api: Router,
-    /// Answers all calls that are neither Raft's nor about this server.
+    /// Handles all calls that are neither Raft RPCs nor about this server.
     pub(crate) rpc_service: RpcService,
-    /// Whether callers come over TLS. Without it, everybody who reaches the port counts as a server.
+    /// Whether callers use TLS. Without it, every peer that reaches the port is trusted as a server.
     pub(crate) uses_tls: bool,
-    /// Whether callers without a certificate may do no more than ask for one.
+    /// Whether callers without a certificate are limited to requesting one.
     pub(crate) requires_certificate: bool,
-    /// What client agents get certificates from; `None` where they need one of their own.
+    /// Issues certificates to client agents. `None` if they must bring their own.
     pub(crate) issuer: Option<CertificateIssuer>,
     /// Confirms keyring operations.
     pub(crate) pool: GossipPool,
-    /// The runtime that answers everything but consensus calls.
+    /// The runtime that serves everything except consensus calls.
     pub(crate) request_runtime: Handle,
     /// Counts everything but consensus calls.
     pub(crate) requests: Counter,
@@ -80,13 +80,13 @@ pub(crate) struct RpcServer {
 /// The error for clients that call this port by mistake.
 const NOT_FOR_CLIENTS: &str = "this port is for calls between nodes; the HTTP API is served on ports.http (8500)";
 
-/// Why a call is not answered: a status and what to say.
+/// A rejected call's status and error message.
 pub(crate) type RpcRefusal = (StatusCode, String);
 
 impl RpcServer {
     pub(crate) fn into_router(self) -> Router {
         let server = Arc::new(self);
-        // Only servers make the calls above the layer. All need their answers however busy this server is.
+        // Only servers may call the routes above the layer. All of these must be served even under heavy load.
         let consensus = Router::new()
             .route("/raft/{method}", post(call_raft))
             .route(BOOTSTRAP_VOTE_PATH, post(vote_to_bootstrap))
@@ -104,18 +104,18 @@ impl RpcServer {
         self.uses_tls && request.extensions().get::<ClearText>().is_none()
     }
 
-    /// Who calls. Over TLS only a certificate makes a server.
+    /// Returns the caller's role. Over TLS, only a certificate can establish the server role.
     fn caller_role(&self, request: &Request) -> Result<PeerRole, RpcRefusal> {
         match request.extensions().get::<PeerIdentity>() {
             Some(peer) if peer.datacenter == self.datacenter => Ok(peer.role),
-            // Who may do without a certificate may also have one for elsewhere.
+            // If certificates are optional, one for another datacenter is treated like none.
             Some(peer) if self.requires_certificate => {
                 let (own, other) = (&self.datacenter, &peer.datacenter);
-                let text = format!("this is datacenter {own}, the certificate is one of {other}");
+                let text = format!("this is datacenter {own}, but the certificate is for {other}");
                 Err((StatusCode::FORBIDDEN, text))
             }
             None if self.requires_certificate && !is_certificate_request(request) => {
-                let text = "an agent without a certificate may only ask for one here (auto_encrypt.tls)";
+                let text = "an agent without a certificate may only request one (auto_encrypt.tls)";
                 Err((StatusCode::FORBIDDEN, text.to_owned()))
             }
             _ if self.is_encrypted(request) => Ok(PeerRole::Client),
@@ -151,7 +151,7 @@ impl RpcServer {
     }
 
     fn issuer(&self) -> Result<&CertificateIssuer, RpcRefusal> {
-        let text = "this server gives no certificates: set auto_encrypt.allow_tls on all servers";
+        let text = "this server does not issue certificates: set auto_encrypt.allow_tls on all servers";
         self.issuer.as_ref().ok_or_else(|| (StatusCode::FORBIDDEN, text.to_owned()))
     }
 }
@@ -160,10 +160,9 @@ fn is_certificate_request(request: &Request) -> bool {
     ISSUER_PATHS.contains(&request.uri().path())
 }
 
-/// Refuses what cannot come from a node of this datacenter. Health checks say that they are some, whoever has chosen
-/// what they ask. A browser says in `Origin` whose page sends; without TLS
-/// such a page could have a name of its own point here, while nodes use addresses. And nodes call the API over HTTP/2
-/// only.
+/// Rejects requests that cannot come from a node of this datacenter. Health checks, whose targets are user-defined,
+/// identify themselves with a header. Browsers send `Origin`, and without TLS a page could use DNS rebinding, whereas
+/// nodes connect by IP address. Nodes call the API only over HTTP/2.
 async fn refuse_outsiders(
     State(server): State<Arc<RpcServer>>,
     request: Request,
@@ -188,14 +187,14 @@ async fn refuse_agents(
     if server.caller_role(&request)? != PeerRole::Server {
         return Err((
             StatusCode::FORBIDDEN,
-            format!("the certificate is not one of a server of {}", server.datacenter),
+            format!("the certificate is not a server certificate of {}", server.datacenter),
         ));
     }
     Ok(next.run(request).await)
 }
 
 async fn refuse_method() -> RpcRefusal {
-    (StatusCode::METHOD_NOT_ALLOWED, "calls between nodes are made with POST".to_owned())
+    (StatusCode::METHOD_NOT_ALLOWED, "calls between nodes must use POST".to_owned())
 }
 
 async fn call_raft(
@@ -204,7 +203,7 @@ async fn call_raft(
     request: Request,
 ) -> Result<Bytes, RpcRefusal> {
     let Some(method) = RaftMethod::parse(&method) else {
-        return Err((StatusCode::NOT_FOUND, format!("there is no call /raft/{method} in this version")));
+        return Err((StatusCode::NOT_FOUND, format!("this version does not support /raft/{method}")));
     };
     let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
     let answer = server.replica.serve(method, body).await;
@@ -215,7 +214,7 @@ async fn get_identity(State(server): State<Arc<RpcServer>>) -> Result<Vec<u8>, R
     encode_message(&server.id)
 }
 
-/// Returns a private key, so a caller that counts as a server only because TLS is optional is refused.
+/// Returns a private key, so it rejects a caller that counts as a server only because TLS is optional.
 async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
     if request.extensions().get::<PeerIdentity>().is_none() {
         return Err((StatusCode::FORBIDDEN, "this call needs the certificate of a server".to_owned()));
@@ -226,11 +225,11 @@ async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) ->
 async fn vote_to_bootstrap(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
     let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
     let proposal: BootstrapVoteRequest = rmp_serde::from_slice(&body)
-        .map_err(|error| (StatusCode::BAD_REQUEST, format!("the body cannot be read: {error}")))?;
+        .map_err(|error| (StatusCode::BAD_REQUEST, format!("failed to decode the request body: {error}")))?;
     encode_message(&server.bootstrap_voter.answer_request(&proposal, &server.replica))
 }
 
-/// Everything but the calls of consensus.
+/// Handles everything except consensus calls.
 async fn answer_on_request_runtime(
     State(server): State<Arc<RpcServer>>,
     request: Request,
@@ -244,7 +243,7 @@ async fn answer_on_request_runtime(
     run_on(&request_runtime, answer).await
 }
 
-/// The body of a request, within a length and a time.
+/// Reads a request body, subject to a size limit and a timeout.
 pub(crate) async fn read_body(request: Request, bytes_max: usize, time_max: Duration) -> Result<Bytes, RpcRefusal> {
     let collected = collect_body(request.into_body(), bytes_max, time_max).await;
     collected.map_err(|error| (error.status(), error.to_string()))

@@ -1,4 +1,4 @@
-//! DNS over TLS and over HTTPS: the limits and the certificate of HTTPS in front, the DNS server behind.
+//! DNS over TLS and over HTTPS. Both use the HTTPS certificate and connection limits in front of the DNS server.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 use tribune_dns::DnsServer;
 use tribune_net::{Acceptor, ClientAddress, RequestBody, SecuredStream, StreamHandler, collect_body};
 
-/// The name of DNS over TLS in handshakes.
+/// The ALPN identifier of DNS over TLS.
 const PROTOCOL: &[u8] = b"dot";
-/// Longest DNS message.
+/// Maximum size of a DNS message.
 const MESSAGE_BYTES_MAX: usize = 65_535;
-/// How long a message may take to arrive: it is one packet, or a few.
+/// Timeout for receiving a message, which spans at most a few packets.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers over TLS until `stop`.
+/// Serves DNS over TLS until `stop`.
 pub(crate) async fn serve_dns_over_tls(acceptor: Acceptor, server: DnsServer, stop: CancellationToken) {
     let handler: StreamHandler = Arc::new(move |stream: SecuredStream, client: IpAddr| {
         let server = server.clone();
@@ -28,7 +28,7 @@ pub(crate) async fn serve_dns_over_tls(acceptor: Acceptor, server: DnsServer, st
     acceptor.serve_streams(PROTOCOL, handler, stop.cancelled_owned()).await;
 }
 
-/// Answers over HTTPS until `stop`.
+/// Serves DNS over HTTPS until `stop`.
 pub(crate) async fn serve_dns_over_https(acceptor: Acceptor, server: DnsServer, stop: CancellationToken) {
     let service = tower::service_fn(move |request| {
         let server = server.clone();

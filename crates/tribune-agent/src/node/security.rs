@@ -1,4 +1,4 @@
-//! The certificates of a node, and what becomes encrypted by them.
+//! A node's certificates, and the TLS setup of its clients and listeners.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,32 +20,32 @@ use crate::agent_tokens::AgentTokenStore;
 use crate::membership::{self, CERTIFICATE_END_TAG};
 use crate::settings::{self, Settings};
 
-/// The certificates. Clones share them.
+/// A node's TLS credentials, shared between clones.
 #[derive(Clone)]
 pub(crate) struct NodeSecurity {
-    /// Traffic between nodes; `None` leaves it readable.
+    /// Credentials for traffic between nodes. `None` means plaintext.
     rpc: Option<TlsCredentials>,
     https: Option<TlsCredentials>,
-    /// Which certificates nodes that connect must show.
+    /// The certificates that connecting nodes must present.
     rpc_client_auth: ClientAuth,
-    /// Whether nodes without TLS are talked to in clear text.
+    /// Whether to fall back to plaintext for nodes without TLS.
     is_rpc_tls_optional: bool,
     https_client_auth: ClientAuth,
     /// Other nodes with which this one has no connection, and why.
     pub(crate) refusals: PeerRefusals,
     /// The servers whose certificate this node has verified, if it is a client agent.
     pub(crate) verified_servers: Arc<VerifiedServers>,
-    /// Whom health checks trust, and what they show.
+    /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: ProbeCredentials,
-    /// The name of this node, which services may bear that use the certificate of its agent.
+    /// This node's name, which may appear in the certificate of a service that reuses the agent's.
     node_name: String,
-    /// Addresses of this node that calls leave from, where it listens on one only.
+    /// Source addresses for outgoing calls, if the node binds to a specific address.
     lan_source: Option<IpAddr>,
     wan_source: Option<IpAddr>,
 }
 
 impl NodeSecurity {
-    /// Reads all files.
+    /// Loads all certificate and key files.
     pub(crate) fn load(settings: &Settings) -> Result<Self, TlsError> {
         let domain = settings.dns.zone.domain.to_string();
         let load =
@@ -68,11 +68,11 @@ impl NodeSecurity {
         Ok(security)
     }
 
-    /// Has health checks trust the CAs of this host and those of the configuration.
+    /// Makes health checks trust the system CAs and the configured ones.
     fn update_probe_credentials(&self, settings: &settings::TlsSettings) {
         let of_host = rustls_native_certs::load_native_certs();
         for error in of_host.errors {
-            warn!(%error, "some certificates of CAs of this host cannot be read; health checks do not trust them");
+            warn!(%error, "failed to load some system CA certificates; health checks will not trust them");
         }
         let credentials = [&self.rpc, &self.https];
         let configured = credentials.into_iter().flatten().flat_map(TlsCredentials::authorities).collect();
@@ -84,7 +84,8 @@ impl NodeSecurity {
         self.probe_credentials.replace(TrustedAuthorities { of_host: of_host.certs, configured }, certificate);
     }
 
-    /// Says what counts inside this datacenter besides certificates that name a role. The pool knows its members.
+    /// Sets which certificates this datacenter accepts besides those that name a role. Host names are looked up in
+    /// `pool`.
     pub(crate) fn set_datacenter_rules(&self, settings: &Settings, pool: &GossipPool) {
         if let Some(https) = self.https.as_ref().filter(|_| settings.tls.https_awaits_certificate) {
             let datacenter = settings.datacenter.clone();
@@ -106,12 +107,12 @@ impl NodeSecurity {
         });
     }
 
-    /// What this server gives certificates with to client agents, if it does.
+    /// Returns the credentials for issuing certificates to client agents, if this server does so.
     pub(crate) fn issuer(&self, settings: &Settings) -> Option<TlsCredentials> {
         self.rpc.clone().filter(|_| settings.tls.issues_certificates)
     }
 
-    /// What has servers give this client agent its certificate, if they are to.
+    /// Returns the task that obtains this client agent's certificate from the servers, if so configured.
     pub(crate) fn certificate_renewal(
         &self,
         settings: &Settings,
@@ -135,46 +136,47 @@ impl NodeSecurity {
         })
     }
 
-    /// Whether other nodes are talked to over TLS.
+    /// Returns whether connections to other nodes use TLS.
     pub(crate) fn uses_tls(&self) -> bool {
         self.rpc.is_some()
     }
 
-    /// Warns once of each port that is open to everybody who reaches it, and says how to close it.
+    /// Logs one warning for each unauthenticated port, with instructions for securing it.
     pub(crate) fn warn_of_open_ports(&self, settings: &Settings, gossip_is_encrypted: bool) {
         let network = &settings.network;
         let is_open = |address: SocketAddr| !settings.is_dev && !address.ip().is_loopback();
         if self.rpc.is_none() && settings.cluster.is_server() && is_open(network.rpc) {
             warn!(
                 address = %network.rpc,
-                "whoever reaches this address counts as a server and may read and change everything; to close it run \
-                 `tribune tls ca create && tribune tls cert create -server` and set ca_file, cert_file and key_file"
+                "any host that can reach this address is trusted as a server and can read and write all data; to \
+                 secure it, run `tribune tls ca create && tribune tls cert create -server` and set ca_file, \
+                 cert_file and key_file"
             );
         }
         if self.rpc.is_none() && settings.cluster.is_server() && settings.acl.enabled && !settings.is_dev {
             warn!(
-                "access control (acl) keeps nobody out who reaches the port between nodes: without certificates everybody \
-                 there counts as a server, which has all tokens; set ca_file, cert_file and key_file"
+                "ACLs do not protect the RPC port: without certificates, any host that can reach it is trusted as a \
+                 server and has access to all tokens; set ca_file, cert_file and key_file"
             );
         }
         if !gossip_is_encrypted && is_open(network.lan) {
             warn!(
                 address = %network.lan,
-                "whoever reaches this address may join the members, have nodes taken for failed and send user events; \
-                 to close it run `tribune keygen` and set encrypt to the key on all nodes"
+                "any host that can reach this address can join the pool, mark nodes as failed and send user events; \
+                 to secure it, run `tribune keygen` and set encrypt to the key on all nodes"
             );
         }
         let denies = settings.acl.enabled && settings.acl.default_policy == DefaultPolicy::Deny;
         if let Some(address) = network.http.iter().find(|address| !denies && is_open(**address)) {
             warn!(
                 %address,
-                "whoever reaches this address may read and change all services and keys; to close it set client_addr to \
-                 a loopback address, let a firewall keep strangers out, or have tokens asked for (acl)"
+                "any host that can reach this address can read and write all services and keys; to secure it, set \
+                 client_addr to a loopback address, use a firewall, or require tokens (acl)"
             );
         }
     }
 
-    /// Calls to servers of this datacenter.
+    /// Returns a client for calls to servers of this datacenter.
     pub(crate) fn lan_client(&self) -> NodeClient {
         let client = match &self.rpc {
             Some(tls) if self.is_rpc_tls_optional => NodeClient::tls(tls.clone(), true).with_optional_tls(),
@@ -185,21 +187,21 @@ impl NodeSecurity {
         client.with_config(config).with_refusals(self.refusals.clone())
     }
 
-    /// What this node shows to other datacenters and judges theirs by; `None` without certificates.
+    /// Returns the credentials for mTLS with other datacenters, or `None` without certificates.
     pub(crate) fn wan_tls(&self) -> Option<TlsCredentials> {
         self.rpc.clone().filter(|tls| tls.has_certificate() && tls.has_authority())
     }
 
-    /// Calls to servers of other datacenters, with certificates of the datacenter that is asked or, to addresses of
-    /// which nothing is known yet, of any. The gossip shares them with requests, so they stay on the runtime this is
-    /// called on.
+    /// Returns a client for calls to servers of other datacenters. If `is_known`, the peer's certificate must match the
+    /// target datacenter; otherwise any is accepted. Gossip shares the connections with requests, so they are pinned to
+    /// the calling runtime.
     pub(crate) fn wan_client(&self, tls: TlsCredentials, is_known: bool) -> NodeClient {
         let config = NodeClientConfig { source_address: self.wan_source, ..Default::default() };
         let client = NodeClient::tls(tls, is_known).with_refusals(self.refusals.clone());
         client.with_config(config).with_runtime(Handle::current())
     }
 
-    /// Adds TLS to the port for calls of other nodes.
+    /// Adds TLS to the RPC port.
     pub(crate) fn rpc_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
         let acceptor = if self.is_rpc_tls_optional { acceptor.with_optional_tls() } else { acceptor };
         match &self.rpc {
@@ -216,8 +218,7 @@ impl NodeSecurity {
         }
     }
 
-    /// Adds TLS to a port for DNS, with the certificate of HTTPS. Clients show none: whoever may ask over UDP may ask
-    /// here.
+    /// Adds TLS to a DNS port, using the HTTPS certificate. No client certificate is required, as for DNS over UDP.
     pub(crate) fn dns_acceptor(&self, acceptor: Acceptor) -> Result<Acceptor, TlsError> {
         match &self.https {
             Some(tls) => acceptor.with_tls(tls.clone(), ClientAuth::None),
@@ -225,7 +226,7 @@ impl NodeSecurity {
         }
     }
 
-    /// Reads the files again, which may be others than before; connections from then on use what is in them.
+    /// Reloads the certificate files, whose paths may have changed. New connections use the new contents.
     pub(crate) fn reload(&self, settings: &settings::TlsSettings) -> Result<(), TlsError> {
         for (tls, files) in [(&self.rpc, &settings.files), (&self.https, &settings.https_files)] {
             if let (Some(tls), Some(files)) = (tls, files) {
@@ -236,12 +237,12 @@ impl NodeSecurity {
         Ok(())
     }
 
-    /// When the certificate that is shown to other nodes ends.
+    /// Returns the expiry of the certificate presented to other nodes.
     pub(crate) fn certificate_expiry(&self) -> Option<SystemTime> {
         self.rpc.as_ref().and_then(TlsCredentials::expiry)
     }
 
-    /// The same for the other members, as a tag.
+    /// Returns the certificate's expiry as a gossip tag.
     pub(crate) fn certificate_end_tag(&self) -> Option<(String, String)> {
         let ends = self.certificate_expiry()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some((CERTIFICATE_END_TAG.to_owned(), ends.as_secs().to_string()))

@@ -1,8 +1,8 @@
-//! Where the other servers of the datacenter take calls.
+//! Tracks the RPC addresses of the datacenter's other servers.
 //!
-//! Gossip is more recent than the log, whose entry may be years old. But it proves nothing where it is not encrypted:
-//! anybody may announce another address in a server's name. So an address at which nobody answers as that server gives
-//! way to the next that is known, and one that has answered stays until it does not.
+//! Gossip is more current than the log, whose entry may be years old. But unencrypted gossip is unauthenticated, so any
+//! member can advertise another address in a server's name. An address is therefore used for as long as the server
+//! responds there, and otherwise the next known address is tried.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,13 +16,13 @@ use tribune_raft::{ClusterServer, Replica, ServerInfo};
 
 use crate::membership;
 
-/// How many members that claim to be one and the same server are tried.
+/// Maximum number of addresses tried when several members claim to be the same server.
 const CLAIMED_ADDRESSES_MAX: usize = 8;
 
 /// Time between two comparisons of the Raft membership with the addresses in use.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The addresses of all servers. Nothing is kept of those that were never called.
+/// The addresses of all servers. Holds no state for servers that were never called.
 pub(crate) struct ServerAddresses {
     pool: GossipPool,
     calls: Mutex<BTreeMap<String, CallHistory>>,
@@ -31,9 +31,9 @@ pub(crate) struct ServerAddresses {
 /// The results of calls to one server.
 #[derive(Default, Clone, Copy)]
 struct CallHistory {
-    /// The address at which it answered last.
+    /// The address at which the server last responded.
     answered: Option<SocketAddr>,
-    /// How many calls in a row have failed since.
+    /// Number of consecutive failed calls since then.
     failed: usize,
 }
 
@@ -86,7 +86,7 @@ impl ServerAddresses {
         }
     }
 
-    /// Returns a server's current name and address, if the last call to it was answered.
+    /// Returns a server's current name and address, if the last call to it succeeded.
     fn verified_info(&self, server: &ServerInfo) -> Option<ServerInfo> {
         let answered = self.calls.lock().get(&server.id).filter(|history| history.failed == 0)?.answered?;
         let members = self.pool.members();
@@ -106,8 +106,8 @@ impl ServerAddresses {
     }
 }
 
-/// Returns which of the living members with a server's id is that server. Anybody can advertise its id and address under
-/// another name, so it is renamed only if no member has its old name.
+/// Selects the real server among the live members with its ID. Any member can advertise that ID and address under
+/// another name, so the server is renamed only if no member has its old name.
 fn choose_member(server: &ServerInfo, answered: SocketAddr, claimants: Vec<ServerInfo>) -> Option<ServerInfo> {
     let keeps_name = claimants.iter().any(|claimant| claimant.name == server.name);
     claimants.into_iter().find(|claimant| claimant.address == answered && (claimant.name == server.name || !keeps_name))

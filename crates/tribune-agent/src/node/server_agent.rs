@@ -1,5 +1,5 @@
-//! What only a server has: its Raft replica, its tasks while it leads, and the port on which the datacenter's other
-//! nodes call it.
+//! The parts specific to a server: its Raft replica, its leader tasks, and the RPC port for the datacenter's other
+//! nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,17 +36,17 @@ use crate::settings::{BootstrapMode, NodeRole, Settings};
 /// How long a server that leaves waits to be removed from the Raft configuration.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long one attempt of that may take: a leader that has fallen silent is not waited for until the end.
+/// Timeout for one removal attempt, so that an unresponsive leader does not use up the whole leave timeout.
 const LEAVE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before the next attempt.
+/// Delay between removal attempts.
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The parts that only a server runs.
 #[derive(Clone)]
 pub(crate) struct ServerAgent {
     pub(crate) replica: Replica,
-    /// Says who may do what, by the state of the replica.
+    /// Authorizes requests from the replica's state.
     pub(crate) authorizer: Arc<dyn Authorizer>,
     /// The latest health report of the autopilot, while this server leads.
     pub(crate) health_report: SharedHealthReport,
@@ -58,7 +58,7 @@ pub(crate) struct ServerAgent {
     addresses: Arc<ServerAddresses>,
     bootstrap_voter: Arc<BootstrapVoter>,
     pool: GossipPool,
-    /// The runtime that answers clients' requests.
+    /// The runtime that serves client requests.
     request_runtime: Handle,
 }
 
@@ -113,7 +113,7 @@ impl ServerAgent {
             request_runtime: request_runtime.clone(),
         };
         if server.replica.cluster_id().is_some() {
-            // One that has just bootstrapped its cluster announces that before it joins anybody.
+            // A server that has just bootstrapped its cluster advertises the ID before joining other nodes.
             server.announce_cluster_id().await;
         }
         Ok(server)
@@ -125,7 +125,7 @@ impl ServerAgent {
         self.announce_tag(CLUSTER_TAG, Some(cluster)).await;
     }
 
-    /// Keeps a tag that says whether this server is recovering its log, for `tribune status`.
+    /// Maintains the tag that shows whether this server is recovering its log, for `tribune status`.
     async fn announce_log_recovery(&self) {
         let mut stages = self.replica.watch_log_recovery();
         loop {
@@ -149,7 +149,7 @@ impl ServerAgent {
         }
     }
 
-    /// Answers calls of other nodes until `stop`.
+    /// Serves RPCs from other nodes until `stop`.
     pub(crate) fn serve_rpc(
         &self,
         (listener, security): (TcpListener, &NodeSecurity),
@@ -180,17 +180,17 @@ impl ServerAgent {
             let (server, stop) = (self.clone(), stop.clone());
             tasks.spawn(async move {
                 stop.run_until_cancelled(store.run(&server, &server.own_info.id)).await;
-                "the synchronization of the auto_encrypt CA"
+                "the auto_encrypt CA sync task"
             });
         }
         tasks.spawn(async move {
             acceptor.serve(service.into_router(), stop.cancelled_owned()).await;
-            "the port between servers"
+            "the RPC listener"
         });
         Ok(())
     }
 
-    /// Starts the tasks that bootstrap the datacenter, if there is none yet, and those that this server has as leader.
+    /// Starts the bootstrap task, if the datacenter does not exist yet, and the leader tasks.
     pub(crate) fn spawn_tasks(
         &self,
         settings: &Settings,
@@ -212,7 +212,7 @@ impl ServerAgent {
             tasks.spawn(async move {
                 stop.run_until_cancelled(bootstrapper.wait_for_datacenter()).await;
                 stop.cancelled().await;
-                "the bootstrap of the datacenter"
+                "the bootstrap task"
             });
         }
         let (server, stopped) = (self.clone(), stop.clone());
@@ -223,31 +223,31 @@ impl ServerAgent {
             };
             stopped.run_until_cancelled(announce).await;
             stopped.cancelled().await;
-            "the announcement of the cluster"
+            "the gossip tag task"
         });
         let (server, stopped) = (self.clone(), stop.clone());
         tasks.spawn(async move {
             stopped.run_until_cancelled(server.addresses.update_membership(&server.replica, &server.own_info)).await;
-            "the update of server addresses"
+            "the server address task"
         });
         if settings.acl.enabled {
             let (server, stopped) = (self.clone(), stop.clone());
             tasks.spawn(async move {
                 stopped.run_until_cancelled(share_registered_addresses(&server.replica, &server.pool)).await;
-                "the update of registered addresses"
+                "the registered address task"
             });
         }
         let (replica, stopped) = (self.replica.clone(), stop.clone());
         tasks.spawn(async move {
             announce_leaders(replica, stopped).await;
-            "the announcements of leaders"
+            "the leader announcement task"
         });
         let (session_leases, stopped) = (SessionLeases::new(self.replica.clone()), stop.clone());
         let measuring = async move {
             session_leases.run(stopped).await;
-            "the sessions"
+            "the session lease task"
         };
-        // On the runtime that receives renewals: while it is too busy for them, the time of sessions does not run on.
+        // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
         tasks.spawn_on(measuring, &self.request_runtime);
         let leader_loop = LeaderLoop::new(
             (self.replica.clone(), self.pool.clone()),
@@ -262,31 +262,29 @@ impl ServerAgent {
         });
     }
 
-    /// Where to call another server now.
+    /// Returns the current endpoint of another server.
     pub(crate) fn current_endpoint(&self, server: &ServerInfo) -> NodeEndpoint {
         NodeEndpoint { address: self.addresses.next_address(server), datacenter: self.datacenter.clone() }
     }
 
-    /// Has the others remove this server from the Raft configuration, unless it is alone.
+    /// Removes this server from the Raft configuration, unless it is the only server.
     pub(crate) async fn leave_consensus(&self) {
         let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.own_info.id);
         if !others {
-            return info!(
-                "this server is the only one of its datacenter, so nothing is handed over and its data stays"
-            );
+            return info!("this is the only server of its datacenter; keeping its raft membership and data");
         }
         match tokio::time::timeout(LEAVE_TIMEOUT, Box::pin(self.remove_own_vote())).await {
-            Ok(Ok(())) => info!("the other servers go on without this one"),
+            Ok(Ok(())) => info!("removed this server from the raft configuration"),
             Ok(Err(error)) => {
-                warn!(%error, "this server could not be removed from the raft configuration; it keeps its vote")
+                warn!(%error, "failed to remove this server from the raft configuration; it keeps its vote")
             }
             Err(_) => {
-                warn!("this server was not removed from the raft configuration in time; it keeps its vote")
+                warn!("timed out removing this server from the raft configuration; it keeps its vote")
             }
         }
     }
 
-    /// Asks to be removed until that is done or refused: an election aborts a removal under way.
+    /// Requests removal until it succeeds or is rejected, because an election aborts a removal in progress.
     async fn remove_own_vote(&self) -> Result<(), ClusterAdminError> {
         let admin = self.replica.admin();
         let begun = Instant::now();
@@ -298,7 +296,7 @@ impl ServerAgent {
                 | Ok(Err(
                     ClusterAdminError::Unknown(_) | ClusterAdminError::InProgress | ClusterAdminError::NoLeader(_),
                 )) => {}
-                // An earlier attempt has succeeded, though its answer was lost.
+                // An earlier attempt succeeded, but its response was lost.
                 Ok(Err(ClusterAdminError::NoSuchServer(_))) => return Ok(()),
                 Ok(done) => return done,
             }
@@ -307,7 +305,7 @@ impl ServerAgent {
     }
 }
 
-/// What says who may do what, by the state of this server.
+/// Creates the authorizer that uses this server's state.
 fn create_authorizer(settings: &Settings, replica: &Replica) -> Arc<dyn Authorizer> {
     if !settings.acl.enabled {
         return Arc::new(NoAccessControl);

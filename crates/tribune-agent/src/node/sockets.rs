@@ -1,4 +1,4 @@
-//! The sockets of a node, opened before anything else is started so that a taken port is known at once.
+//! A node's sockets. They are bound before anything else starts, so that a port conflict is detected immediately.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +15,16 @@ use super::unix_socket::{self, UnixSocketFile};
 use crate::membership::AdvertisedAddresses;
 use crate::settings::Settings;
 
-/// Connections that wait to be accepted: a burst of clients after a restart.
+/// Listen backlog, sized for a burst of clients after a restart.
 pub(super) const BACKLOG: i32 = 4096;
 
-/// Fewest UDP sockets for one DNS address: while one thread answers, another reads.
+/// Minimum number of UDP sockets per DNS address, so that one thread can read while another answers.
 const DNS_SOCKETS_MIN: usize = 2;
 
-/// How often another port is tried when the system's choice for TCP is taken for UDP.
+/// Number of ports tried when the TCP port chosen by the OS is already in use for UDP.
 const PORT_PAIRS_TRIED: usize = 16;
 
-/// The sockets of a node, but for those of its gossip.
+/// A node's sockets, except those for gossip.
 pub(crate) struct BoundSockets {
     pub(crate) http: Vec<Listener>,
     pub(crate) https: Vec<Listener>,
@@ -32,14 +32,14 @@ pub(crate) struct BoundSockets {
     pub(crate) dns: Vec<tribune_dns::DnsSockets>,
     pub(crate) dns_tls: Vec<Listener>,
     pub(crate) dns_https: Vec<Listener>,
-    /// Calls of the datacenter's other nodes; servers only.
+    /// RPCs from the datacenter's other nodes. Servers only.
     pub(crate) rpc: Option<TcpListener>,
-    /// Calls of other datacenters; servers only.
+    /// Calls from other datacenters. Servers only.
     pub(crate) wan: Option<TcpListener>,
     pub(crate) advertised: AdvertisedAddresses,
 }
 
-/// Where this node serves clients, with the ports that the system chose where none was configured.
+/// The addresses at which this node serves clients, with automatically chosen ports resolved.
 #[derive(Clone)]
 pub(crate) struct ServedAddresses {
     pub(crate) http: Vec<SocketAddr>,
@@ -61,8 +61,8 @@ impl BoundSockets {
 /// A UDP and a TCP socket with the same port.
 pub(crate) type GossipSockets = (std::net::UdpSocket, std::net::TcpListener);
 
-/// Opens everything; `with_wan` says whether this node takes calls of other datacenters. What clients connect to is
-/// served by `requests`.
+/// Binds all sockets. `with_wan` enables the port for other datacenters. Client-facing sockets are registered with the
+/// `requests` runtime.
 pub(crate) fn bind_all(
     settings: &Settings,
     with_wan: bool,
@@ -94,9 +94,9 @@ pub(crate) fn bind_all(
     let dns_https = listeners("DNS over HTTPS", "ports.dns_https", &network.dns_https, &[])?;
     drop(for_requests);
     let is_server = settings.cluster.is_server();
-    let rpc = is_server.then(|| listen_tcp("calls between servers", "ports.server", network.rpc)).transpose()?;
+    let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc)).transpose()?;
     let wan = network.wan.filter(|_| is_server && with_wan);
-    let wan = wan.map(|address| listen_tcp("calls of other datacenters", "ports.serf_wan", address)).transpose()?;
+    let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address)).transpose()?;
     let lan = bind_gossip(network.lan)?;
     let advertised = AdvertisedAddresses {
         rpc: rpc.as_ref().and_then(|socket| advertised_address(network.advertise, socket)),
@@ -111,7 +111,7 @@ fn advertised_address(ip: IpAddr, socket: &TcpListener) -> Option<SocketAddr> {
 }
 
 fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
-    let refused = |source| bind_error("gossip in the datacenter", address, "ports.serf_lan", source);
+    let refused = |source| bind_error("LAN gossip", address, "ports.serf_lan", source);
     let mut tries = if address.port() == 0 { PORT_PAIRS_TRIED } else { 1 };
     loop {
         tries -= 1;
@@ -132,7 +132,7 @@ fn listen_tcp(service: &str, key: &str, address: SocketAddr) -> anyhow::Result<T
 
 fn open_tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Connections of the run before that are still closing must not keep the port.
+    // Connections of the previous process that are still closing must not block the port.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -142,9 +142,9 @@ fn open_tcp_socket(address: SocketAddr) -> io::Result<Socket> {
 
 fn bind_error(service: &str, address: SocketAddr, key: &str, source: io::Error) -> anyhow::Error {
     let advice = match source.kind() {
-        io::ErrorKind::AddrInUse => "another program listens there: stop it or set another port",
+        io::ErrorKind::AddrInUse => "another process is listening there: stop it or set another port",
         io::ErrorKind::AddrNotAvailable => "this host has no such address: set bind_addr, client_addr or addresses",
-        io::ErrorKind::PermissionDenied => "ports below 1024 need the right CAP_NET_BIND_SERVICE",
+        io::ErrorKind::PermissionDenied => "ports below 1024 require the CAP_NET_BIND_SERVICE capability",
         _ => "set another address or port",
     };
     anyhow!("cannot listen on {address} for {service} (key {key}): {source}; {advice}")

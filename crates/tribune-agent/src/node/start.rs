@@ -1,4 +1,4 @@
-//! What the parts of a node are started with.
+//! The shared context for starting a node's components.
 
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use crate::membership::AdvertisedAddresses;
 use crate::runtimes::run_on;
 use crate::settings::Settings;
 
-/// The folder of the agent's own list in the data directory.
+/// The local agent's subdirectory of the data directory.
 const LOCAL_AGENT_FOLDER: &str = "local";
 
-/// What the parts of a node are started with.
+/// The inputs for starting a node's components.
 pub(crate) struct StartContext<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) id: &'a str,
     pub(crate) advertised: &'a AdvertisedAddresses,
     pub(crate) data_dir: Option<&'a DataDir>,
-    /// Whom health checks trust, and what they show.
+    /// The trusted CAs and the client certificate for health checks.
     pub(crate) probe_credentials: &'a ProbeCredentials,
-    /// The runtime that answers clients' requests.
+    /// The runtime that serves client requests.
     pub(crate) request_runtime: &'a Handle,
 }
 
 impl StartContext<'_> {
-    /// Starts what keeps this node's own services and checks.
+    /// Starts the local agent, which manages this node's services and checks.
     pub(crate) async fn start_local_agent(
         &self,
         (role, lan): (&RunningRole, &GossipPool),

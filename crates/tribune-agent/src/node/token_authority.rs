@@ -1,4 +1,4 @@
-//! What the tokens of this agent are worth: a server looks that up itself, a client agent shows them to its servers.
+//! Resolves the agent's own tokens. A server resolves them locally, and a client agent sends them to its servers.
 
 use std::sync::Arc;
 
@@ -20,12 +20,12 @@ pub(crate) struct TokenAuthorities {
 }
 
 impl TokenAuthorities {
-    /// The authority of these tokens on a node of this role.
+    /// Creates the resolver for `tokens` on a node with the given role.
     pub(crate) fn new(tokens: Arc<AgentTokenStore>, role: &RunningRole, settings: &Settings) -> Self {
         Self { tokens, authorizer: role.authorizer(), is_server: settings.cluster.is_server() }
     }
 
-    /// The authority of the token that the agent has for this.
+    /// Returns the authority of the agent's token for `kind`.
     pub(crate) async fn of(&self, kind: AgentTokenPurpose) -> Result<Authority, AuthorizeError> {
         let secret = self.tokens.load().for_use(kind);
         self.of_secret(secret).await
@@ -38,7 +38,7 @@ impl TokenAuthorities {
 
 #[async_trait]
 impl SyncAuthorizer for TokenAuthorities {
-    /// A server has its whole catalog before it anyway.
+    /// Reads on a server are unrestricted, because it holds the whole catalog anyway.
     fn reader(&self) -> Authority {
         if self.is_server {
             return Authority::Unrestricted;

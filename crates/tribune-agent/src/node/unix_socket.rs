@@ -1,4 +1,4 @@
-//! Unix sockets for programs of this host: their files, who may use them, and their end.
+//! Unix socket listeners: creation, ownership, permissions and cleanup of their files.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -14,10 +14,10 @@ use tokio::net::UnixListener;
 use super::sockets::BACKLOG;
 use crate::settings::UnixSocketSettings;
 
-/// The file of a socket that this process listens on; removed with it.
+/// The file of a socket that this process listens on. Removed on drop.
 pub(crate) struct UnixSocketFile {
     path: PathBuf,
-    /// Number and time of its making tell it from the file of another process that has taken its place.
+    /// Inode and modification time, to detect that another process has replaced the file.
     identity: (u64, SystemTime),
 }
 
@@ -36,10 +36,10 @@ impl Drop for UnixSocketFile {
     }
 }
 
-/// Listens on a file, in place of the one that an earlier run has left. Nobody can connect before the file has the
-/// rights that the settings give it.
+/// Listens on a socket file, replacing one left by an earlier run. No client can connect before the configured
+/// permissions are set.
 pub(super) fn listen(path: &Path, settings: &UnixSocketSettings) -> anyhow::Result<(UnixListener, UnixSocketFile)> {
-    // One sentence with the reason in it, for of several the log shows the first.
+    // Flatten the cause into one message, because the log shows only the outermost error.
     open_socket(path, settings).map_err(|why| {
         anyhow!("cannot listen on the Unix socket {} (keys addresses and unix_sockets): {why:#}", path.display())
     })
@@ -66,20 +66,20 @@ fn open_socket(path: &Path, settings: &UnixSocketSettings) -> anyhow::Result<(Un
 fn bind_file(path: &Path) -> anyhow::Result<Socket> {
     match fs::symlink_metadata(path) {
         Ok(file) if file.file_type().is_socket() => fs::remove_file(path)?,
-        Ok(_) => bail!("another file is there: remove it, or name another path"),
+        Ok(_) => bail!("a file that is not a socket exists at this path: remove it, or use another path"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error.into()),
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.bind(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => anyhow!("its folder does not exist: create it"),
+        io::ErrorKind::NotFound => anyhow!("its directory does not exist: create it"),
         _ => error.into(),
     })?;
     Ok(socket)
 }
 
-/// The ids of owner and group, where the settings name them.
+/// Resolves the configured owner and group to IDs.
 fn find_owner(settings: &UnixSocketSettings) -> anyhow::Result<(Option<u32>, Option<u32>)> {
     let user = settings.user.as_deref().map(|name| match name.parse::<u32>() {
         Ok(id) => Ok(id),
@@ -122,9 +122,9 @@ mod tests {
         };
         let nobody = UnixSocketSettings { user: Some("no such user".into()), ..UnixSocketSettings::default() };
         refuse(&path, &nobody, "no user \"no such user\"");
-        refuse(&folder.path().join("a/b.sock"), &UnixSocketSettings::default(), "its folder does not exist");
+        refuse(&folder.path().join("a/b.sock"), &UnixSocketSettings::default(), "its directory does not exist");
         fs::write(&path, "notes").unwrap();
-        refuse(&path, &UnixSocketSettings::default(), "another file is there");
+        refuse(&path, &UnixSocketSettings::default(), "a file that is not a socket exists");
         assert_eq!(fs::read_to_string(&path).unwrap(), "notes");
     }
 }

@@ -1,8 +1,9 @@
-//! The servers whose certificate a client agent has verified. It keeps using them whatever gossip says about their names.
+//! The servers whose certificate a client agent has verified. It keeps using them regardless of gossip about their
+//! names.
 //!
-//! Gossip only proposes addresses: each is called once, which succeeds only with a server's certificate. A verified
-//! server that gossip no longer lists is called at intervals, and used for as long as it responds. The list is saved,
-//! because an agent that restarts may hear of an impostor first.
+//! Gossip only proposes addresses. Each is called once, which succeeds only with a server certificate. A verified
+//! server that gossip no longer lists is called periodically and used for as long as it responds. The list is
+//! persisted, because a restarted agent may learn of an impostor first.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,28 +26,28 @@ use crate::data_dir::write_atomically;
 use crate::leader::confirms_identity;
 use crate::membership;
 
-/// Most servers that are kept: several times what a datacenter has.
+/// Maximum number of tracked servers, several times the size of a real datacenter's server set.
 const SERVERS_MAX: usize = 32;
 
-/// Calls at a time, so that many impostors that do not respond hold up a new server for moments only.
+/// Maximum number of concurrent calls. High enough that many unresponsive impostors delay a new server only briefly.
 const CALLS_MAX: usize = 16;
 
 /// Time between two rounds while an address is unverified, or gossip does not list a verified server.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Least time between two rounds: a busy pool changes all the time.
+/// Minimum time between rounds, because a busy pool changes constantly.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long a server is kept that neither responds nor is listed: longer than a restart takes.
+/// How long to retain a server that neither responds nor is listed. Longer than a restart takes.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
 
-/// The file with the verified servers, beside the state of gossip.
+/// The file of verified servers, stored with the gossip state.
 const FILE_NAME: &str = "servers.json";
 
-/// The file is for this user only, like the rest of the gossip state.
+/// Accessible only to the agent's user, like the rest of the gossip state.
 const FILE_MODE: u32 = 0o600;
 
-/// The verified servers by their RPC address. Read for every request, so nothing is locked.
+/// The verified servers, keyed by RPC address. Lock-free because it is read for every request.
 pub(crate) struct VerifiedServers {
     servers: ArcSwap<BTreeMap<SocketAddr, VerifiedServer>>,
     file: Option<PathBuf>,
@@ -56,7 +57,7 @@ pub(crate) struct VerifiedServers {
 struct VerifiedServer {
     /// The server as gossip last listed it.
     member: GossipMember,
-    /// Since when calls to it fail.
+    /// Time of the first of the current run of failed calls.
     silent_since: Option<Instant>,
 }
 

@@ -24,18 +24,18 @@ use super::reverse_tunnels::LastContacts;
 use super::rpc_server::{RpcRefusal, read_body};
 use crate::runtimes::run_on;
 
-/// How long a message of the pool may take to arrive.
+/// Timeout for receiving a gossip message body.
 const GOSSIP_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 struct WanService {
     pool: GossipPool,
     gateway: Router,
-    /// The runtime that answers everything but gossip.
+    /// The runtime that serves everything except gossip.
     request_runtime: Handle,
 }
 
-/// The service of the port, which notes when something arrives from another datacenter.
+/// Builds the WAN port's router, which records the last contact from each datacenter.
 pub(crate) fn wan_router(
     own: DatacenterName,
     frontend: HttpFrontend,
@@ -58,10 +58,10 @@ pub(crate) fn wan_router(
         .with_state(service)
 }
 
-/// A health check shows this host's certificate, and anybody may have chosen what it asks.
+/// Rejects health checks, because they present this host's certificate and their targets are user-defined.
 async fn refuse_health_checks(request: Request, next: Next) -> Result<Response, RpcRefusal> {
     match request.headers().contains_key(PROBE_HEADER) {
-        true => Err((StatusCode::FORBIDDEN, "health checks are not answered on ports between nodes".to_owned())),
+        true => Err((StatusCode::FORBIDDEN, "health checks are not served on ports between nodes".to_owned())),
         false => Ok(next.run(request).await),
     }
 }

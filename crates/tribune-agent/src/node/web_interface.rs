@@ -1,5 +1,5 @@
-//! The pages for people. They are made on a thread of their own that gives way to everything else: a page may take long,
-//! and no program should wait for it.
+//! Serves the web UI. Pages are rendered on a dedicated low-priority thread, because a slow page must not delay API
+//! clients.
 
 use std::sync::OnceLock;
 
@@ -15,7 +15,7 @@ use tribune_ui::{Api, LoginSessions, ReaderAddress};
 use crate::runtimes::run_on;
 use crate::settings::Settings;
 
-/// The pages, and where they are.
+/// The web UI's router and base path.
 pub(crate) struct WebInterface {
     /// With a slash at both ends.
     pub(crate) path: String,
@@ -23,14 +23,14 @@ pub(crate) struct WebInterface {
 }
 
 impl WebInterface {
-    /// Pages made of what this API answers.
+    /// Creates the web UI on top of `api`.
     pub(crate) fn new(api: Api, sessions: LoginSessions, settings: &Settings, path: String) -> Self {
         let config = tribune_ui::Config {
             content_path: path.clone(),
             datacenter: settings.datacenter.to_string(),
             node: settings.identity.name.to_string(),
             dns_domain: settings.dns.zone.domain.to_string().trim_matches('.').to_owned(),
-            // A port that the system chose is not known here.
+            // A port chosen by the OS is not known here.
             dns_port: settings.network.dns.first().map(|address| address.port()).filter(|port| *port > 0),
             dns_only_passing: settings.dns.zone.only_passing,
             sessions,
@@ -39,7 +39,7 @@ impl WebInterface {
         Self { path, pages: tribune_ui::router(api, config) }
     }
 
-    /// Answers a request for a page.
+    /// Handles a request for a page.
     pub(crate) async fn answer(&self, mut request: Request) -> Response {
         if let Some(ClientAddress(address)) = request.extensions().get().copied() {
             request.extensions_mut().insert(ReaderAddress(address));
@@ -52,13 +52,13 @@ impl WebInterface {
     }
 }
 
-/// The thread for the pages of all agents in this process; `None` where the system gives none.
+/// Returns the rendering runtime shared by all agents in this process, or `None` if its thread could not be started.
 fn page_thread() -> Option<&'static Handle> {
     static PAGES: OnceLock<Option<Runtime>> = OnceLock::new();
     let start = || {
         let mut builder = Builder::new_multi_thread();
         builder.thread_name("pages").worker_threads(1).enable_all().on_thread_start(lower_thread_priority);
-        builder.build().inspect_err(|error| tracing::warn!(%error, "there is no thread for pages")).ok()
+        builder.build().inspect_err(|error| tracing::warn!(%error, "failed to start the web UI thread")).ok()
     };
     PAGES.get_or_init(start).as_ref().map(Runtime::handle)
 }

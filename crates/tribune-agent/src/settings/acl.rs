@@ -1,4 +1,4 @@
-//! Access control: whether there is any, what holds where no rule does, and the tokens of this agent.
+//! ACL settings: whether ACLs are enabled, the default policy, and the agent's tokens.
 
 use std::time::Duration;
 
@@ -8,30 +8,30 @@ use tribune_remote::DownPolicy;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenSet};
 use crate::config::{Config, SecretText};
 
-/// Access control as configured.
+/// The ACL settings of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AclSettings {
     /// Whether requests are authorized at all.
     pub enabled: bool,
-    /// What holds where no rule does.
+    /// The decision when no rule matches.
     pub default_policy: DefaultPolicy,
-    /// What decides on a client agent while no server can be asked.
+    /// The policy that a client agent applies while no server is reachable.
     pub down_policy: DownPolicy,
-    /// How long a client agent goes by an answer of its servers.
+    /// How long a client agent caches a resolved token.
     pub token_ttl: Duration,
-    /// Whether listing keys needs the right to list them.
+    /// Whether listing keys requires `list` access.
     pub requires_key_list: bool,
     /// Whether tokens that are set through the API survive a restart.
     pub persists_tokens: bool,
-    /// Whether global tokens are copied from the primary datacenter.
+    /// Whether global tokens are replicated from the primary datacenter.
     pub replicates_tokens: bool,
-    /// The secret of the token for everything that a leader makes when there is none yet.
+    /// Secret of the management token that the leader creates if ACLs are not bootstrapped yet.
     pub initial_management: Option<TokenSecret>,
     /// The tokens of this agent.
     pub tokens: AgentTokenSet,
 }
 
-/// Keys of the time before there was a block for them, and what replaces them.
+/// Deprecated keys and their replacements.
 const DEPRECATED_KEYS: [(&str, &str); 12] = [
     ("acl_default_policy", "acl.default_policy"),
     ("acl_down_policy", "acl.down_policy"),
@@ -48,7 +48,7 @@ const DEPRECATED_KEYS: [(&str, &str); 12] = [
 ];
 
 impl AclSettings {
-    /// Whether what a reload cannot change is the same.
+    /// Returns whether the settings are equal except for the tokens, the only part that a reload can change.
     pub(crate) fn differs_in_tokens_only(&self, other: &Self) -> bool {
         Self { tokens: other.tokens.clone(), ..self.clone() } == *other
     }
@@ -58,18 +58,18 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     for (old, key) in DEPRECATED_KEYS {
         config.replace_deprecated(old, key);
     }
-    // Whoever names the datacenter of the access control wants some.
+    // Setting the legacy `acl_datacenter` key implies that ACLs are enabled.
     let enabled = config.is_written("acl_datacenter");
-    let about = "authorize every request by its token; the same on all agents of a datacenter";
+    let about = "authorize every request by its token; must be the same on all agents of a datacenter";
     let enabled = config.get("acl.enabled", enabled, about);
-    let about = "what holds where no rule does: `allow` or `deny`";
+    let about = "decision when no rule matches: `allow` or `deny`";
     let default_policies = [DefaultPolicy::Allow, DefaultPolicy::Deny];
     let default_policy =
         read_policy(config, ("acl.default_policy", "default", about), default_policies, DefaultPolicy::as_str);
     let about =
-        "what decides on a client agent while no server answers: `extend-cache`, `async-cache`, `deny` or `allow`";
+        "policy on a client agent while no server is reachable: `extend-cache`, `async-cache`, `deny` or `allow`";
     let down_policy = read_policy(config, ("acl.down_policy", "down", about), DownPolicy::ALL, DownPolicy::as_str);
-    let about = "how long a client agent goes by what its servers said of a token";
+    let about = "how long a client agent caches a resolved token";
     let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), about);
     let about = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
     let others = ["acl.policy_ttl", "acl.role_ttl"].map(|key| config.get(key, None::<Duration>, about));
@@ -77,13 +77,13 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     if default_policy == DefaultPolicy::Deny && !enabled && !config.is_written("acl.enabled") {
         config.warn("acl.default_policy", "denies nothing while ACLs are disabled: set acl.enabled = true");
     }
-    let about = "listing keys needs the right `list` on their prefix";
+    let about = "require `list` access on a prefix to list its keys";
     let requires_key_list = config.get("acl.enable_key_list_policy", false, about);
-    let about = "tokens that are set through the API are kept in the data directory";
+    let about = "persist tokens set through the API in the data directory";
     let persists_tokens = config.get("acl.enable_token_persistence", false, about);
-    let about = "without effect: global tokens are always copied from the primary datacenter";
+    let about = "no effect: global tokens are always replicated from the primary datacenter";
     let replicates_tokens = config.get("acl.enable_token_replication", false, about);
-    let about = "secret of the token for everything that the first leader makes";
+    let about = "secret of the management token that the first leader creates";
     let initial_management = read_token(config, "acl.tokens.initial_management", about);
     let mut tokens = AgentTokenSet::default();
     for kind in AgentTokenPurpose::ALL {
@@ -102,7 +102,7 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     }
 }
 
-/// One of a few words, the first of which is the default.
+/// Reads a key that accepts one of the `known` policies. The first is the default.
 fn read_policy<T: Copy, const N: usize>(
     config: &mut Config,
     (key, name, about): (&str, &str, &'static str),
@@ -113,7 +113,7 @@ fn read_policy<T: Copy, const N: usize>(
     known.into_iter().find(|policy| word(*policy) == written).unwrap_or_else(|| {
         let words: Vec<&str> = known.into_iter().map(word).collect();
         config
-            .refuse(key, &format!("is wrong: Unsupported {name} ACL policy: {written}; write {}", words.join(" or ")));
+            .refuse(key, &format!("is invalid: Unsupported {name} ACL policy: {written}; use {}", words.join(" or ")));
         known[0]
     })
 }

@@ -1,8 +1,8 @@
-//! Addresses as configurations write them: numbers, lists separated by blanks, Unix sockets, and the templates that
-//! stand for the addresses of this host.
+//! Parsing of configured addresses: IP addresses, space-separated lists, Unix sockets, and templates that select this
+//! host's addresses.
 //!
-//! A template is text with `{{ … }}` in it, in the language of go-sockaddr. [`HostAddresses`] reads what there is to
-//! choose from; everything else here is pure.
+//! A template is text containing `{{ … }}` in go-sockaddr syntax. [`HostAddresses`] reads the host's interfaces;
+//! everything else here is pure.
 
 mod functions;
 mod host;
@@ -28,33 +28,33 @@ pub(super) use host::HostAddresses;
 
 use rendering::expand_templates;
 
-/// What an address on a Unix socket begins with; the path follows.
+/// Prefix of a Unix socket address, followed by the path.
 const UNIX_SCHEME: &str = "unix://";
 
-/// IPv4 addresses that are advertised without being asked for: those that Consul takes for private.
+/// IPv4 networks whose addresses are advertised by default: those that Consul considers private.
 const PRIVATE_NETWORKS: &str =
     "10.0.0.0/8 100.64.0.0/10 169.254.0.0/16 172.16.0.0/12 192.0.0.0/24 192.0.2.0/24 192.168.0.0/16";
 
-/// How the names of bridges begin to which a host connects its containers and virtual machines. Nobody else reaches the
-/// address that it has there.
+/// Name prefixes of bridges for containers and virtual machines. The host's address on such a bridge is not reachable
+/// from other hosts.
 const CONTAINER_BRIDGES: [&str; 8] = ["br-", "cbr", "cni", "docker", "lxcbr", "lxdbr", "podman", "virbr"];
 
-/// Reads a list of addresses separated by blanks, with templates in it. It is empty when nothing is written, or a
-/// template finds nothing on this host.
+/// Parses a space-separated list of addresses, expanding templates. The result is empty if the text is, or if a
+/// template matches nothing on this host.
 pub(super) fn parse_addresses(text: &str, host: &HostAddresses) -> Result<Vec<IpAddr>, String> {
     match parse_listen_addresses(text, host)? {
         (addresses, sockets) if sockets.is_empty() => Ok(addresses),
-        _ => Err(format!("{text:?} is a Unix socket, which only addresses.http and addresses.https can name")),
+        _ => Err(format!("{text:?} is a Unix socket, which only addresses.http and addresses.https accept")),
     }
 }
 
-/// The same with the paths of Unix sockets, written as `unix:///path`.
+/// Like `parse_addresses`, but also returns Unix socket paths, written as `unix:///path`.
 pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result<(Vec<IpAddr>, Vec<PathBuf>), String> {
     let plain = expand_templates(text, host)?;
     let (mut addresses, mut sockets) = (Vec::new(), Vec::new());
     for word in plain.split_whitespace() {
         match word.strip_prefix(UNIX_SCHEME) {
-            Some("") => return Err(format!("{word:?} names no file: write unix:///run/consul/http.sock")),
+            Some("") => return Err(format!("{word:?} has no path: use unix:///run/consul/http.sock")),
             Some(path) => sockets.push(PathBuf::from(path)),
             None => {
                 let ip = parse_ip(word)?;
@@ -64,7 +64,7 @@ pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result
             }
         }
     }
-    // These need a zone, which templates do not give; an interface has them beside its others.
+    // Drop IPv6 link-local addresses, which accompany an interface's others and need a zone that templates omit.
     let needs_zone = |ip: &IpAddr| ip.is_ipv6() && is_link_local(*ip);
     if plain != text && !addresses.iter().all(needs_zone) {
         addresses.retain(|ip| !needs_zone(ip));
@@ -72,16 +72,16 @@ pub(super) fn parse_listen_addresses(text: &str, host: &HostAddresses) -> Result
     Ok((addresses, sockets))
 }
 
-/// Reads at most one address.
+/// Parses at most one address.
 pub(super) fn parse_address(text: &str, host: &HostAddresses) -> Result<Option<IpAddr>, String> {
     match parse_addresses(text, host)?.as_slice() {
         [] => Ok(None),
         [one] => Ok(Some(*one)),
-        several => Err(format!("must be one address, but {text:?} gives {}", join_addresses(several))),
+        several => Err(format!("must be one address, but {text:?} yields {}", join_addresses(several))),
     }
 }
 
-/// Reads a list of addresses or names. A template in it gives any number of them; what is empty is left out.
+/// Reads a list of addresses or names. A template may expand to any number of them. Empty entries are skipped.
 pub(super) fn read_list(config: &mut Config, key: &str, about: &'static str) -> Vec<String> {
     let mut expanded = Vec::new();
     for text in config.get(key, Vec::<String>::new(), about) {
@@ -97,9 +97,10 @@ pub(super) fn read_list(config: &mut Config, key: &str, about: &'static str) -> 
     expanded
 }
 
-/// The address that is advertised when none is named and this node listens on all of one version: the only private IPv4
-/// address or the only IPv6 address of the host, else that of the interface with the default route, which may be a public one
-/// where the only private one is that of a bridge to containers. A host without any network advertises its loopback address.
+/// Returns the address to advertise when none is configured and the node binds to a wildcard address. This is the
+/// host's only private IPv4 address or only IPv6 address, or else that of the interface with the default route. It may
+/// be a public address if the only private ones are on container bridges. A host without a network advertises its
+/// loopback address.
 pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<IpAddr, String> {
     let outside = host.addresses.iter().filter(|it| it.is_up() && !it.ip().is_loopback());
     let outside = sort(USUAL_ORDER, outside.cloned().collect(), host)?;
@@ -123,7 +124,7 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
     }
     match candidates.as_slice() {
         [] => {
-            Err(format!("this host has no {kind} address; set advertise_addr to the address others reach this node at"))
+            Err(format!("this host has no {kind} address; set advertise_addr to an address that other nodes can reach"))
         }
         [first, others @ ..] if others.is_empty() || is_default(first) => Ok(first.ip()),
         several => Err(format!(
@@ -135,7 +136,7 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
 
 fn parse_ip(text: &str) -> Result<IpAddr, String> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
-    bare.parse().map_err(|_| format!("{text:?} is not an IP address; host names and ports are not taken here"))
+    bare.parse().map_err(|_| format!("{text:?} is not an IP address; hostnames and ports are not accepted here"))
 }
 
 fn join_addresses(addresses: &[IpAddr]) -> String {
@@ -241,18 +242,18 @@ mod tests {
         refuse("localhost", "is not an IP address");
         refuse("127.0.0.1:8500", "is not an IP address");
         refuse("unix:///tmp/x", "is a Unix socket, which only addresses.http");
-        refuse("{{ GetPrivateIp }}", "GetPrivateIp is not used in that way: write GetPrivateIP");
-        refuse("{{ GetIP }}", "\"GetIP\" is not known; known are GetPrivateIP, ");
+        refuse("{{ GetPrivateIp }}", "invalid arguments for GetPrivateIp: use GetPrivateIP");
+        refuse("{{ GetIP }}", "unknown function \"GetIP\"; valid functions are GetPrivateIP, ");
         refuse("{{ GetAllInterfaces }}", "add | attr \"address\"");
         refuse("{{ GetAllInterfaces | attr \"x\" }}", "has no attribute \"x\"");
-        refuse("{{ GetAllInterfaces | include \"x\" \"y\" }}", "cannot be chosen by \"x\"");
-        refuse("{{ GetAllInterfaces | include \"name\" }}", "write include \"network\" \"10.0.0.0/8\"");
+        refuse("{{ GetAllInterfaces | include \"x\" \"y\" }}", "cannot be filtered by \"x\"");
+        refuse("{{ GetAllInterfaces | include \"name\" }}", "use include \"network\" \"10.0.0.0/8\"");
         refuse("{{ GetAllInterfaces | sort \"x\" }}", "cannot be sorted by \"x\"");
         refuse("{{ GetAllInterfaces | offset 99 }}", "past the end of 11 addresses");
         refuse("{{ GetPrivateIP", "}} is missing");
-        refuse("{{ \"x }}", "a text has no end");
+        refuse("{{ \"x }}", "unterminated string");
         refuse("{{ if true }}", "{{ end }} is missing");
-        refuse("{{ end }}", "an end or else stands outside");
+        refuse("{{ end }}", "unexpected end or else outside");
         refuse(&format!("{{{{ {} }}}}", "(".repeat(99)), "nested too deeply");
         assert!(parse_address("::1 127.0.0.1", &usual_host()).unwrap_err().contains("must be one address"));
     }
@@ -262,7 +263,7 @@ mod tests {
         let parse = |text| parse_listen_addresses(text, &usual_host());
         let both = (vec!["10.0.0.5".parse().unwrap()], vec![PathBuf::from("/run/consul/http.sock")]);
         assert_eq!(parse("unix:///run/consul/http.sock {{ GetPrivateIP }}"), Ok(both));
-        assert!(parse("unix://").unwrap_err().contains("names no file"));
+        assert!(parse("unix://").unwrap_err().contains("has no path"));
     }
 
     #[test]

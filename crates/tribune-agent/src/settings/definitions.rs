@@ -1,6 +1,7 @@
-//! The services and checks that the files define. A wrong one harms neither the others nor the agent: a check is critical
-//! and says why, a service is left out, and the log tells of both, as does `tribune status`. A check of the node that says so
-//! would take its other services along. `tribune validate` refuses them.
+//! Services and checks defined in configuration files. An invalid definition affects neither the others nor the agent:
+//! a check becomes critical with the reason, and a service is skipped. Both are reported in the log and by `tribune
+//! status`, because reporting them through a node check would also fail the node's other services. `tribune validate`
+//! rejects invalid definitions.
 
 use serde_json::Value;
 use tribune_api::agent::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
@@ -13,9 +14,9 @@ use super::Settings;
 use crate::config::{Config, ConfigError, ConfigSources, DefinitionKind};
 use tribune_api::hcl::ConfigNode;
 
-/// What becomes of a definition that is wrong. A reload does not end what runs already.
-const LEFT_OUT: &str = "; it is left out, unless it is registered already";
-const CRITICAL: &str = "; this check is critical, unless it runs already";
+/// The consequences of an invalid definition. A reload does not remove one that is already running.
+const LEFT_OUT: &str = "; it is skipped, unless it is already registered";
+const CRITICAL: &str = "; this check is critical, unless it is already running";
 
 pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
     let mut definitions = FileDefinitions::default();
@@ -50,7 +51,7 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
     definitions
 }
 
-/// The definitions as they are written. What cannot be understood of them is told here, where it stands.
+/// Returns the raw definitions, and reports unparsable parts at their source location.
 fn read_nodes(config: &mut Config, kind: DefinitionKind) -> Vec<ConfigNode> {
     let (nodes, mistakes) = config.read_definitions(kind);
     for mistake in mistakes {
@@ -62,10 +63,10 @@ fn read_nodes(config: &mut Config, kind: DefinitionKind) -> Vec<ConfigNode> {
 fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, String> {
     let mut written = node.to_json();
     let named = format!("service {:?}", name_of(&written));
-    // Consul takes such a port, at which nobody can be reached.
+    // Consul accepts such a port, although it cannot be reached.
     if let Some(port) = written["port"].as_i64().filter(|port| u16::try_from(*port).is_err()) {
         written["port"] = Value::from(0);
-        tell(config, node, &format!("{named}: there is no port {port}"), "; it is registered without a port");
+        tell(config, node, &format!("{named}: invalid port {port}"), "; it is registered without a port");
     }
     let read = ServiceDefinition::decode(written, DefinitionOrigin::AgentFile);
     let mut service = read.map_err(|error| error.to_string())?;
@@ -76,15 +77,15 @@ fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, S
     ServiceSpec::try_from(service).map_err(|error| error.to_string())
 }
 
-/// Marks a check that cannot be run. A status that is none is left out, as Consul does.
+/// Marks a check that cannot be run. An invalid status is ignored, as in Consul.
 fn find_fault(
     config: &mut Config,
     (node, named): (&ConfigNode, &str),
     mut check: AgentCheckDefinition,
 ) -> AgentCheckDefinition {
     if !check.status.is_empty() && status_from_text(&check.status).is_none() {
-        let why = format!("{named}: status {:?} is none: write passing, warning or critical", check.status);
-        tell(config, node, &why, "; the check begins as critical");
+        let why = format!("{named}: invalid status {:?}: use passing, warning or critical", check.status);
+        tell(config, node, &why, "; the check starts as critical");
         check.status.clear();
     }
     // Within a service a check needs neither a name nor an id.
@@ -113,7 +114,7 @@ fn add_service(config: &mut Config, node: &ConfigNode, mut service: ServiceSpec,
     definitions.services.push((service.instance, service.checks));
     let Some(sidecar) = sidecar else { return };
     let text = format!(
-        "the sidecar proxy {:?} is registered, but there is no service mesh here that would configure it; its checks are \
+        "the sidecar proxy {:?} is registered, but Tribune has no service mesh to configure it; its checks are \
          critical until it listens",
         sidecar.instance.name.as_str()
     );
@@ -121,7 +122,7 @@ fn add_service(config: &mut Config, node: &ConfigNode, mut service: ServiceSpec,
     definitions.services.push((sidecar.instance, sidecar.checks));
 }
 
-/// In files a check may have an id alone, and an alias not even that.
+/// Fills in a missing name. In files a check may have only an ID, and an alias check needs neither.
 fn with_name(mut check: AgentCheckDefinition) -> AgentCheckDefinition {
     let probe = &check.probe;
     if check.name.is_empty() && check.id.is_empty() && !(probe.alias_node.is_empty() && probe.alias_service.is_empty())
@@ -134,7 +135,7 @@ fn with_name(mut check: AgentCheckDefinition) -> AgentCheckDefinition {
     check
 }
 
-/// The services that files define, as the API's decoder reads them. Whatever else the files hold is passed over.
+/// Returns the service definitions in the form that the API's decoder reads. Other settings are ignored.
 pub fn read_services(sources: &ConfigSources) -> Result<Vec<Value>, ConfigError> {
     let mut config = sources.read();
     // A key is known only if it is read.

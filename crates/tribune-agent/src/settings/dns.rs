@@ -1,4 +1,4 @@
-//! How DNS answers.
+//! DNS server settings.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use crate::config::Config;
 
 const DNS_PORT: u16 = 53;
 
-/// How DNS answers, and the recursors as they are written, if one of them is a name that has to be looked up.
+/// Returns the DNS settings and, if any recursor is a hostname that must be resolved, all recursors as configured.
 pub(super) fn resolve_dns(
     config: &mut Config,
     datacenter: &DatacenterName,
@@ -22,8 +22,8 @@ pub(super) fn resolve_dns(
 ) -> (tribune_dns::Config, Vec<String>) {
     let mut dns = tribune_dns::Config::new(resolve_zone(config, datacenter), Authority::anonymous());
     dns.translate_wan_addrs = translate_wan_addrs;
-    config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "how long one recursor is waited for");
-    let about = "which recursor is asked first: `sequential` or `random`";
+    config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "timeout for a query to one recursor");
+    let about = "order in which recursors are tried: `sequential` or `random`";
     let strategy = config.get("dns_config.recursor_strategy", "sequential".to_owned(), about);
     dns.recursor_strategy = match strategy.as_str() {
         "sequential" => RecursorStrategy::Sequential,
@@ -40,29 +40,37 @@ pub(super) fn resolve_dns(
 
 fn resolve_zone(config: &mut Config, datacenter: &DatacenterName) -> Zone {
     let domain = config.get("domain", "consul.".to_owned(), "DNS domain");
-    let alt_domain = config.get("alt_domain", String::new(), "second DNS domain");
+    let alt_domain = config.get("alt_domain", String::new(), "alternate DNS domain");
     let mut zone = Zone::new(parse_domain(config, "domain", &domain), datacenter.clone());
     zone.alt_domain = (!alt_domain.is_empty()).then(|| parse_domain(config, "alt_domain", &alt_domain));
 
-    let about = "how long answers about nodes may be kept";
+    let about = "TTL of node records";
     zone.node_ttl = seconds(config.get("dns_config.node_ttl", Duration::ZERO, about));
-    let about = "how long answers about services may be kept: by name, by `prefix*`, or `*`";
+    let about = "TTL of service records: by name, by `prefix*`, or `*`";
     let ttls: BTreeMap<String, Duration> = config.get("dns_config.service_ttl", BTreeMap::new(), about);
     zone.service_ttl = ttls.into_iter().map(|(name, ttl)| (name, seconds(ttl))).collect();
-    config.read("dns_config.only_passing", &mut zone.only_passing, "leave out instances with warnings");
+    config.read("dns_config.only_passing", &mut zone.only_passing, "exclude instances with warnings");
     let about = "set the TC bit in truncated answers so that clients retry over TCP";
     config.read("dns_config.enable_truncate", &mut zone.enable_truncate, about);
-    config.read("dns_config.udp_answer_limit", &mut zone.udp_answer_limit, "most answers over UDP without EDNS");
-    config.read("dns_config.a_record_limit", &mut zone.a_record_limit, "most A or AAAA answers; 0 means no limit");
-    let about = "add the metadata of nodes as TXT records";
+    config.read(
+        "dns_config.udp_answer_limit",
+        &mut zone.udp_answer_limit,
+        "maximum number of answers over UDP without EDNS",
+    );
+    config.read(
+        "dns_config.a_record_limit",
+        &mut zone.a_record_limit,
+        "maximum number of A or AAAA answers; 0 means no limit",
+    );
+    let about = "add node metadata as TXT records";
     config.read("dns_config.enable_additional_node_meta_txt", &mut zone.additional_node_meta_txt, about);
     config.read("dns_config.disable_compression", &mut zone.disable_compression, "do not compress names");
 
     let soa = [
         ("dns_config.soa.expire", &mut zone.soa.expire, "seconds after which a secondary gives up"),
-        ("dns_config.soa.min_ttl", &mut zone.soa.min_ttl, "seconds for which \"no such name\" may be kept"),
-        ("dns_config.soa.refresh", &mut zone.soa.refresh, "seconds after which a secondary looks for changes"),
-        ("dns_config.soa.retry", &mut zone.soa.retry, "seconds after which a secondary tries again"),
+        ("dns_config.soa.min_ttl", &mut zone.soa.min_ttl, "TTL of negative answers, in seconds"),
+        ("dns_config.soa.refresh", &mut zone.soa.refresh, "seconds after which a secondary checks for changes"),
+        ("dns_config.soa.retry", &mut zone.soa.retry, "seconds after which a secondary retries"),
     ];
     for (key, value, about) in soa {
         config.read_within(key, 0..=i64::from(u32::MAX), value, about);
@@ -85,7 +93,7 @@ fn parse_domain(config: &mut Config, key: &str, text: &str) -> DomainName {
 fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<String> {
     config.rename("recursor", "recursors", ConfigNode::into_list);
     let about =
-        "DNS servers asked for names that are not ours: `ip` or `ip:port`; a host name is looked up at the start";
+        "upstream DNS servers for names outside the domain: `ip` or `ip:port`; hostnames are resolved at startup";
     let written = address::read_list(config, "recursors", about);
     let written: Vec<&str> = written.iter().flat_map(|item| item.split_whitespace()).collect();
     let mut has_names = false;
@@ -96,7 +104,7 @@ fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<
             Ok(address) => recursors.push(address),
             Err(_) if is_host_name(text) => has_names = true,
             Err(_) => {
-                let why = format!("must hold addresses such as \"8.8.8.8\" or \"8.8.8.8:53\", not {text:?}");
+                let why = format!("must contain addresses such as \"8.8.8.8\" or \"8.8.8.8:53\", not {text:?}");
                 config.refuse("recursors", &why);
             }
         }
@@ -104,7 +112,7 @@ fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<
     if has_names { written.into_iter().map(str::to_owned).collect() } else { Vec::new() }
 }
 
-/// Whether this is a host name, with or without a port, and not an address with a mistake in it.
+/// Returns whether `text` is a hostname with an optional port, rather than a malformed IP address.
 fn is_host_name(text: &str) -> bool {
     let (host, port) = text.split_once(':').unwrap_or((text, "53"));
     let is_label =

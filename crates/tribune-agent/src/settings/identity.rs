@@ -1,4 +1,4 @@
-//! Who this node is.
+//! A node's identity: its name, ID, metadata and datacenter.
 
 use tribune_api::convert::{META_PAIRS_MAX, validate_meta_pair};
 use tribune_core::{DatacenterName, NodeName};
@@ -6,33 +6,37 @@ use tribune_core::{DatacenterName, NodeName};
 use super::naming;
 use crate::config::{Config, TextMap};
 
-/// A node's names.
+/// A node's name, ID and metadata.
 #[derive(Debug, Clone)]
 pub struct IdentitySettings {
-    /// Its name in the catalog.
+    /// The node's name in the catalog.
     pub name: NodeName,
-    /// The id that the configuration gives it; without one it is taken from the data directory or generated.
+    /// The configured ID. If `None`, the ID is read from the data directory or generated.
     pub id: Option<String>,
-    /// Its metadata.
+    /// Node metadata.
     pub meta: TextMap,
-    /// What its host calls itself.
+    /// The OS hostname.
     pub host_name: String,
 }
 
 pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     let host_name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let host_name = host_name.filter(|name| !name.is_empty()).unwrap_or_else(|| "localhost".to_owned());
-    let name = config.get("node_name", None::<String>, "name of this node, unique in its datacenter; else the host's");
+    let name = config.get(
+        "node_name",
+        None::<String>,
+        "name of this node, unique in its datacenter; defaults to the hostname",
+    );
     let name = NodeName::new(name.as_deref().map_or(host_name.as_str(), str::trim)).unwrap_or_else(|error| {
-        config.refuse("node_name", &format!("will not do: {error}"));
+        config.refuse("node_name", &format!("is invalid: {error}"));
         NodeName::new("localhost").unwrap_or_else(|_| unreachable!("localhost is a valid name"))
     });
     let is_dns_label = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if !name.as_str().chars().all(is_dns_label) || name.as_str().len() > 63 {
-        let why = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 letters";
+        let why = "will not be discoverable via DNS: use a-z, 0-9 and -, at most 63 characters";
         config.warn("node_name", &format!("{:?} {why}", name.as_str()));
     }
-    let about = "UUID of this node; else one is generated once and kept in the data directory";
+    let about = "UUID of this node; by default generated once and stored in the data directory";
     let id = config.get("node_id", None::<String>, about);
     let id = id.filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
     if let Some(id) = &id
@@ -42,27 +46,27 @@ pub(super) fn resolve_identity(config: &mut Config) -> IdentitySettings {
     }
     let meta = config.get("node_meta", TextMap::new(), "metadata of this node, at most 64 pairs");
     for (key, value) in &meta {
-        // What is reserved is so in any letter case.
+        // Reserved keys are case-insensitive.
         if let Err(why) = validate_meta_pair(&key.to_ascii_lowercase(), value) {
-            let why = format!("has a pair {key:?} that cannot be kept: {why}; keys are made of A-Z, a-z, 0-9, _ and -");
+            let why = format!("has an invalid pair {key:?}: {why}; keys may contain A-Z, a-z, 0-9, _ and -");
             config.refuse("node_meta", &why);
         }
     }
     if meta.len() > META_PAIRS_MAX {
-        config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are kept", meta.len()));
+        config.refuse("node_meta", &format!("has {} pairs; at most {META_PAIRS_MAX} are allowed", meta.len()));
     }
     IdentitySettings { name, id, meta, host_name }
 }
 
-/// The datacenter of this node, and the one that leads the federation.
+/// Resolves this node's datacenter and the primary datacenter.
 pub(super) fn resolve_datacenters(config: &mut Config) -> (DatacenterName, DatacenterName) {
-    let name = config.get("datacenter", "dc1".to_owned(), "name of the datacenter, made of a-z, 0-9, _ and -");
+    let name = config.get("datacenter", "dc1".to_owned(), "name of the datacenter; may contain a-z, 0-9, _ and -");
     let own = parse_datacenter(config, "datacenter", &name);
     if config.is_written("datacenter") && config.peek::<String>("datacenter").is_none() {
-        config.refuse("datacenter", "cannot be empty: write the name of the datacenter, or leave the key out for dc1");
+        config.refuse("datacenter", "cannot be empty: set the datacenter's name, or omit the key to use dc1");
     }
     config.replace_deprecated("acl_datacenter", "primary_datacenter");
-    let about = "name of the datacenter that leads a federation; else this one";
+    let about = "name of the federation's primary datacenter; defaults to this one";
     let primary = config.get("primary_datacenter", None::<String>, about);
     let primary = primary.map(|name| parse_datacenter(config, "primary_datacenter", &name));
     (own.clone(), primary.unwrap_or(own))

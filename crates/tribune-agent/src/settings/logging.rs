@@ -1,4 +1,4 @@
-//! The log for people, and metrics.
+//! Logging and telemetry settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,19 +13,19 @@ const LOG_ROTATE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
     let default = if config.is_dev { "debug" } else { "info" };
-    let about = "least severe log level that is written: trace, debug, info, warn or error";
+    let about = "minimum log level: trace, debug, info, warn or error";
     let level = config.get("log_level", default.to_owned(), about);
     let level = tribune_http::parse_log_level(&level).unwrap_or_else(|| {
-        let why = format!("is wrong: unknown log level {level:?}: it is one of trace, debug, info, warn, error");
+        let why = format!("is invalid: unknown log level {level:?}: use trace, debug, info, warn or error");
         config.refuse("log_level", &why);
         tracing::Level::INFO
     });
     let is_json = config.get("log_json", false, "write the log as JSON");
-    let about = "write the log to this file besides; a path ending in `/` names a folder";
+    let about = "also write the log to this file; a path ending in `/` is a directory";
     let path = config.get("log_file", String::new(), about);
-    let bytes = config.get("log_rotate_bytes", 0_u64, "rotate the log file after so many bytes; 0 means no bound");
+    let bytes = config.get("log_rotate_bytes", 0_u64, "rotate the log file after this many bytes; 0 means no limit");
     let mut files_kept = 0_i64;
-    let about = "how many older log files are kept: 0 keeps all, -1 none";
+    let about = "number of rotated log files to keep: 0 keeps all, -1 none";
     config.read_within("log_rotate_max_files", -1..=i64::MAX, &mut files_kept, about);
     let file = LogFileSettings {
         path: if path.ends_with('/') { PathBuf::from(&path).join("tribune.log") } else { path.clone().into() },
@@ -33,7 +33,7 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
         bytes: Some(bytes).filter(|bytes| *bytes > 0),
         files_max: (files_kept != 0).then(|| usize::try_from(files_kept).unwrap_or(0)),
     };
-    let uses_syslog = config.get("enable_syslog", false, "write the log to the host's syslog besides");
+    let uses_syslog = config.get("enable_syslog", false, "also write the log to syslog");
     let facility = resolve_syslog_facility(config);
     LoggingSettings {
         level,
@@ -44,7 +44,7 @@ pub(super) fn resolve_logging(config: &mut Config) -> LoggingSettings {
 }
 
 fn resolve_syslog_facility(config: &mut Config) -> SyslogFacility {
-    let facility = config.get("syslog_facility", "LOCAL0".to_owned(), "facility of the log in syslog");
+    let facility = config.get("syslog_facility", "LOCAL0".to_owned(), "syslog facility");
     if facility.is_empty() {
         return SyslogFacility::default();
     }
@@ -56,25 +56,25 @@ fn resolve_syslog_facility(config: &mut Config) -> SyslogFacility {
 
 pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings) -> TelemetrySettings {
     let mut filter = Vec::new();
-    let about = "`+prefix` shows and `-prefix` hides metrics; the longest prefix that fits decides";
+    let about = "`+prefix` includes and `-prefix` excludes metrics; the longest matching prefix wins";
     for rule in config.get("telemetry.prefix_filter", Vec::new(), about) {
         match (rule.strip_prefix('+'), rule.strip_prefix('-')) {
             (Some(prefix), _) => filter.push((prefix.to_owned(), true)),
             (_, Some(prefix)) => filter.push((prefix.to_owned(), false)),
             _ if rule.is_empty() => {}
             _ => config
-                .warn("telemetry.prefix_filter", &format!("has a rule without + or - in front: {rule:?} is ignored")),
+                .warn("telemetry.prefix_filter", &format!("has a rule without a leading + or -: {rule:?} is ignored")),
         }
     }
     config.rename("statsite_prefix", "telemetry.metrics_prefix", std::convert::identity);
-    let hides_host = config.get("telemetry.disable_hostname", false, "leave the host's name out of gauges");
-    let about = "how long a metric that is no longer written is shown to Prometheus; 0s shows it none at all";
+    let hides_host = config.get("telemetry.disable_hostname", false, "omit the hostname from gauge names");
+    let about = "how long an idle metric is still exported to Prometheus; 0s disables the Prometheus format";
     let retention = config.get("telemetry.prometheus_retention_time", Duration::ZERO, about);
-    let about = "leave out the names that metrics with labels had before, such as consul.http.GET.v1.kv._";
+    let about = "omit the legacy names of labeled metrics, such as consul.http.GET.v1.kv._";
     let hides_older_names = config.get("telemetry.disable_compat_1.9", false, about);
     let default = TelemetrySettings::default();
     TelemetrySettings {
-        prefix: config.get("telemetry.metrics_prefix", default.prefix, "first word of every metric's name"),
+        prefix: config.get("telemetry.metrics_prefix", default.prefix, "prefix of every metric name"),
         node_name: identity.name.to_string(),
         host_name: (!hides_host).then(|| identity.host_name.clone()),
         prometheus_retention: Some(retention).filter(|span| !span.is_zero()),
@@ -82,14 +82,14 @@ pub(super) fn resolve_telemetry(config: &mut Config, identity: &IdentitySettings
         filter_default: config.get(
             "telemetry.filter_default",
             default.filter_default,
-            "whether metrics that no prefix fits are shown",
+            "whether to include metrics that match no prefix",
         ),
         has_older_names: !hides_older_names,
         sinks: resolve_sinks(config),
     }
 }
 
-/// Who is sent metrics. An empty address means nobody.
+/// Resolves the metrics sinks. An empty address disables a sink.
 fn resolve_sinks(config: &mut Config) -> Vec<MetricsSink> {
     for (old, key) in [
         ("statsd_addr", "telemetry.statsd_address"),
@@ -99,18 +99,22 @@ fn resolve_sinks(config: &mut Config) -> Vec<MetricsSink> {
     ] {
         config.rename(old, key, std::convert::identity);
     }
-    let tags = config.get("telemetry.dogstatsd_tags", Vec::new(), "tags of all metrics that are sent to DogStatsD");
+    let tags = config.get("telemetry.dogstatsd_tags", Vec::new(), "tags added to all metrics sent to DogStatsD");
     let sinks = [
-        ("telemetry.statsd_address", SinkProtocol::Statsd, "host:port of a statsd that is sent the metrics over UDP"),
+        (
+            "telemetry.statsd_address",
+            SinkProtocol::Statsd,
+            "host:port of a statsd server that receives metrics over UDP",
+        ),
         (
             "telemetry.statsite_address",
             SinkProtocol::Statsite,
-            "host:port of a statsite that is sent the metrics over TCP",
+            "host:port of a statsite server that receives metrics over TCP",
         ),
         (
             "telemetry.dogstatsd_addr",
             SinkProtocol::Dogstatsd(tags),
-            "host:port of a DogStatsD that is sent the metrics over UDP, with tags",
+            "host:port of a DogStatsD server that receives tagged metrics over UDP",
         ),
     ];
     let read =

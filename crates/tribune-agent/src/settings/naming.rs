@@ -1,26 +1,26 @@
-//! What datacenters and domains may be called. Both stand in DNS names, in certificates and in the names of files, so
-//! the rules are stricter than those for other names.
+//! Validation of datacenter and domain names. Both appear in DNS names, certificates and file names, so the rules are
+//! stricter than for other names.
 
 use tribune_core::DatacenterName;
 
-/// Longest domain: names in it need room too.
+/// Maximum length of a domain, leaving room for the names under it.
 const DOMAIN_BYTES_MAX: usize = 200;
 
-/// Longest label of a DNS name.
+/// Maximum length of a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// The name of a datacenter, in lower case. The reason for refusing it follows the name of what was written.
+/// Parses and lowercases a datacenter name. The error is meant to follow the name of the key or flag.
 pub fn parse_datacenter(text: &str) -> Result<DatacenterName, String> {
     let name = text.to_lowercase();
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
     if name.is_empty() || !name.chars().all(is_plain) {
-        return Err(format!("must be made of a-z, 0-9, _ and -, not {text:?}"));
+        return Err(format!("must consist of a-z, 0-9, _ and -, not {text:?}"));
     }
     DatacenterName::new(name).map_err(|error| error.to_string())
 }
 
-/// A DNS domain, in lower case and without its last dot. The reason for refusing it follows the name of what was
-/// written.
+/// Parses and lowercases a DNS domain, removing the trailing dot. The error is meant to follow the name of the key or
+/// flag.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let domain = text.trim_end_matches('.').to_ascii_lowercase();
     let is_label = |label: &str| {
@@ -41,7 +41,7 @@ mod tests {
     fn datacenters_are_plain_and_in_lower_case() {
         assert_eq!(parse_datacenter("DC_1-a").map(|it| it.to_string()), Ok("dc_1-a".to_owned()));
         for text in ["", "d c", "dc.1", "dc/1", "dcé"] {
-            assert!(parse_datacenter(text).is_err_and(|why| why.starts_with("must be made of")), "{text}");
+            assert!(parse_datacenter(text).is_err_and(|why| why.starts_with("must consist of")), "{text}");
         }
         assert!(parse_datacenter(&"d".repeat(2000)).is_err());
     }

@@ -1,4 +1,4 @@
-//! Where this node listens and which addresses it advertises.
+//! Network settings: the addresses that this node listens on and advertises.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,39 +15,39 @@ const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Addresses and ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkSettings {
-    /// Where servers accept calls of other nodes of their datacenter. Port 0 lets the system choose.
+    /// RPC listen address of a server. With port 0, the OS chooses.
     pub rpc: SocketAddr,
-    /// Where gossip in the datacenter is received, UDP and TCP. Port 0 lets the system choose.
+    /// LAN gossip listen address, for UDP and TCP. With port 0, the OS chooses.
     pub lan: SocketAddr,
-    /// Where servers accept calls of other datacenters; `None` when that is off. Port 0 lets the system choose.
+    /// WAN listen address of a server, or `None` if disabled. With port 0, the OS chooses.
     pub wan: Option<SocketAddr>,
-    /// The networks in which members of this datacenter may be.
+    /// Networks from which members of this datacenter are accepted.
     pub lan_networks: AllowedNetworks,
-    /// The networks in which servers of the federation may be.
+    /// Networks from which servers of the federation are accepted.
     pub wan_networks: AllowedNetworks,
     /// Address advertised to other nodes.
     pub advertise: IpAddr,
     /// Address advertised to other datacenters.
     pub advertise_wan: IpAddr,
-    /// Addresses by purpose, as the catalog shows them.
+    /// Tagged addresses, as listed in the catalog.
     pub tagged_addresses: TextMap,
-    /// Where HTTP is served; empty when it is off. Port 0 lets the system choose.
+    /// HTTP listen addresses, empty if disabled. With port 0, the OS chooses.
     pub http: Vec<SocketAddr>,
-    /// Where HTTPS is served; empty when it is off. Port 0 lets the system choose.
+    /// HTTPS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub https: Vec<SocketAddr>,
-    /// Unix sockets where HTTP is served.
+    /// Unix sockets for HTTP.
     pub http_sockets: Vec<PathBuf>,
-    /// Unix sockets where HTTPS is served.
+    /// Unix sockets for HTTPS.
     pub https_sockets: Vec<PathBuf>,
-    /// Who may use the Unix sockets.
+    /// Ownership and permissions of the Unix sockets.
     pub unix_sockets: UnixSocketSettings,
-    /// Where DNS is served; empty when it is off. Port 0 lets the system choose.
+    /// DNS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub dns: Vec<SocketAddr>,
-    /// Where DNS over TLS is served; empty when it is off. Port 0 lets the system choose.
+    /// DNS over TLS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub dns_tls: Vec<SocketAddr>,
-    /// Where DNS over HTTPS is served; empty when it is off. Port 0 lets the system choose.
+    /// DNS over HTTPS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub dns_https: Vec<SocketAddr>,
-    /// Addresses for clients, for the banner.
+    /// The client addresses, shown in the startup banner.
     pub client: Vec<IpAddr>,
 }
 
@@ -61,17 +61,17 @@ pub(super) fn read_networks(config: &mut Config, key: &str, about: &'static str)
     for text in config.get(key, Vec::new(), about) {
         match text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
             Ok(network) => networks.push(network),
-            Err(_) => config.refuse(key, &format!("must hold networks such as \"10.0.0.0/8\", not {text:?}")),
+            Err(_) => config.refuse(key, &format!("must contain networks such as \"10.0.0.0/8\", not {text:?}")),
         }
     }
     networks
 }
 
-/// Refuses ports for encrypted DNS where there is no certificate to show.
+/// Rejects the ports for encrypted DNS. Called when no certificate is configured.
 pub(super) fn refuse_secured_dns(config: &mut Config, network: &NetworkSettings) {
     for (key, addresses) in [("ports.dns_tls", &network.dns_tls), ("ports.dns_https", &network.dns_https)] {
         if !addresses.is_empty() {
-            let why = "needs a certificate to show: set cert_file and key_file (`tribune tls cert create` makes them)";
+            let why = "needs a certificate: set cert_file and key_file (`tribune tls cert create` generates them)";
             config.refuse(key, why);
         }
     }
@@ -85,18 +85,18 @@ struct NetworkResolver<'a> {
 impl NetworkResolver<'_> {
     fn resolve(&mut self, is_server: bool) -> NetworkSettings {
         let any = IpAddr::V4(if self.config.is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED });
-        let about = "address for traffic between nodes; else all";
+        let about = "bind address for traffic between nodes; defaults to all addresses";
         let bind = self.address("bind_addr", about);
         if bind.is_none() && self.config.is_written("bind_addr") {
-            let why = "cannot be empty: it must give an address of this host, or be left out to listen on all";
+            let why = "cannot be empty: set an address of this host, or omit the key to listen on all addresses";
             self.config.refuse("bind_addr", why);
         }
         let bind = bind.unwrap_or(any);
-        let lan = self.address("serf_lan", "address for gossip in the datacenter; else `bind_addr`");
-        let wan = self.address("serf_wan", "address for traffic between datacenters; else `bind_addr`");
+        let lan = self.address("serf_lan", "bind address for LAN gossip; defaults to `bind_addr`");
+        let wan = self.address("serf_wan", "bind address for traffic between datacenters; defaults to `bind_addr`");
         let (advertise, advertise_wan, tagged_addresses) = self.resolve_advertised(bind);
 
-        let about = "addresses on which HTTP and DNS are served, separated by blanks; else 127.0.0.1";
+        let about = "space-separated bind addresses for HTTP and DNS; defaults to 127.0.0.1";
         let client = self.config.get("client_addr", None::<String>, about);
         let client = client.map_or_else(Vec::new, |text| self.parse_addresses("client_addr", &text));
         let client = if client.is_empty() { vec![LOOPBACK] } else { client };
@@ -118,16 +118,16 @@ impl NetworkResolver<'_> {
             ("addresses.dns_https", dns_https_sockets),
         ] {
             if !sockets.is_empty() {
-                self.config.refuse(key, "cannot be a Unix socket: DNS is asked over the network");
+                self.config.refuse(key, "cannot be a Unix socket: DNS is served only over the network");
             }
         }
         if let Some(path) = https_sockets.iter().find(|path| http_sockets.contains(path)) {
             self.config.refuse("addresses.https", &format!("must differ from addresses.http: both are {path:?}"));
         }
 
-        let rpc_port = self.required_port("ports.server", 8300, is_server, "port between servers");
-        let lan_port = self.required_port("ports.serf_lan", 8301, true, "port of gossip in the datacenter");
-        let wan_port = self.port("ports.serf_wan", 8302, "port between datacenters; -1 or 0 turns it off");
+        let rpc_port = self.required_port("ports.server", 8300, is_server, "server RPC port");
+        let lan_port = self.required_port("ports.serf_lan", 8301, true, "LAN gossip port");
+        let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
         NetworkSettings {
             rpc: SocketAddr::new(bind, rpc_port),
             lan: SocketAddr::new(lan.unwrap_or(bind), lan_port),
@@ -149,21 +149,22 @@ impl NetworkResolver<'_> {
         }
     }
 
-    /// The addresses for other nodes and for other datacenters, and what the catalog shows of the node besides.
+    /// Resolves the LAN and WAN advertise addresses and the node's tagged addresses.
     fn resolve_advertised(&mut self, bind: IpAddr) -> (IpAddr, IpAddr, TextMap) {
-        let about = "address advertised to other nodes; else the bind address, or the host's private IPv4 address";
+        let about =
+            "address advertised to other nodes; defaults to the bind address or the host's private IPv4 address";
         let advertise = self.advertised_address("advertise_addr", about);
         let by_version = [
-            ("lan_ipv4", "advertise_addr_ipv4", "IPv4 address advertised to other nodes besides"),
-            ("lan_ipv6", "advertise_addr_ipv6", "IPv6 address advertised to other nodes besides"),
-            ("wan_ipv4", "advertise_addr_wan_ipv4", "IPv4 address advertised to other datacenters besides"),
-            ("wan_ipv6", "advertise_addr_wan_ipv6", "IPv6 address advertised to other datacenters besides"),
+            ("lan_ipv4", "advertise_addr_ipv4", "additional IPv4 address advertised to other nodes"),
+            ("lan_ipv6", "advertise_addr_ipv6", "additional IPv6 address advertised to other nodes"),
+            ("wan_ipv4", "advertise_addr_wan_ipv4", "additional IPv4 address advertised to other datacenters"),
+            ("wan_ipv6", "advertise_addr_wan_ipv6", "additional IPv6 address advertised to other datacenters"),
         ];
         let by_version = by_version.map(|(purpose, key, about)| (purpose, self.advertised_address(key, about)));
         let [(_, ipv4), (_, ipv6), ..] = by_version;
         let bound = Some(bind).filter(|bind| !bind.is_unspecified());
         let lan = advertise.or(bound).or(ipv4).or(ipv6).unwrap_or_else(|| self.reachable_address(bind.is_ipv6()));
-        let about = "address advertised to other datacenters; else the one for other nodes";
+        let about = "address advertised to other datacenters; defaults to the one advertised to other nodes";
         let wan = self.advertised_address("advertise_addr_wan", about).unwrap_or(lan);
 
         let version = |ip: IpAddr| if ip.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -175,9 +176,9 @@ impl NetworkResolver<'_> {
         ]);
         let by_version = by_version.into_iter().filter_map(|(purpose, ip)| Some((purpose.to_owned(), ip?)));
         tagged.extend(by_version.map(|(purpose, ip)| (purpose, ip.to_string())));
-        let about = "further addresses of this node by purpose";
+        let about = "additional addresses of this node, by tag";
         for (purpose, text) in self.config.get("tagged_addresses", TextMap::new(), about) {
-            // Clients may be given a name, which they look up by themselves.
+            // A hostname is allowed, because clients resolve it themselves.
             if text.contains(|letter: char| letter.is_ascii_alphabetic()) && !text.contains([' ', ':', '/', '{']) {
                 tagged.insert(purpose, text);
             } else if let Some(ip) = self.parse_address("tagged_addresses", &text) {
@@ -187,11 +188,11 @@ impl NetworkResolver<'_> {
         (lan, wan, tagged)
     }
 
-    /// An address that others are told: one that can be reached, of the version that its key names.
+    /// Reads an advertise address, which must not be a wildcard and must have the IP version in its key's name.
     fn advertised_address(&mut self, key: &str, about: &'static str) -> Option<IpAddr> {
         let address = self.address(key, about)?;
         let expected = match address {
-            _ if address.is_unspecified() => "an address that others can reach",
+            _ if address.is_unspecified() => "an address that other nodes can reach",
             IpAddr::V6(_) if key.ends_with("_ipv4") => "an IPv4 address",
             IpAddr::V4(_) if key.ends_with("_ipv6") => "an IPv6 address",
             _ => return Some(address),
@@ -207,16 +208,16 @@ impl NetworkResolver<'_> {
         })
     }
 
-    /// Where an interface listens: addresses and Unix sockets, none when it is off.
+    /// Returns the addresses and Unix sockets that an interface listens on, or none if it is disabled.
     fn sockets(
         &mut self,
         [addresses, port]: [&str; 2],
         default_port: u16,
         client: &[IpAddr],
     ) -> (Vec<SocketAddr>, Vec<PathBuf>) {
-        let about = "where this interface listens, when not on `client_addr`; for HTTP also unix:///path";
+        let about = "bind addresses of this interface; defaults to `client_addr`; HTTP also accepts unix:///path";
         let written = self.config.get(addresses, None::<String>, about);
-        let about = "port for clients; -1 or 0 turns the interface off, \"auto\" lets the system choose";
+        let about = "port for clients; -1 or 0 disables the interface, \"auto\" picks a free port";
         let Some(port) = self.port(port, default_port, about) else { return Default::default() };
         let written = written.map(|text| {
             let parsed = address::parse_listen_addresses(&text, &self.host);
@@ -236,17 +237,17 @@ impl NetworkResolver<'_> {
         self.config.get(key, default, about).to_bind()
     }
 
-    /// The port of a listener that a node cannot do without, if it `is_used`.
+    /// Reads a port that cannot be disabled if `is_used`.
     fn required_port(&mut self, key: &str, default: u16, is_used: bool, about: &'static str) -> u16 {
         let port = self.port(key, default, about);
         if port.is_none() && is_used {
-            self.config.refuse(key, "cannot be turned off: set a port, or \"auto\" to let the system choose one");
+            self.config.refuse(key, "cannot be disabled: set a port, or \"auto\" to pick a free one");
         }
         port.unwrap_or(default)
     }
 
     fn allowed_networks(&mut self, key: &'static str) -> AllowedNetworks {
-        let about = "networks in which the members of this gossip pool must be; none means all";
+        let about = "networks from which members of this gossip pool are accepted; empty means all";
         AllowedNetworks::new(key, read_networks(self.config, key, about))
     }
 
@@ -262,13 +263,13 @@ impl NetworkResolver<'_> {
         }
     }
 
-    /// The address that a key names, if it is written.
+    /// Reads the address in a key, if it is set.
     fn address(&mut self, key: &str, about: &'static str) -> Option<IpAddr> {
         let text = self.config.get(key, None::<String>, about)?;
         self.parse_address(key, &text)
     }
 
-    /// The address, if a text gives one: a template may find none on this host.
+    /// Parses an address. Returns `None` if a template matches nothing on this host.
     fn parse_address(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         let found = address::parse_address(text, &self.host).unwrap_or_else(|why| {
             self.config.refuse(key, &why);
@@ -289,7 +290,7 @@ impl NetworkResolver<'_> {
 
     fn warn_of_nothing(&mut self, key: &str, text: &str, is_nothing: bool) {
         if is_nothing && !text.trim().is_empty() {
-            self.config.warn(key, &format!("counts as not set: {text:?} finds no address on this host"));
+            self.config.warn(key, &format!("is treated as unset: {text:?} matches no address on this host"));
         }
     }
 }

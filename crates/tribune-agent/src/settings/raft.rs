@@ -1,4 +1,4 @@
-//! Raft and the autopilot.
+//! Raft and autopilot settings.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use crate::config::Config;
 
 pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
     let mut raft = RaftSettings::default();
-    let about = "log entries after which a snapshot is taken";
+    let about = "number of log entries after which a snapshot is taken";
     config.read_within("raft_snapshot_threshold", 1..=i64::MAX, &mut raft.snapshot_threshold, about);
-    config.read("raft_snapshot_interval", &mut raft.snapshot_interval, "least time between two snapshots");
-    let about = "log entries kept behind a snapshot";
+    config.read("raft_snapshot_interval", &mut raft.snapshot_interval, "minimum time between snapshots");
+    let about = "log entries retained after a snapshot";
     config.read_within("raft_trailing_logs", 1..=i64::MAX, &mut raft.trailing_logs, about);
     let about = "multiplies the Raft timeouts, for slow machines";
     config.read_within("performance.raft_multiplier", 1..=10, &mut raft.multiplier, about);
     let about = "how long a request waits for a leader, or on a client agent for a server, before it fails";
     config.read("performance.rpc_hold_timeout", &mut raft.rpc_hold_timeout, about);
-    config.read("history_max_age", &mut raft.history_age_max, "how long servers remember what has happened");
-    let about = "bytes that each server keeps of what has happened; the oldest is forgotten first";
+    config.read("history_max_age", &mut raft.history_age_max, "how long servers retain the change history");
+    let about = "maximum size of each server's change history, in bytes; the oldest entries are dropped first";
     config.read("history_max_bytes", &mut raft.history_bytes_max, about);
     raft
 }
@@ -28,22 +28,26 @@ pub(super) fn resolve_raft(config: &mut Config) -> RaftSettings {
 const RESTORED_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) fn resolve_restored_node_timeout(config: &mut Config) -> Duration {
-    let about =
-        "how long nodes of a restored snapshot are kept, with services and locks, while their agents are not back";
+    let about = "how long nodes of a restored snapshot, with their services and locks, are retained until their agents \
+         rejoin";
     config.get("restored_node_timeout", RESTORED_NODE_TIMEOUT, about)
 }
 
 /// The initial configuration; afterwards `operator autopilot set-config` changes it.
 pub(super) fn resolve_autopilot(config: &mut Config) -> autopilot::Config {
     let mut autopilot = autopilot::Config::default();
-    let about = "whether failed servers are removed from the Raft peers when enough others are there";
+    let about = "whether failed servers are removed from the Raft peers when enough servers remain";
     config.read("autopilot.cleanup_dead_servers", &mut autopilot.cleanup_dead_servers, about);
-    let about = "longest time since the leader's last contact with a healthy server";
+    let about = "maximum time since last contact with the leader for a server to be healthy";
     config.read("autopilot.last_contact_threshold", &mut autopilot.last_contact_threshold, about);
-    let about = "most log entries a healthy server lags";
+    let about = "maximum number of log entries that a healthy server may lag behind";
     config.read("autopilot.max_trailing_logs", &mut autopilot.max_trailing_logs, about);
-    config.read("autopilot.min_quorum", &mut autopilot.min_quorum, "removing failed servers never leaves fewer voters");
-    let about = "how long a new server is healthy before it votes";
+    config.read(
+        "autopilot.min_quorum",
+        &mut autopilot.min_quorum,
+        "minimum number of voters to keep when removing failed servers",
+    );
+    let about = "how long a new server must be healthy before it becomes a voter";
     config.read("autopilot.server_stabilization_time", &mut autopilot.server_stabilization_time, about);
     autopilot
 }

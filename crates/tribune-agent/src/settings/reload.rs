@@ -1,11 +1,9 @@
-//! What changes when the configuration is read again while the node runs. That is decided for each group of settings, so a
-//! key goes with the others of its group.
+//! Defines which settings a reload applies. The decision is made per group of settings, not per key.
 
 use super::Settings;
 
 impl Settings {
-    /// Takes over from `new` what can change while the node runs. Returns the names of what was changed besides, which
-    /// only a start applies.
+    /// Applies the reloadable settings of `new`. Returns the names of other changed settings, which need a restart.
     pub(crate) fn take_over(&mut self, new: Self) -> Vec<&'static str> {
         let unapplied = self.keys_needing_restart(&new);
         self.identity.meta = new.identity.meta;
@@ -16,7 +14,7 @@ impl Settings {
         self.entry = new.entry;
         self.dns = new.dns;
         self.named_recursors = new.named_recursors;
-        // They hold names that only a start changes.
+        // Restore the fields derived from settings that need a restart.
         self.api.name.clone_from(&self.datacenter);
         self.api.requires_key_list = self.acl.enabled && self.acl.requires_key_list;
         self.dns.zone.datacenter.clone_from(&self.datacenter);
@@ -41,14 +39,14 @@ impl Settings {
             ("data_dir", self.data_dir != new.data_dir),
             ("addresses and ports", self.network != new.network),
             (
-                "limits on connections and handshakes",
+                "connection and handshake limits",
                 (&self.client_limits, &self.node_limits) != (&new.client_limits, &new.node_limits),
             ),
-            ("how it takes part: server, joining, bootstrap, encrypt", self.cluster != new.cluster),
-            ("what becomes encrypted and who must show a certificate", !self.tls.changes_files_only(&new.tls)),
+            ("cluster settings: server, joining, bootstrap, encrypt", self.cluster != new.cluster),
+            ("TLS settings, except certificate files", !self.tls.changes_files_only(&new.tls)),
             ("autopilot", self.autopilot != new.autopilot),
             ("primary_datacenter", self.primary_datacenter != new.primary_datacenter),
-            ("access control, except acl.tokens", !self.acl.differs_in_tokens_only(&new.acl)),
+            ("ACL settings, except acl.tokens", !self.acl.differs_in_tokens_only(&new.acl)),
             ("check settings", self.checks != new.checks),
             ("alerts", self.alerts != new.alerts),
             ("raft settings", self.raft != new.raft),

@@ -1,10 +1,10 @@
-//! How connections are secured: which certificates are presented to whom, and who must present one.
+//! TLS settings: the certificates that this node presents, and the peers that must present one.
 //!
-//! The older keys at the top of a file hold for everything. The `tls` block says the same by purpose and goes before
-//! them: `tls.internal_rpc` and `tls.https` before `tls.defaults`.
+//! The legacy top-level keys apply to all interfaces. The `tls` block sets the same options per interface and takes
+//! precedence, with `tls.internal_rpc` and `tls.https` overriding `tls.defaults`.
 //!
-//! With a CA and a certificate, other nodes must present theirs unless `verify_incoming` is off; clients of HTTPS must
-//! where it is on. Client agents may have servers give them one (`auto_encrypt`).
+//! With a CA and a certificate, other nodes must present a certificate unless `verify_incoming` is off. HTTPS clients
+//! must present one only if it is on. Client agents can obtain certificates from the servers (`auto_encrypt`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,46 +16,46 @@ use tribune_net::{ClientAuth, PeerRole, TlsCredentials, TlsFiles, TlsVersion};
 
 use crate::config::{Config, ConfigType};
 
-/// From so long before a certificate expires, each start warns of it.
+/// Startup logs a warning if a certificate expires within this time.
 const EXPIRY_NEAR: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Most entries of `auto_encrypt.dns_san` and `auto_encrypt.ip_san` together.
+/// Maximum combined number of entries in `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
 pub(crate) const CERTIFICATE_NAMES_MAX: usize = 64;
 
-/// How connections are secured.
+/// The TLS settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Certificates for traffic between nodes; `None` where no CA is named, and traffic between nodes is plain.
+    /// Certificates for traffic between nodes. `None` if no CA is configured, in which case that traffic is plaintext.
     pub files: Option<TlsFiles>,
-    /// Certificates for HTTPS; `None` where there is none to show.
+    /// Certificates for HTTPS. `None` if there is no certificate to present.
     pub https_files: Option<TlsFiles>,
-    /// Whether HTTPS is served with the certificate that servers give this client agent.
+    /// Whether HTTPS uses a certificate that the servers issue to this client agent.
     pub https_awaits_certificate: bool,
-    /// Whether other nodes must show a certificate.
+    /// Whether other nodes must present a certificate.
     pub verify_incoming_rpc: bool,
-    /// Whether nodes without TLS are talked to in clear text, for the time in which a datacenter gets certificates host by
-    /// host.
+    /// Whether plaintext is allowed with nodes that lack TLS, for a rolling migration of a datacenter to TLS.
     pub is_optional_for_rpc: bool,
-    /// Whether clients of HTTPS must show a certificate.
+    /// Whether HTTPS clients must present a certificate.
     pub verify_incoming_https: bool,
-    /// Whether a certificate that names hosts and no role counts, inside the datacenter, for the member that it names.
+    /// Whether a certificate with hostnames but no role is accepted, within the datacenter, for the member that it
+    /// names.
     pub accepts_host_names: bool,
-    /// Whether this server gives certificates to client agents that have none.
+    /// Whether this server issues certificates to client agents that have none.
     pub issues_certificates: bool,
-    /// Whether this client agent has servers give it a certificate.
+    /// Whether this client agent obtains its certificate from the servers.
     pub awaits_certificate: bool,
-    /// Further DNS names and addresses for the HTTPS certificate that servers issue.
+    /// Additional DNS names and addresses for the HTTPS certificate that servers issue.
     pub requested_names: Vec<String>,
-    /// Whether health checks show the certificate of this node to services that ask for one.
+    /// Whether health checks present this node's certificate to services that request one.
     pub shows_certificate_to_checks: bool,
-    /// The name that those services may bear in their certificates; `None` for that of this node.
+    /// The name accepted in those services' certificates. `None` means this node's name.
     pub server_name: Option<String>,
 }
 
 impl TlsSettings {
-    /// Whether the other settings differ from these in nothing but which files there are to read.
+    /// Returns whether `other` differs only in its file paths.
     pub fn changes_files_only(&self, other: &Self) -> bool {
         let kind = |tls: &Self| {
             let purposes = [&tls.files, &tls.https_files];
@@ -68,7 +68,7 @@ impl TlsSettings {
         kind(self) == kind(other)
     }
 
-    /// Which certificate the port between nodes requires of clients.
+    /// Returns the client authentication policy of the RPC port.
     pub fn rpc_auth(&self, datacenter: &DatacenterName) -> ClientAuth {
         match self.verify_incoming_rpc {
             true => ClientAuth::Node(Some(datacenter.clone())),
@@ -76,7 +76,7 @@ impl TlsSettings {
         }
     }
 
-    /// Which certificate the HTTPS port requires of clients.
+    /// Returns the client authentication policy of the HTTPS port.
     pub fn https_auth(&self) -> ClientAuth {
         match self.verify_incoming_https {
             true => ClientAuth::Required,
@@ -85,10 +85,10 @@ impl TlsSettings {
     }
 }
 
-/// The files of one purpose.
+/// The TLS files configured for one interface.
 struct ConfiguredTlsFiles {
     files: TlsFiles,
-    /// Where the keys were written that name them, such as `tls.https.ca_file`.
+    /// The full path of the key that set each file, such as `tls.https.ca_file`.
     key_paths: BTreeMap<&'static str, String>,
 }
 
@@ -97,13 +97,14 @@ impl ConfiguredTlsFiles {
         self.files.ca_file.is_some() || self.files.ca_path.is_some()
     }
 
-    /// Whether one is named. Half a pair is refused by itself, and nothing else is to be said of it.
+    /// Returns whether either half of a key pair is set. An incomplete pair has its own error and needs no further
+    /// ones.
     fn has_certificate(&self) -> bool {
         self.files.cert_file.is_some() || self.files.key_file.is_some()
     }
 }
 
-/// Resolves how connections are secured; `domain` and `datacenter` are those of the names in certificates.
+/// Resolves the TLS settings. `domain` and `datacenter` are those expected in certificate names.
 pub(super) struct TlsResolver<'a> {
     pub(super) config: &'a mut Config,
     pub(super) datacenter: &'a DatacenterName,
@@ -125,7 +126,7 @@ impl TlsResolver<'_> {
         let is_optional_for_rpc = self.is_optional(of_rpc.as_ref(), verify_outgoing, &rpc_files);
         let (issues_certificates, awaits_certificate) = self.resolve_auto_encrypt(&rpc_files);
         let verify_incoming_rpc = match awaits_certificate {
-            // Nobody calls a client agent, and it will have a certificate.
+            // A client agent accepts no RPCs, and it will be issued a certificate.
             true => false,
             false if is_optional_for_rpc => false,
             false => self.verifies_nodes(of_rpc, &rpc_files),
@@ -139,8 +140,8 @@ impl TlsResolver<'_> {
             self.require_certificates(key, &https_files);
         }
         if serves_https && !https_awaits_certificate && !https_files.has_certificate() {
-            let why = "is not served: it needs a certificate to show; set cert_file and key_file (`tribune tls cert create` \
-                       makes them)";
+            let why = "is not served: it needs a certificate; set cert_file and key_file (`tribune tls cert create` \
+                 generates them)";
             self.config.warn("ports.https", why);
         }
         let for_https = match https_awaits_certificate {
@@ -167,8 +168,8 @@ impl TlsResolver<'_> {
         }
     }
 
-    /// What is written for a purpose, with the path of each key: in its own block, in that of defaults, and at the top
-    /// of the file. The first of them counts.
+    /// Returns the values set for `key` with their paths, in order of precedence: the block for `purpose`,
+    /// `tls.defaults`, and the top level.
     fn read<T: ConfigType>(
         &mut self,
         purpose: &str,
@@ -183,38 +184,38 @@ impl TlsResolver<'_> {
     fn read_files(&mut self, purpose: &str) -> ConfiguredTlsFiles {
         let mut key_paths = BTreeMap::new();
         let [ca_file, ca_path, cert_file, key_file] = [
-            ("ca_file", "certificates of the CAs that others are verified with"),
-            ("ca_path", "folder of certificates of the CAs that others are verified with"),
+            ("ca_file", "CA certificates for verifying peers"),
+            ("ca_path", "directory of CA certificates for verifying peers"),
             ("cert_file", "certificate of this node"),
-            ("key_file", "key of the certificate in `cert_file`"),
+            ("key_file", "private key for `cert_file`"),
         ]
         .map(|(key, about)| {
             let (path, file) = self.read::<String>(purpose, key, about).find(|(_, file)| !file.is_empty())?;
             key_paths.insert(key, path);
             Some(PathBuf::from(file))
         });
-        let about = "oldest version of TLS that is spoken: `TLSv1_2` or `TLSv1_3`; else the former";
+        let about = "minimum TLS version: `TLSv1_2` (default) or `TLSv1_3`";
         let version = self.read::<String>(purpose, "tls_min_version", about).next();
         let min_version = version.map_or(TlsVersion::default(), |(path, text)| self.parse_version(&path, &text));
-        let about = "cipher suites that TLS 1.2 may use, separated by commas; else all, which are AEAD with ECDHE";
+        let about = "comma-separated cipher suites for TLS 1.2; defaults to all supported ones (AEAD with ECDHE)";
         let (path, suites) = self.read::<String>(purpose, "tls_cipher_suites", about).next().unwrap_or_default();
         let cipher_suites =
             suites.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
         let files = TlsFiles { ca_file, ca_path, cert_file, key_file, min_version, cipher_suites };
         if !files.allows_tls12() {
-            self.config.warn(&path, "lists no cipher suite that is implemented, so only TLS 1.3 is spoken");
+            self.config.warn(&path, "lists no supported cipher suite, so only TLS 1.3 is enabled");
         }
         ConfiguredTlsFiles { files, key_paths }
     }
 
     fn read_requested_names(&mut self) -> Vec<String> {
-        let about = "further names or addresses in the HTTPS certificate that servers issue to this client agent";
+        let about = "additional names or addresses in the HTTPS certificate that servers issue to this client agent";
         let [mut names, mut addresses] =
             ["auto_encrypt.dns_san", "auto_encrypt.ip_san"].map(|key| self.config.get(key, Vec::new(), about));
         addresses.retain(|address| !address.is_empty());
         if let Some(address) = addresses.iter().find(|address| address.parse::<IpAddr>().is_err()) {
             // Consul accepts the configuration as well.
-            self.config.warn("auto_encrypt.ip_san", &format!("must hold IP addresses; {address:?} is ignored"));
+            self.config.warn("auto_encrypt.ip_san", &format!("must contain IP addresses; {address:?} is ignored"));
         }
         names.retain(|name| !name.is_empty());
         names.extend(addresses.into_iter().filter(|address| address.parse::<IpAddr>().is_ok()));
@@ -227,13 +228,13 @@ impl TlsResolver<'_> {
         names
     }
 
-    /// Whether callers must present a certificate, and the path at which that was written. Of the keys at the top of a
-    /// file, the one for everything and the one for this purpose, either is enough to require one.
+    /// Returns whether callers must present a certificate, and the path of the deciding key. At the top level, either
+    /// the general key or `own_key` is enough to require one.
     fn read_verify_incoming(&mut self, purpose: &str, own_key: &str) -> Option<(String, bool)> {
-        let about = "whoever connects must show a certificate of our CAs; else clients of HTTPS need not, and other nodes \
-                     must where there is a CA and a certificate of this node";
+        let about = "require incoming connections to present a certificate signed by a configured CA; by default off \
+                     for HTTPS clients, and on for other nodes if this node has a CA and a certificate";
         let general = self.read::<bool>(purpose, "verify_incoming", about).next();
-        let own = self.config.get(own_key, None::<bool>, "the same as `verify_incoming` for one kind of port");
+        let own = self.config.get(own_key, None::<bool>, "like `verify_incoming`, for one kind of port");
         if general.as_ref().is_some_and(|(path, _)| path.starts_with("tls.")) {
             return general;
         }
@@ -241,7 +242,8 @@ impl TlsResolver<'_> {
         general.into_iter().chain(own).max_by_key(|(_, is_wanted)| *is_wanted)
     }
 
-    /// Whether nodes without TLS are talked to as well: only where it is said that neither side must be verified.
+    /// Returns whether plaintext is allowed with nodes that lack TLS, which requires both verify keys to be explicitly
+    /// false.
     fn is_optional(
         &mut self,
         verify_incoming: Option<&(String, bool)>,
@@ -252,79 +254,81 @@ impl TlsResolver<'_> {
         else {
             return false;
         };
-        let why = "is false, and so is verify_incoming: nodes without certificates are talked to in clear text, and whoever \
-                   reaches a server's port for nodes (ports.server) counts as a server; take both keys out as soon as all \
-                   nodes have certificates";
+        let why = "is false, and so is verify_incoming: traffic with nodes that lack certificates is unencrypted, \
+                   and any host that can reach a server's RPC port (ports.server) is trusted as a server; remove \
+                   both keys as soon as all nodes have certificates";
         self.config.warn(&key, why);
         true
     }
 
-    /// With a CA other nodes are called over TLS, and verified; without one they cannot be. Returns what is written of
-    /// `verify_outgoing`, and of whether their certificates must name their role.
+    /// Reads `verify_outgoing` and `verify_server_hostname`. With a CA, calls to other nodes use TLS and are verified.
+    /// Without one, enabling either key is an error.
     fn read_verify_outgoing(&mut self, named: &ConfiguredTlsFiles) -> [Option<(String, bool)>; 2] {
         let keys = [
             (
                 "verify_outgoing",
-                "require a CA; where one is named, other nodes are called over TLS only and verified in any case, unless this \
-                 and `verify_incoming` are false: then those without TLS are reached too",
+                "require a CA; with a CA, calls to other nodes always use verified TLS, unless both this and \
+                 `verify_incoming` are false, which also allows nodes without TLS",
             ),
             (
                 "verify_server_hostname",
-                "accept only certificates with the name `server.<dc>.<domain>` or `client.<dc>.<domain>`; else one that \
-                 names hosts and no role counts too, inside the datacenter, for the member whose name or address it bears",
+                "accept only certificates named `server.<dc>.<domain>` or `client.<dc>.<domain>`; otherwise, within \
+                 the datacenter, a certificate without a role is also accepted for the member whose name or address \
+                 it contains",
             ),
         ];
         keys.map(|(key, about)| {
-            // Known for HTTPS too, where nobody is called.
+            // The key is also accepted for HTTPS, which makes no outgoing calls.
             drop(self.read::<bool>("https", key, about));
             let written = self.read::<bool>("internal_rpc", key, about).next();
             if let (Some((path, true)), false) = (&written, named.has_authority()) {
-                let why = "needs a CA to verify servers with: set ca_file (`tribune tls ca create` makes one)";
+                let why = "needs a CA to verify servers: set ca_file (`tribune tls ca create` generates one)";
                 self.config.refuse(path, why);
             }
             written
         })
     }
 
-    /// Whether this server gives certificates to client agents, and whether this client agent has servers give it one.
+    /// Returns whether this server issues certificates, and whether this client agent obtains one from the servers.
     fn resolve_auto_encrypt(&mut self, named: &ConfiguredTlsFiles) -> (bool, bool) {
-        let about = "servers give certificates to client agents that have none; they need the gossip key, and node:write with ACLs";
+        let about = "issue certificates to client agents that have none; they need the gossip key and, with ACLs, \
+                     node:write";
         let issues = self.config.get("auto_encrypt.allow_tls", false, about) && self.is_server;
-        let about =
-            "this client agent needs no certificate of its own, only `ca_file`: servers give it one and renew it";
+        let about = "obtain and renew this client agent's certificate from the servers; only `ca_file` is needed";
         let awaits = self.config.get("auto_encrypt.tls", false, about) && !self.is_server && !named.has_certificate();
         if awaits && !named.has_authority() {
-            let why = "needs the CA of the servers, to tell them from others: set ca_file";
+            let why = "needs the servers' CA to verify them: set ca_file";
             self.config.refuse("auto_encrypt.tls", why);
         }
         let can_issue = named.has_authority() && named.has_certificate();
         if issues && !can_issue {
-            let why = "does nothing without a certificate of this server: set ca_file, cert_file and key_file (`tribune tls \
-                       cert create -server` makes them)";
+            let why = "has no effect without a server certificate: set ca_file, cert_file and key_file (`tribune tls \
+                       cert create -server` generates them)";
             self.config.warn("auto_encrypt.allow_tls", why);
         } else if issues && !self.config.is_written("encrypt") {
-            let why = "gives a certificate to whoever reaches the port between nodes (ports.server), who may then read and \
-                       write everything; set encrypt (`tribune keygen`), and only agents with that key get one";
+            let why = "issues a certificate to any host that can reach the RPC port (ports.server), which can then \
+                       read and write all data; set encrypt (`tribune keygen`) to limit this to agents with the \
+                       gossip key";
             self.config.warn("auto_encrypt.allow_tls", why);
         }
         (issues && can_issue, awaits)
     }
 
-    /// Whether health checks show the certificate of this node, and the name of services that use it too.
+    /// Returns whether health checks present this node's certificate, and the name expected of services that share it.
     fn resolve_checks(&mut self, named: &ConfiguredTlsFiles) -> (bool, Option<String>) {
-        let about = "health checks show `cert_file` to services that ask for a certificate";
+        let about = "present `cert_file` in health checks to services that request a client certificate";
         let shows = self.config.get("enable_agent_tls_for_checks", false, about);
-        let about = "name that a service may bear in its certificate besides its host, with `enable_agent_tls_for_checks`; \
-                     else that of the node";
+        let about = "name accepted in a service's certificate besides its host, with `enable_agent_tls_for_checks`; \
+             defaults to the node name";
         let server_name = self.config.get("server_name", String::new(), about);
         if shows && !named.has_certificate() {
-            let why = "needs a certificate to show: set cert_file and key_file";
+            let why = "needs a certificate: set cert_file and key_file";
             self.config.warn("enable_agent_tls_for_checks", why);
         }
         (shows, Some(server_name).filter(|name| !name.is_empty()))
     }
 
-    /// Refuses to join other datacenters without certificates: they talk over mutual TLS only.
+    /// Rejects WAN join addresses without certificates, because traffic between datacenters requires mTLS.
     fn refuse_plain_federation(&mut self, named: &ConfiguredTlsFiles) {
         if !self.is_server || named.has_authority() && named.has_certificate() {
             return;
@@ -333,9 +337,9 @@ impl TlsResolver<'_> {
             let addresses = self.config.peek::<Vec<String>>(key).unwrap_or_default();
             if addresses.iter().any(|address| !address.is_empty()) {
                 let why = format!(
-                    "needs certificates, because datacenters talk over mutual TLS only: run `tribune tls ca create && \
-                     tribune tls cert create -server -dc={}`, set ca_file, cert_file and key_file to what it saved, and use \
-                     the same CA in all datacenters",
+                    "needs certificates, because traffic between datacenters requires mutual TLS: run `tribune tls \
+                     ca create && tribune tls cert create -server -dc={}`, set ca_file, cert_file and key_file to \
+                     the generated files, and use the same CA in all datacenters",
                     self.datacenter
                 );
                 self.config.refuse(key, &why);
@@ -353,9 +357,9 @@ impl TlsResolver<'_> {
             }
             Some((key, false)) => {
                 if can_ask && self.is_server {
-                    let why = "is false: whoever reaches the port between nodes (ports.server) counts as a client agent \
-                               without a certificate, and may read and write everything, whatever http_config forbids; \
-                               leave the key out to have certificates asked for";
+                    let why = "is false: any host that can reach the RPC port (ports.server) is trusted as a client \
+                               agent without a certificate, and can read and write all data regardless of \
+                               http_config; remove the key to require certificates";
                     self.config.warn(&key, why);
                 }
                 false
@@ -364,14 +368,14 @@ impl TlsResolver<'_> {
         }
     }
 
-    /// Refuses to require certificates without the means to verify them.
+    /// Rejects a key that requires client certificates if this node has no CA or no certificate.
     fn require_certificates(&mut self, key: &str, named: &ConfiguredTlsFiles) {
         if !named.has_authority() {
-            let why = "needs a CA to verify certificates with: set ca_file (`tribune tls ca create` makes one)";
+            let why = "needs a CA to verify certificates: set ca_file (`tribune tls ca create` generates one)";
             self.config.refuse(key, why);
         } else if !named.has_certificate() {
-            let why = "needs a certificate of this node: set cert_file and key_file (`tribune tls cert create` makes \
-                       them)";
+            let why = "needs a certificate for this node: set cert_file and key_file (`tribune tls cert create` \
+                       generates them)";
             self.config.refuse(key, why);
         }
     }
@@ -381,7 +385,7 @@ impl TlsResolver<'_> {
             "tls12" | "tlsv1.2" | "tls.auto" | "" => TlsVersion::V1_2,
             "tls13" | "tlsv1.3" => TlsVersion::V1_3,
             "tls10" | "tls11" | "tlsv1.0" | "tlsv1.1" => {
-                let why = "asks for a version of TLS that is not secure; 1.2 is the oldest that is spoken";
+                let why = "specifies an insecure TLS version; the minimum supported version is 1.2";
                 self.config.warn(path, why);
                 TlsVersion::V1_2
             }
@@ -392,7 +396,8 @@ impl TlsResolver<'_> {
         }
     }
 
-    /// The files, if there are any. Those that cannot be used are refused, and no more is said of what lacks them.
+    /// Validates and returns the files, if any. Unusable files are reported but still returned, to avoid follow-on
+    /// errors.
     fn load_files(&mut self, named: &ConfiguredTlsFiles, accepts_host_names: bool) -> Option<TlsFiles> {
         if named.key_paths.is_empty() {
             return None;
@@ -415,7 +420,7 @@ impl TlsResolver<'_> {
         Some(named.files.clone())
     }
 
-    /// Warns of certificates that are not valid yet: nearly always the clock of this host is behind.
+    /// Warns about certificates that are not valid yet, which almost always means that this host's clock is behind.
     fn warn_of_clock(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials) {
         let now = SystemTime::now();
         let Some((key, from)) = tls.valid_from(now) else { return };
@@ -424,8 +429,8 @@ impl TlsResolver<'_> {
             time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
         };
         let why = format!(
-            "holds a certificate that is not valid yet: it begins at {}, and the clock of this host says {}; set the clock, \
-             or this node can talk to no other",
+            "contains a certificate that is not valid yet: it is valid from {}, and this host's clock reads {}; \
+             correct the clock, or this node cannot connect to any other",
             time(from),
             time(now)
         );
@@ -433,14 +438,14 @@ impl TlsResolver<'_> {
         self.config.warn(path.map_or(key, String::as_str), &why);
     }
 
-    /// Warns of what other nodes will refuse.
+    /// Warns about certificates that other nodes will reject.
     fn warn_of_certificate(&mut self, named: &ConfiguredTlsFiles, tls: &TlsCredentials, accepts_host_names: bool) {
         let (Some(path), Some(file)) = (named.key_paths.get("cert_file"), &named.files.cert_file) else { return };
         let file = file.display();
         let left = tls.expiry().map(|expiry| expiry.duration_since(SystemTime::now()));
         match left {
             Some(Err(_)) => {
-                self.config.warn(path, &format!("{file}: the certificate has expired; others will refuse it"));
+                self.config.warn(path, &format!("{file}: the certificate has expired; other nodes will reject it"));
             }
             Some(Ok(left)) if left < EXPIRY_NEAR => {
                 let days = left.as_secs() / DAY.as_secs();
@@ -454,13 +459,13 @@ impl TlsResolver<'_> {
             let (dc, domain) = (self.datacenter.as_str(), tls.domain());
             let role = if self.is_server { "server" } else { "client" };
             let consequence = match accepts_host_names && !tls.names_role() {
-                _ if tls.stands_for_all_nodes(self.datacenter) => "it counts only inside this datacenter",
-                true => "it counts only inside this datacenter, for the member whose name or address it bears",
-                false => "other nodes may refuse it",
+                _ if tls.stands_for_all_nodes(self.datacenter) => "it is valid only within this datacenter",
+                true => "it is valid only within this datacenter, for the member whose name or address it contains",
+                false => "other nodes may reject it",
             };
             let why = format!(
-                "{file}: the certificate does not carry the name {role}.{dc}.{domain}, so {consequence}; `tribune tls cert \
-                 create -{role} -dc {dc}` makes one that does"
+                "{file}: the certificate does not contain the name {role}.{dc}.{domain}, so {consequence}; `tribune \
+                 tls cert create -{role} -dc {dc}` generates one that does"
             );
             self.config.warn(path, &why);
         }
@@ -557,7 +562,7 @@ mod tests {
             let (tls, warnings) = resolve(text);
             assert!(!tls.verify_incoming_rpc, "{text}");
             let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-            assert!(warning.text.starts_with(&format!("{key} is false: whoever")), "{warning}");
+            assert!(warning.text.starts_with(&format!("{key} is false: any host")), "{warning}");
         }
     }
 
@@ -573,7 +578,7 @@ mod tests {
         let (tls, warnings) = resolve("verify_incoming = false verify_outgoing = false");
         assert!(tls.is_optional_for_rpc && !tls.verify_incoming_rpc);
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-        assert!(warning.text.contains("nodes without certificates are talked to in clear text"), "{warning}");
+        assert!(warning.text.contains("traffic with nodes that lack certificates is unencrypted"), "{warning}");
     }
 
     #[test]
@@ -590,7 +595,7 @@ mod tests {
         assert!(files.cert_file.unwrap().ends_with("server.pem") && https.cert_file.unwrap().ends_with("other.pem"));
         assert_eq!((files.min_version, https.min_version), (TlsVersion::V1_3, TlsVersion::V1_2));
         let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-        assert!(warning.text.contains("does not carry the name server.dc1.consul"), "{warning}");
+        assert!(warning.text.contains("does not contain the name server.dc1.consul"), "{warning}");
         assert!(warning.place.to_string().starts_with("-hcl:1:"), "{warning}");
     }
 
@@ -616,22 +621,22 @@ mod tests {
     fn what_cannot_work_is_refused_with_key_and_file() {
         let folder = Folder::new();
         let refuse = |text: &str, expected: &str| refuse(&folder.text(text), expected);
-        refuse("cert_file = \"@/server.pem\"", "server.pem: needs its key: set key_file too");
-        refuse("key_file = \"@/server-key.pem\"", "server-key.pem: needs its certificate: set cert_file too");
+        refuse("cert_file = \"@/server.pem\"", "server.pem: requires a key: also set key_file");
+        refuse("key_file = \"@/server-key.pem\"", "server-key.pem: requires a certificate: also set cert_file");
         refuse("\n ca_file = \"@/no.pem\"", "-hcl:2:2: ca_file ");
         refuse("ca_file = \"@/no.pem\"", "no.pem: cannot be read");
         refuse("tls { defaults { ca_file = \"@/no.pem\" } }", "tls.defaults.ca_file ");
-        refuse("ca_file = \"@/ca-key.pem\"", "holds no certificate");
-        refuse("ca_file = \"@/server.pem\"", "not one of a CA");
+        refuse("ca_file = \"@/ca-key.pem\"", "contains no certificate");
+        refuse("ca_file = \"@/server.pem\"", "contains no CA certificate");
         refuse("ca_path = \"@/ca.pem\"", "ca_path ");
         let strangers = "cert_file = \"@/server.pem\" key_file = \"@/other-key.pem\"";
-        refuse(strangers, "does not belong to the key in key_file");
-        refuse("cert_file = \"@/server.pem\" key_file = \"@/other.pem\"", "holds no private key");
-        refuse("verify_incoming = true", "verify_incoming needs a CA to verify certificates with");
-        refuse("verify_incoming = true ca_file = \"@/ca.pem\"", "verify_incoming needs a certificate of this node");
+        refuse(strangers, "does not match the key in key_file");
+        refuse("cert_file = \"@/server.pem\" key_file = \"@/other.pem\"", "contains no private key");
+        refuse("verify_incoming = true", "verify_incoming needs a CA to verify certificates");
+        refuse("verify_incoming = true ca_file = \"@/ca.pem\"", "verify_incoming needs a certificate for this node");
         refuse("verify_incoming_rpc = true", "verify_incoming_rpc needs a CA");
         refuse("tls { internal_rpc { verify_incoming = true } }", "tls.internal_rpc.verify_incoming needs a CA");
-        refuse("verify_outgoing = true", "verify_outgoing needs a CA to verify servers with");
+        refuse("verify_outgoing = true", "verify_outgoing needs a CA to verify servers");
         refuse("verify_server_hostname = true", "verify_server_hostname needs a CA");
         refuse("tls_min_version = \"ssl3\"", "tls_min_version must be \"TLSv1_2\" or \"TLSv1_3\", not \"ssl3\"");
     }
@@ -665,7 +670,7 @@ mod tests {
         let (settings, warnings) = check(format!("{text} key_file = \"/no/key.pem\"")).unwrap();
         assert_eq!((settings.tls.verify_incoming_rpc, warnings), (true, Vec::new()));
         let refused = check(text.to_owned()).unwrap_err().to_string();
-        assert!(refused.contains("needs its key: set key_file too"), "{refused}");
+        assert!(refused.contains("requires a key: also set key_file"), "{refused}");
     }
 
     #[test]
@@ -689,21 +694,21 @@ mod tests {
         let agent = "data_dir = \"@\" bind_addr = \"127.0.0.1\" auto_encrypt { tls = true } verify_incoming = true ";
         let (tls, warnings) = resolve(false, &format!("{agent} ca_file = \"@/ca.pem\"")).unwrap();
         assert_eq!((tls.awaits_certificate, tls.issues_certificates, warnings), (true, false, Vec::new()));
-        assert!(resolve(false, agent).unwrap_err().contains("auto_encrypt.tls needs the CA of the servers"));
+        assert!(resolve(false, agent).unwrap_err().contains("auto_encrypt.tls needs the servers' CA"));
 
         let server = format!("{FLAT} auto_encrypt {{ allow_tls = true }}");
         let (tls, warnings) = resolve(true, &server).unwrap();
         assert!(tls.issues_certificates && !tls.awaits_certificate);
-        assert!(warnings[0].text.contains("only agents with that key get one"), "{warnings:?}");
+        assert!(warnings[0].text.contains("limit this to agents with the gossip key"), "{warnings:?}");
         let (_, warnings) = resolve(true, &format!("{server} encrypt = \"cg8StVXbQJ0gPvMd9o7yrg==\"")).unwrap();
         assert_eq!(warnings, []);
         let (tls, warnings) = resolve(true, "auto_encrypt { allow_tls = true }").unwrap();
-        assert!(!tls.issues_certificates && warnings[0].text.contains("does nothing without"), "{warnings:?}");
+        assert!(!tls.issues_certificates && warnings[0].text.contains("has no effect without"), "{warnings:?}");
     }
 
     #[test]
     fn old_versions_are_warned_about_and_not_spoken() {
         let (_, warnings) = resolve("tls_min_version = \"tls10\"").unwrap();
-        assert!(warnings[0].text.contains("1.2 is the oldest that is spoken"), "{warnings:?}");
+        assert!(warnings[0].text.contains("the minimum supported version is 1.2"), "{warnings:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! `watches`: what the agent watches, and the programs and requests that changes set off. A wrong one is left out, with the
-//! reason in Consul's words.
+//! Parsing of the `watches` key: the watched data, and the script or HTTP handler of each watch. An invalid watch is
+//! skipped, with Consul's error message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,25 +12,23 @@ use crate::config::{Config, ConfigType, SecretText};
 use crate::shell;
 use crate::watch::{HttpWatchHandler, WatchDefinition, WatchHandler, WatchSubject};
 
-/// How long a handler that is called by HTTP may take by default.
+/// Default timeout of an HTTP handler.
 const HTTP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 pub(super) fn resolve_watches(config: &mut Config) -> Vec<WatchDefinition> {
-    let about = "what to run when a part of the registry changes, with the fields of `tribune watch`";
+    let about = "handlers to run when registry data changes, with the same fields as `tribune watch`";
     let mut watches = Vec::new();
     for node in config.read_blocks("watches", about) {
         match read_watch(&node) {
             Ok(watch) => watches.push(watch),
-            // The host has others, and services.
-            Err(why) => {
-                config.leave_out(node.diagnostic(format!("this watch cannot be run: {why}")), "; it is left out")
-            }
+            // Skip only this watch, because the host may have other watches and services.
+            Err(why) => config.leave_out(node.diagnostic(format!("invalid watch: {why}")), "; it is skipped"),
         }
     }
     watches
 }
 
-/// The fields of a block that nobody has read yet.
+/// The fields of a block that have not been read yet.
 struct BlockFields<'a>(BTreeMap<&'a str, &'a ConfigValue>);
 
 impl<'a> BlockFields<'a> {
@@ -39,7 +37,7 @@ impl<'a> BlockFields<'a> {
         Self(entries.into_iter().map(|(name, node)| (name.as_str(), &node.value)).collect())
     }
 
-    /// The value of a field, or nothing of its type.
+    /// Takes the value of a field, or the type's default if it is absent.
     fn take<T: ConfigType>(&mut self, name: &str) -> Result<T, String> {
         let mut value = T::default();
         if let Some(written) = self.0.remove(name) {
@@ -48,7 +46,7 @@ impl<'a> BlockFields<'a> {
         Ok(value)
     }
 
-    /// One text or several.
+    /// Takes a field that holds one string or a list.
     fn take_texts(&mut self, name: &str) -> Result<Vec<String>, String> {
         match self.0.get(name) {
             Some(ConfigValue::Text(_)) => self.take(name).map(|text| vec![text]),
@@ -105,7 +103,7 @@ fn read_handler(fields: &mut BlockFields<'_>) -> Result<WatchHandler, String> {
         ("http", Some(_), _) => Err("Only one watch handler allowed".to_owned()),
         ("" | "script", Some(program), _) => Ok(WatchHandler::Program(program)),
         ("" | "script", None, _) => Err("Must define a watch handler: args = [\"program\", \"argument\"]".to_owned()),
-        (other, ..) => Err(format!("Handler type '{other}' not recognized: it is script or http")),
+        (other, ..) => Err(format!("Handler type '{other}' not recognized: use script or http")),
     }
 }
 
@@ -119,21 +117,23 @@ fn read_http_handler(written: &ConfigValue) -> Result<HttpWatchHandler, String> 
     if !is_url {
         return Err("http_handler_config requires 'path' to be set to a URL, such as \"http://127.0.0.1:9000/\"".into());
     }
-    let method =
-        if method.is_empty() { Method::POST } else { method.to_uppercase().parse().map_err(|_| "method is wrong")? };
+    let method = if method.is_empty() {
+        Method::POST
+    } else {
+        method.to_uppercase().parse().map_err(|_| "method is invalid")?
+    };
     let timeout = if timeout.is_zero() { HTTP_TIMEOUT_DEFAULT } else { timeout };
     Ok(HttpWatchHandler { url, method, headers, timeout, skip_verify })
 }
 
-/// Each name with one value or several.
+/// Reads headers, each with one or more values.
 fn read_headers(written: &ConfigValue) -> Result<HeaderMap, String> {
     let mut fields = BlockFields::of(written);
     let mut headers = HeaderMap::new();
     for name in fields.0.keys().copied().collect::<Vec<_>>() {
         for value in fields.take_texts(name)? {
             let pair = name.parse::<HeaderName>().ok().zip(HeaderValue::try_from(value).ok());
-            let (name, mut value) =
-                pair.ok_or_else(|| format!("header {name:?} holds what no HTTP header may hold"))?;
+            let (name, mut value) = pair.ok_or_else(|| format!("header {name:?} contains invalid characters"))?;
             value.set_sensitive(true);
             headers.append(name, value);
         }
@@ -158,7 +158,7 @@ mod tests {
         let sound = "{ type = \"nodes\" args = [\"a\"] }";
         let (watches, told) = resolve(&format!("watches = [{{ {watch} }}, {sound}]")).unwrap();
         let [told] = &told[..] else { panic!("{watch}: {told:?}") };
-        assert!(told.contains(expected) && told.ends_with("; it is left out"), "{watch}: {told}");
+        assert!(told.contains(expected) && told.ends_with("; it is skipped"), "{watch}: {told}");
         assert_eq!(watches.len(), 1, "the others are run");
     }
 
@@ -184,10 +184,7 @@ mod tests {
 
     #[test]
     fn a_watch_that_cannot_be_run_is_left_out_in_known_words() {
-        leave_out(
-            "type = \"key\" args = [\"a\"]",
-            "-hcl:1:12: this watch cannot be run: Must specify a single key to watch",
-        );
+        leave_out("type = \"key\" args = [\"a\"]", "-hcl:1:12: invalid watch: Must specify a single key to watch");
         leave_out("type = \"key\"", "Must specify a single key to watch");
         leave_out("type = \"key\" key = \"a\"", "Must define a watch handler");
         leave_out("type = \"key\" key = \"a\" args = [\"a\"] foo = 1", "Invalid parameters: [foo]");

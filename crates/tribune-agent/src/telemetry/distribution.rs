@@ -1,27 +1,27 @@
-//! How the values of an interval are distributed: counts in buckets that grow with the values. Any quantile is known
-//! within a thirtieth of its value, whatever the values are, and writing one costs a single atomic addition.
+//! A histogram of an interval's values, with exponentially growing buckets. Every quantile is accurate to 1/30 of its
+//! value, and recording a value costs one atomic addition.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Each doubling of the value has two to this many buckets.
+/// Base-2 logarithm of the number of buckets per doubling of the value.
 const BUCKET_BITS: u32 = 4;
 
-/// Bits of the fraction of a float that do not tell buckets apart.
+/// Number of low mantissa bits that do not affect the bucket.
 const SHIFT: u32 = f64::MANTISSA_DIGITS - 1 - BUCKET_BITS;
 
 /// Values up to this one share the first bucket: a microsecond, in milliseconds.
 const VALUE_MIN: f64 = 1.0 / 1024.0;
 
-/// How often [`VALUE_MIN`] is doubled before all larger values share the last bucket, at four billion.
+/// Number of doublings of [`VALUE_MIN`] covered. Larger values, from about four billion, share the last bucket.
 const DOUBLINGS: usize = 42;
 
 const BUCKETS: usize = DOUBLINGS << BUCKET_BITS;
 
-/// Counts that many may write at a time.
+/// Bucket counts that can be updated concurrently.
 #[derive(Debug)]
 pub(super) struct ValueDistribution(Box<[AtomicU32]>);
 
-/// The values of an interval in ascending order, equal ones together: a value, and how often it was written.
+/// An interval's values in ascending order, as pairs of value and count.
 pub(super) type ValueCounts = Vec<(f64, u32)>;
 
 impl ValueDistribution {
@@ -29,15 +29,15 @@ impl ValueDistribution {
         Self((0..BUCKETS).map(|_| AtomicU32::new(0)).collect())
     }
 
-    /// Adds the same value so many times.
+    /// Records `value` `count` times.
     pub(super) fn add_value(&self, value: f64, count: u32) {
         self.0[bucket_of(value)].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// What was counted, within the least and the largest value. `read` may reset the counts.
+    /// Returns the counts, with values clamped to `min` and `max`. `read` may reset the counts.
     pub(super) fn counts(&self, min: f64, max: f64, read: fn(&AtomicU32) -> u32) -> ValueCounts {
         let counted = self.0.iter().map(read).enumerate().filter(|(_, count)| *count > 0);
-        // The least and the largest may be of a write that is just happening, so `clamp` could panic.
+        // A concurrent write may leave `min` above `max`, so `clamp` could panic.
         counted.map(|(bucket, count)| (middle_of(bucket).min(max).max(min), count)).collect()
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn quantile(counts: &[(f64, u32)], fraction: f64) -> f64 {
     f64::NAN
 }
 
-/// The exponent of a float and the first bits of its fraction, read as a number, grow with its value.
+/// Uses a float's exponent and leading mantissa bits, which as an integer grow monotonically with its value.
 fn bucket_of(value: f64) -> usize {
     if value.is_nan() || value <= VALUE_MIN {
         return 0;

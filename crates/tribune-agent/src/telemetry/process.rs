@@ -1,4 +1,4 @@
-//! What this process uses: memory, threads, open files.
+//! Resource usage of this process: memory, threads and open files.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,7 +14,7 @@ use nix::sys::time::TimeVal;
 pub struct ProcessUsage {
     /// Memory in use (resident), in bytes.
     pub resident_bytes: u64,
-    /// The part of it that the program has allocated, without the files it is made of, in bytes.
+    /// The anonymous part of resident memory, excluding mapped files, in bytes.
     pub allocated_bytes: u64,
     /// Address space, in bytes.
     pub virtual_bytes: u64,
@@ -58,7 +58,7 @@ pub(super) fn record_usage() {
     gauge!("runtime.uptime_seconds").set(process_start().0.elapsed().as_secs_f64());
 }
 
-/// The metrics that all programs offer to Prometheus, as they are now.
+/// Renders the standard Prometheus process metrics with their current values.
 pub(super) fn render_process_metrics(text: &mut String) {
     let usage = ProcessUsage::now();
     let seconds = |time: TimeVal| time.tv_sec() as f64 + time.tv_usec() as f64 / 1e6;
@@ -79,7 +79,7 @@ pub(super) fn render_process_metrics(text: &mut String) {
     }
 }
 
-/// When this was first called, which the agent does at its start, by both clocks.
+/// Returns the monotonic and wall-clock time of the first call, which the agent makes at startup.
 pub(super) fn process_start() -> (Instant, SystemTime) {
     static STARTED: OnceLock<(Instant, SystemTime)> = OnceLock::new();
     *STARTED.get_or_init(|| (Instant::now(), SystemTime::now()))

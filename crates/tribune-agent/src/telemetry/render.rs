@@ -1,4 +1,4 @@
-//! Metrics as Consul's JSON and as Prometheus' text.
+//! Renders metrics as Consul's JSON and in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,13 +13,13 @@ use super::process::render_process_metrics;
 use super::series::{MetricKind, MetricSeries, SeriesSummary};
 use super::{INTERVAL, MetricsRegistry, TelemetrySettings};
 
-/// The quantiles that Prometheus is shown, as Consul shows them.
+/// The quantiles exported to Prometheus, the same as in Consul.
 const QUANTILES: [(&str, f64); 3] = [("0.5", 0.5), ("0.9", 0.9), ("0.99", 0.99)];
 
-/// What the names of metrics begin with that have the node's name as a label.
+/// Name prefixes of the metrics that have a `node` label.
 const PREFIXES_WITH_NODE: [&str; 3] = ["client.api.", "dns.domain_query", "dns.ptr_query"];
 
-/// One series as it is shown.
+/// A series prepared for export.
 #[derive(Debug, Clone)]
 pub(super) struct VisibleSeries {
     pub(super) name: String,
@@ -29,14 +29,14 @@ pub(super) struct VisibleSeries {
 }
 
 impl VisibleSeries {
-    /// The name with the values of the labels behind it, for those who know no labels. The datacenter's own network
-    /// goes without saying, as in Consul 1.8.
+    /// Returns the name with label values appended, for sinks without labels. As in Consul 1.8, `network=lan` is
+    /// omitted.
     pub(super) fn flat_name(&self) -> String {
         let labels = self.labels.iter().filter(|(name, value)| (name.as_str(), value.as_str()) != ("network", "lan"));
         labels.fold(self.name.clone(), |name, (_, value)| name + "." + value)
     }
 
-    /// The same series under the name that it had before it had labels, which older dashboards ask for.
+    /// Returns the series under its legacy unlabeled name, which older dashboards query.
     fn under_older_name(&self) -> Option<Self> {
         let label = |name: &str| self.labels.get(name);
         let name = match self.name.strip_suffix("api.http") {
@@ -69,8 +69,8 @@ pub fn render_json(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> B
     body
 }
 
-/// All series as Prometheus reads them, with the totals of this moment and the quantiles of the last interval; `None`
-/// when the settings do not offer them.
+/// Renders all series for Prometheus, with current totals and the quantiles of the last interval. Returns `None` if the
+/// Prometheus format is disabled.
 pub fn render_prometheus(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Option<String> {
     let retention = settings.prometheus_retention?;
     let idle_max = (retention.as_secs() / INTERVAL.as_secs()).max(1);
@@ -117,7 +117,7 @@ fn write_series(text: &mut String, name: &str, shown: &VisibleSeries) {
     let _ = writeln!(text, "{name}_sum{labels} {total}\n{name}_count{labels} {}", shown.summary.total_count);
 }
 
-/// The last interval as lines for people, in the form that SIGUSR1 prints.
+/// Renders the last interval in the human-readable format that SIGUSR1 prints.
 pub fn render_text(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> String {
     let last = metrics.last.load();
     let time = format_interval_start(last.as_ref().as_ref().map_or_else(SystemTime::now, |closed| closed.end));
@@ -147,7 +147,7 @@ fn describe_summary(it: &SeriesSummary) -> String {
     )
 }
 
-/// Every series that the filter lets pass as it was in the last interval, sorted by name and labels.
+/// Returns the last interval of every series that passes the filter, sorted by name and labels.
 pub(super) fn visible_series(metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Vec<VisibleSeries> {
     let last = metrics.last.load();
     select_series(metrics, settings, |key, series| match last.as_ref() {
@@ -156,7 +156,7 @@ pub(super) fn visible_series(metrics: &MetricsRegistry, settings: &TelemetrySett
     })
 }
 
-/// The same with what `summary` gives for each; those are left out for which it gives nothing.
+/// Like `visible_series`, but takes the values from `summary` and skips series for which it returns `None`.
 fn select_series(
     metrics: &MetricsRegistry,
     settings: &TelemetrySettings,
@@ -164,7 +164,7 @@ fn select_series(
 ) -> Vec<VisibleSeries> {
     let mut shown = Vec::new();
     for (key, series) in metrics.series.load().iter() {
-        // Handles are made before anything is written.
+        // A series is registered before its first write.
         let Some(summary) = summary(key, series).filter(|summary| summary.total_count > 0) else { continue };
         let mut labels: BTreeMap<_, _> = key.labels().map(|it| (it.key().to_owned(), it.value().to_owned())).collect();
         if PREFIXES_WITH_NODE.iter().any(|prefix| key.name().starts_with(prefix)) {
@@ -189,7 +189,7 @@ fn full_name(name: &str, shape: MetricKind, settings: &TelemetrySettings) -> Str
     }
 }
 
-/// The longest prefix that fits decides.
+/// The longest matching prefix wins.
 fn passes_filter(name: &str, settings: &TelemetrySettings) -> bool {
     let fitting = settings.filter.iter().filter(|(prefix, _)| name.starts_with(prefix.as_str()));
     fitting.max_by_key(|(prefix, _)| prefix.len()).map_or(settings.filter_default, |(_, shows)| *shows)
@@ -232,7 +232,7 @@ fn label_text(labels: &BTreeMap<String, String>) -> String {
     format!("{{{}}}", pairs.join(","))
 }
 
-/// Prometheus' words for what is no number.
+/// Formats a number, using Prometheus's spelling of NaN and infinity.
 fn prometheus_number(value: f64) -> String {
     match value {
         v if v.is_nan() => "NaN".to_owned(),

@@ -1,5 +1,5 @@
-//! One series of a metric: totals for Prometheus, a summary of the current interval for Consul's JSON. Written
-//! without a lock; the numbers of one interval may differ by a write that is just happening.
+//! A single metric series: totals for Prometheus, and a summary of the current interval for Consul's JSON. Updates are
+//! lock-free, so an interval's figures may disagree by one in-flight write.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use metrics::{CounterFn, GaugeFn, HistogramFn};
 
 use super::distribution::{ValueCounts, ValueDistribution};
 
-/// What kind of metric a series belongs to.
+/// The kind of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MetricKind {
     Gauge,
@@ -15,7 +15,7 @@ pub(super) enum MetricKind {
     Sample,
 }
 
-/// What was written in one interval.
+/// A summary of one interval.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct SeriesSummary {
     pub count: u64,
@@ -25,9 +25,9 @@ pub(super) struct SeriesSummary {
     pub max: f64,
     /// The values of a sample, for quantiles.
     pub values: ValueCounts,
-    /// The value of a gauge; the sum of all time of the other kinds.
+    /// The value of a gauge, or the cumulative sum for other kinds.
     pub total: f64,
-    /// How often the series was ever written.
+    /// Total number of writes to the series.
     pub total_count: u64,
     /// How many intervals ago it was last written.
     pub idle: u64,
@@ -39,11 +39,11 @@ pub(super) struct MetricSeries {
     squares: AtomicFloat,
     min: AtomicFloat,
     max: AtomicFloat,
-    /// Only samples have one.
+    /// Present only for samples.
     distribution: Option<ValueDistribution>,
     total: AtomicFloat,
     total_count: AtomicU64,
-    /// Both totals when the interval began: what a reader of totals sees must never fall.
+    /// Both totals at the start of the interval. The totals themselves are never reset, because they must not decrease.
     total_before: AtomicFloat,
     count_before: AtomicU64,
     idle: AtomicU64,
@@ -84,7 +84,8 @@ impl MetricSeries {
         self.summarize(|number, _| number.get(), |count| count.load(Ordering::Relaxed))
     }
 
-    /// `read` returns a number of the interval, and may put the value there that it begins with; so does `read_count`.
+    /// `read` returns a per-interval value and may reset it to the given initial value. `read_count` does the same for
+    /// counts.
     fn summarize(&self, read: fn(&AtomicFloat, f64) -> f64, read_count: fn(&AtomicU32) -> u32) -> SeriesSummary {
         let (min, max) = (read(&self.min, f64::INFINITY), read(&self.max, f64::NEG_INFINITY));
         let (total, total_count) = (self.total.get(), self.total_count.load(Ordering::Relaxed));
@@ -102,13 +103,13 @@ impl MetricSeries {
         }
     }
 
-    /// Adds the same value so many times.
+    /// Records `value` `count` times.
     fn add_value(&self, value: f64, count: usize) {
         let times = count as f64;
         self.total.update(|total| total + value * times);
         self.total_count.fetch_add(count as u64, Ordering::Relaxed);
         self.squares.update(|squares| squares + value * value * times);
-        // Most values are neither, and a look is cheaper than a write.
+        // Most values are not a new extreme, and a load is cheaper than a write.
         if value < self.min.get() {
             self.min.update(|min| min.min(value));
         }
@@ -175,7 +176,7 @@ impl HistogramFn for MetricSeries {
     }
 }
 
-/// A float that many may change at a time.
+/// An `f64` with atomic updates.
 #[derive(Debug)]
 struct AtomicFloat(AtomicU64);
 
@@ -194,7 +195,7 @@ impl AtomicFloat {
 
     fn update(&self, change: impl Fn(f64) -> f64) {
         let next = |bits| Some(change(f64::from_bits(bits)).to_bits());
-        // The function never declines, so neither does the update.
+        // The closure always returns `Some`, so the update cannot fail.
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 }

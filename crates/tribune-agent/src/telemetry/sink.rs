@@ -1,7 +1,7 @@
-//! Metrics for statsd, statsite and DogStatsD: the last interval is sent to each of them when it has ended.
+//! Sinks for statsd, statsite and DogStatsD. Each interval is sent to all sinks when it closes.
 //!
-//! Nothing is sent while a metric is written, so what is written costs the same with a sink and without. What cannot be
-//! sent is lost.
+//! Recording a metric never sends anything, so its cost does not depend on the sinks. Metrics that cannot be sent are
+//! dropped.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,47 +20,47 @@ use super::render::{VisibleSeries, visible_series};
 use super::series::MetricKind;
 use super::{MetricsRegistry, TelemetrySettings};
 
-/// Longest datagram in bytes: it fits into a packet of any usual network.
+/// Maximum datagram size in bytes, below the MTU of common networks.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
-/// How long one sink may take for an interval, its address looked up and all sent.
+/// Timeout for sending one interval to one sink, including name resolution.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many values of a sample are sent for an interval. Where there were more, these are spread over all of them, and
-/// each says for how many it stands.
+/// Maximum number of values sent per sample and interval. If there were more, evenly spaced quantiles are sent with a
+/// sample rate.
 const VALUES_MAX: u32 = 20;
 
-/// The port of an address that names none: statsd's own.
+/// The standard statsd port, used if an address has none.
 const DEFAULT_PORT: u16 = 8125;
 
-/// A program that takes metrics.
+/// A destination for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricsSink {
-    /// How it is spoken to.
+    /// The sink's protocol.
     pub protocol: SinkProtocol,
-    /// Its host or address, and port.
+    /// The sink's `host:port`.
     pub address: String,
 }
 
-/// How a sink is spoken to.
+/// The wire protocol of a sink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SinkProtocol {
-    /// Lines over UDP; the values of labels are parts of the names.
+    /// Lines over UDP, with label values appended to the names.
     Statsd,
     /// The same lines over TCP.
     Statsite,
-    /// Lines over UDP with tags: those given here, and the labels. Names are without the host's, which DogStatsD adds.
+    /// Lines over UDP, tagged with the given tags and the labels. Names omit the hostname, which DogStatsD adds.
     Dogstatsd(Vec<String>),
 }
 
-/// Sends intervals, and remembers who could not be reached, so that the log says it once.
+/// Sends intervals to the sinks. Tracks unreachable sinks so that each outage is logged once.
 #[derive(Debug, Default)]
 pub struct MetricsSender {
     unreachable: BTreeSet<String>,
 }
 
 impl MetricsSender {
-    /// Sends the last interval to all sinks at once, and returns when all have it or `SEND_TIMEOUT` is over.
+    /// Sends the last interval to all sinks concurrently. Returns when all sends finish or `SEND_TIMEOUT` elapses.
     pub async fn send_interval(&mut self, metrics: &MetricsRegistry, settings: &TelemetrySettings) {
         let sending = settings.sinks.iter().map(async |sink| {
             let lines = sink.protocol.render(metrics, settings);
@@ -71,9 +71,9 @@ impl MetricsSender {
         });
         for (MetricsSink { address, .. }, sent) in join_all(sending).await {
             match sent {
-                Ok(()) if self.unreachable.remove(address) => info!(address, "metrics are sent again"),
+                Ok(()) if self.unreachable.remove(address) => info!(address, "metrics sink is reachable again"),
                 Err(error) if self.unreachable.insert(address.clone()) => {
-                    warn!(address, %error, "metrics cannot be sent and are lost until they can; is the address right?");
+                    warn!(address, %error, "failed to send metrics; dropping them until the sink is reachable");
                 }
                 _ => {}
             }
@@ -108,7 +108,7 @@ impl MetricsSink {
 }
 
 impl SinkProtocol {
-    /// The last interval as lines, each with its end.
+    /// Renders the last interval as newline-terminated lines.
     fn render(&self, metrics: &MetricsRegistry, settings: &TelemetrySettings) -> Vec<String> {
         let has_tags = matches!(self, Self::Dogstatsd(_));
         let host_name = settings.host_name.clone().filter(|_| !has_tags);
@@ -139,7 +139,7 @@ impl SinkProtocol {
     }
 }
 
-/// The tags of a line, with what stands before them.
+/// Formats a line's tags, including the leading separator.
 fn tag_text(tags: &[String], series: &VisibleSeries) -> String {
     let labels = series.labels.iter().map(|(name, value)| format!("{name}:{}", plain(value)));
     let mut text = String::new();
@@ -149,12 +149,12 @@ fn tag_text(tags: &[String], series: &VisibleSeries) -> String {
     text
 }
 
-/// A name without the characters that mean something in a line.
+/// Replaces the characters that are reserved in the line format.
 fn plain(name: &str) -> String {
     name.replace([':', '|', '@', '#', ',', ' ', '\n'], "_")
 }
 
-/// The lines in as few datagrams as hold them.
+/// Packs the lines into as few datagrams as possible.
 fn datagrams(lines: &[String]) -> Vec<String> {
     let mut datagrams = vec![String::new()];
     for line in lines {

@@ -1,4 +1,4 @@
-//! The watches of an agent's configuration, each in a task of its own: a handler that hangs delays its own watch alone.
+//! Runs an agent's configured watches. Each has its own task, so a hung handler delays only its own watch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use tribune_local::ProbeCredentials;
 use super::definition::WatchDefinition;
 use super::format::WatchFormat;
 
-/// How long a watch may fail before the log tells: a new leader is elected within that time.
+/// How long a watch may fail before a warning is logged. Covers a leader election.
 const OUTAGE_TOLERATED: Duration = Duration::from_secs(5);
 
-/// Failures further apart are two outages: longer than any pause between two attempts.
+/// Failures further apart than this are separate outages. Longer than any retry delay.
 const OUTAGE_GAP: Duration = Duration::from_secs(120);
 
-/// What the configuration wants watched. Clones share it.
+/// The configured watches, shared between clones.
 #[derive(Debug, Clone)]
 pub(crate) struct ConfiguredWatches(Arc<watch::Sender<Vec<WatchDefinition>>>);
 
@@ -31,12 +31,13 @@ impl ConfiguredWatches {
         Self(Arc::new(watch::Sender::new(definitions)))
     }
 
-    /// Watches these from now on. Those that were there before go on as if nothing had happened.
+    /// Replaces the set of watches. Unchanged watches keep running without interruption.
     pub(crate) fn replace(&self, definitions: Vec<WatchDefinition>) {
         self.0.send_replace(definitions);
     }
 
-    /// Runs them until `stop`, which also ends the handlers that run. `trust` says whose certificates handlers may show.
+    /// Runs the watches until `stop`, which also aborts running handlers. `trust` verifies the certificates of HTTP
+    /// handlers.
     pub(crate) async fn run(&self, agent: InProcessAgent, trust: ProbeCredentials, stop: CancellationToken) {
         let mut wanted = self.0.subscribe();
         let (mut running, mut tasks) = (Vec::<(WatchDefinition, DropGuard)>::new(), JoinSet::new());
@@ -54,20 +55,20 @@ impl ConfiguredWatches {
                 tasks.spawn(follow_changes(watch, agent.clone(), trust.clone(), wanted.clone(), stop.clone()));
                 running.push((definition, stop.drop_guard()));
             }
-            // Those that are left are wanted no more: dropping them stops them, once their handlers have ended.
+            // The remaining watches were removed. Dropping them stops them once their handlers finish.
             drop(before);
             tokio::select! {
                 () = stop.cancelled() => break,
-                // It cannot end before the handle that is borrowed here.
+                // The channel cannot close while `self` holds the sender.
                 _ = wanted.changed() => {}
-                Some(Err(broken)) = tasks.join_next() => error!(%broken, "a watch broke; restart the agent to run it"),
+                Some(Err(broken)) = tasks.join_next() => error!(%broken, "watch task failed; restart the agent to run it again"),
             }
         }
         tasks.shutdown().await;
     }
 }
 
-/// Runs the handler of a watch now and at each change. Changes that come while it runs are one.
+/// Runs a watch's handler initially and on each change. Changes during a run are coalesced.
 async fn follow_changes(
     watch: WatchDefinition,
     agent: InProcessAgent,
@@ -77,30 +78,30 @@ async fn follow_changes(
 ) {
     let (client, query) = match (watch.build_client(agent), watch.build_query()) {
         (Ok(client), Ok(query)) => (client, query),
-        (Err(error), _) => return error!(%error, handler = watch.handler.name(), "a watch cannot be run"),
-        (_, Err(error)) => return error!(%error, handler = watch.handler.name(), "a watch cannot be run"),
+        (Err(error), _) => return error!(%error, handler = watch.handler.name(), "failed to start watch"),
+        (_, Err(error)) => return error!(%error, handler = watch.handler.name(), "failed to start watch"),
     };
     let (mut changes, mut format) = (client.watch(query), watch.subject.output_format());
     let mut outage = Outage::default();
     while let Some(Some(change)) = stop.run_until_cancelled(changes.next()).await {
         match change {
-            // `stop` comes a moment after the configuration has changed.
+            // `stop` is canceled only shortly after the configuration changes.
             Ok(_) if !wanted.borrow().contains(&watch) => return,
             Ok(answer) => run_handler(&watch, &trust, &mut format, answer).await,
             Err(error) if outage.is_news(Instant::now()) => {
-                warn!(watch_type = watch.subject.kind, %error, "Watch errored: it is tried again, less and less often");
+                warn!(watch_type = watch.subject.kind, %error, "Watch errored: retrying with backoff");
             }
             Err(error) => debug!(watch_type = watch.subject.kind, %error, "Watch errored"),
         }
     }
 }
 
-/// Failures in a row. Queries that succeed and bring no change are not told of, so a pause ends a row.
+/// A run of consecutive failures. Successful queries without a change are not reported, so a gap ends the run.
 #[derive(Debug, Default)]
 struct Outage(Option<(Instant, Instant)>);
 
 impl Outage {
-    /// Records a failure; returns whether the log should tell.
+    /// Records a failure and returns whether to log a warning.
     fn is_news(&mut self, now: Instant) -> bool {
         let same = self.0.filter(|(_, last)| now - *last < OUTAGE_GAP);
         let begun = same.map_or(now, |(begun, _)| begun);

@@ -1,4 +1,4 @@
-//! One entry of `watches` in a configuration: what is watched, how it is asked for, and what is run.
+//! A configured watch: its subject, query options and handler.
 
 use std::time::Duration;
 
@@ -12,30 +12,30 @@ use tribune_local::{ProbeCredentials, run_program};
 use super::http_handler::HttpWatchHandler;
 use super::subject::{RawQuery, WatchSubject};
 
-/// How long a handler may run: enough to restart a service with all that depends on it. The next change waits for it.
+/// Timeout for a script handler, long enough to restart a service and its dependents. The next change waits for it.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How much of a handler's output goes into the log, which is Consul's measure.
+/// Maximum size of handler output in the log, the same as in Consul.
 pub(super) const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// A watch that an agent runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WatchDefinition {
     pub(crate) subject: WatchSubject,
-    /// The datacenter that is asked; empty for the agent's own.
+    /// The datacenter to query. Empty means the agent's own.
     pub(crate) datacenter: String,
-    /// Whether any server may answer, not only the leader.
+    /// Whether any server may respond, not only the leader.
     pub(crate) stale: bool,
-    /// An expression that selects part of the answer; empty for all of it.
+    /// A filter expression. Empty selects everything.
     pub(crate) filter: String,
     pub(crate) token: Option<SecretString>,
     pub(crate) handler: WatchHandler,
 }
 
-/// What is run at the start and at each change.
+/// The handler that runs initially and on each change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WatchHandler {
-    /// A program and its arguments: the view as JSON on its standard input, the index in `CONSUL_INDEX`.
+    /// A program and its arguments. It receives the view as JSON on standard input and the index in `CONSUL_INDEX`.
     Program(Vec<String>),
     /// A request that carries the view.
     Http(HttpWatchHandler),
@@ -54,7 +54,7 @@ impl WatchDefinition {
         Ok(if self.stale { query.stale() } else { query })
     }
 
-    /// A client that asks for this watch.
+    /// Builds the client that runs this watch's queries.
     pub(super) fn build_client(&self, agent: InProcessAgent) -> Result<Client, tribune_client::Error> {
         let config = tribune_client::Config {
             token: self.token.clone(),
@@ -67,7 +67,7 @@ impl WatchDefinition {
 }
 
 impl WatchHandler {
-    /// Runs the handler and waits until it has ended; returns what it answered. The error says what went wrong.
+    /// Runs the handler to completion and returns its output.
     pub(super) async fn run(&self, trust: &ProbeCredentials, index: Index, json: &str) -> Result<String, String> {
         let input = format!("{json}\n");
         match self {
@@ -76,7 +76,7 @@ impl WatchHandler {
         }
     }
 
-    /// What the log calls it.
+    /// Returns the handler's name for the log.
     pub(super) fn name(&self) -> String {
         match self {
             Self::Program(words) => words.join(" "),
@@ -85,16 +85,18 @@ impl WatchHandler {
     }
 }
 
-/// A program that takes too long is killed, with all that it has started.
+/// Runs a program. On timeout, kills it and all its child processes.
 async fn run_words(words: &[String], index: Index, input: &str) -> Result<String, String> {
-    let Some((program, arguments)) = words.split_first() else { return Err("it names no program".to_owned()) };
+    let Some((program, arguments)) = words.split_first() else {
+        return Err("the handler specifies no program".to_owned());
+    };
     let mut command = Command::new(program);
     command.args(arguments).env("CONSUL_INDEX", index.to_string());
     match timeout(PROGRAM_TIMEOUT, run_program(command, input.as_bytes(), OUTPUT_BYTES_MAX)).await {
         Ok(Ok((status, output))) if status.success() => Ok(output),
         Ok(Ok((status, output))) => Err(format!("{status}: {}", output.trim())),
         Ok(Err(error)) => Err(format!("cannot run {program}: {error}")),
-        Err(_) => Err(format!("it ran for more than {} s and was killed", PROGRAM_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("the handler ran for more than {} s and was killed", PROGRAM_TIMEOUT.as_secs())),
     }
 }
 

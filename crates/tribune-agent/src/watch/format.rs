@@ -1,11 +1,11 @@
-//! Answers as watches show them: keys in the order of fields that Consul's Go client gives them, one key by itself; each
-//! event once.
+//! Formats responses for watch handlers. KV entries have the field order of Consul's Go client, a single key is
+//! unwrapped from its list, and each event appears only once.
 
 use serde_json::value::RawValue;
 use tribune_client::event::EventBody;
 use tribune_client::kv::KvPair;
 
-/// How the agent's answer is shown.
+/// The output format for the agent's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchFormat {
     /// Unchanged.
@@ -14,7 +14,7 @@ pub enum WatchFormat {
     Key,
     /// A list of keys, or `null` when there are none.
     Keys,
-    /// The events after the one whose id is `last`, which was in the answer before.
+    /// The events after `last`, the newest event ID of the previous response.
     NewEvents {
         /// The ID of the last event delivered.
         last: Option<String>,
@@ -22,7 +22,7 @@ pub enum WatchFormat {
 }
 
 impl WatchFormat {
-    /// The answer in this format, on one line.
+    /// Formats a response as single-line JSON.
     pub fn format_answer(&mut self, json: &str) -> anyhow::Result<String> {
         let read_keys = || serde_json::from_str::<Vec<KvPair>>(json);
         let shown = match self {
@@ -43,7 +43,7 @@ impl WatchFormat {
     }
 }
 
-/// JSON text on one line without blanks, values as they are and in their order.
+/// Removes whitespace outside of strings, preserving values and their order.
 fn compact_json(json: &str) -> String {
     let (mut in_string, mut escaped) = (false, false);
     let kept = |letter: &char| {

@@ -1,4 +1,4 @@
-//! Watch handlers that are called by HTTP: the view as JSON in the body, the index in `X-Consul-Index`.
+//! HTTP watch handlers, which receive the view as a JSON body and the index in `X-Consul-Index`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use tribune_local::ProbeCredentials;
 
 use super::definition::OUTPUT_BYTES_MAX;
 
-/// Where and how a handler is called.
+/// The target and options of an HTTP handler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HttpWatchHandler {
     pub(crate) url: String,
     pub(crate) method: Method,
     pub(crate) headers: HeaderMap,
-    /// How long the call may take.
+    /// Request timeout.
     pub(crate) timeout: Duration,
     /// Accepts any certificate.
     pub(crate) skip_verify: bool,
 }
 
 impl HttpWatchHandler {
-    /// Calls the handler once; returns the beginning of its answer. Only a status of success is one. CAs are trusted as
-    /// by health checks.
+    /// Calls the handler once and returns the start of its response body. A non-2xx status is an error. Trusts the same
+    /// CAs as health checks.
     pub(super) async fn send(&self, trust: &ProbeCredentials, index: Index, body: String) -> Result<String, String> {
         let tls = trust.client_config(self.skip_verify)?;
         let client = reqwest::Client::builder().timeout(self.timeout).tls_backend_preconfigured(tls);
-        // A proxy of the environment does not lead to this host.
+        // A proxy from the environment cannot reach this host's loopback.
         let client = if self.is_on_this_host() { client.no_proxy() } else { client };
         let client = client.build().map_err(|error| root_cause(&error))?;
         let request = client
@@ -46,10 +46,10 @@ impl HttpWatchHandler {
         answer.truncate(OUTPUT_BYTES_MAX);
         let answer = String::from_utf8_lossy(&answer).into_owned();
         let status = response.status();
-        if status.is_success() { Ok(answer) } else { Err(format!("it answered {status}: {}", answer.trim())) }
+        if status.is_success() { Ok(answer) } else { Err(format!("the handler returned {status}: {}", answer.trim())) }
     }
 
-    /// The host that is called. The path may be a secret: often it is all that one needs to post there.
+    /// Returns only the URL's host, because the path is often a secret that authorizes posting.
     pub(super) fn host(&self) -> String {
         let url = self.url.parse::<Uri>().ok();
         url.as_ref().and_then(Uri::host).unwrap_or_default().to_owned()
@@ -62,7 +62,7 @@ impl HttpWatchHandler {
     }
 }
 
-/// What an error of the client comes from; the errors around it repeat the URL, which may hold a secret.
+/// Returns the innermost error message. The outer errors repeat the URL, which may contain a secret.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {

@@ -1,4 +1,4 @@
-//! What a watch is about, as flags of the command line and fields of a configuration say it, and the query for it.
+//! The subject of a watch, as given by command-line flags or configuration fields, and its query.
 
 use anyhow::{anyhow, bail};
 use serde_json::value::RawValue;
@@ -6,17 +6,17 @@ use tribune_client::{ApiQuery, agent, catalog, event, health, kv};
 
 use super::format::WatchFormat;
 
-/// A query whose answer is passed on as it is.
+/// A query whose response is passed on as raw JSON.
 pub type RawQuery = ApiQuery<Box<RawValue>>;
 
-/// What is watched. A text that is empty is not given.
+/// The subject of a watch. An empty string means that a field is not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WatchSubject {
     /// key, keyprefix, services, nodes, service, agent_service, checks or event.
     pub kind: String,
-    /// The service: needed by type service, possible with type checks.
+    /// The service name. Required for type service, optional for type checks.
     pub service: String,
-    /// The id of a service of the agent that is asked, for type agent_service.
+    /// The ID of a service on the queried agent, for type agent_service.
     pub service_id: String,
     /// Only instances with all of these tags, for type service.
     pub tags: Vec<String>,
@@ -28,12 +28,12 @@ pub struct WatchSubject {
     pub name: String,
     /// The key, for type key.
     pub key: String,
-    /// What the keys start with, for type keyprefix.
+    /// The key prefix, for type keyprefix.
     pub prefix: String,
 }
 
 impl WatchSubject {
-    /// The query to watch; an error in Consul's words if something is missing or too much.
+    /// Builds the query to watch. Returns Consul's error message for missing or conflicting fields.
     pub fn build_query(&self) -> anyhow::Result<RawQuery> {
         let state = given(&self.state);
         let query = match (self.kind.as_str(), given(&self.service)) {
@@ -61,7 +61,7 @@ impl WatchSubject {
         Ok(query)
     }
 
-    /// How the answers are shown.
+    /// Returns the output format for this type of watch.
     pub fn output_format(&self) -> WatchFormat {
         match self.kind.as_str() {
             "key" => WatchFormat::Key,

@@ -7,9 +7,9 @@ use tribune_core::acl::DatacenterAdmission;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AdmissionBody {
-    /// Its name.
+    /// Datacenter name.
     pub datacenter: String,
-    /// The accessor of its replication token; absent if it was admitted by name.
+    /// Accessor ID of its replication token; absent if it was admitted by name.
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     pub accessor_id: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Auth methods as bodies hold them, and which of them are refused.
+//! Request and response bodies for auth methods, and their validation.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use crate::decode::ObjectDecoder;
 use crate::duration::GoDuration;
 use crate::error::ApiError;
 
-/// The one kind of auth methods that there is.
+/// The only supported auth method type.
 const JWT: &str = "jwt";
 
-/// Longest name of an auth method, in bytes.
+/// Maximum length of an auth method name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Tokens that live shorter than this would often be gone before they are used.
+/// Minimum token TTL. Shorter-lived tokens would often expire before they are used.
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
 
-/// An auth method as somebody wants it.
+/// Request body that creates or updates an auth method.
 #[derive(Debug, Clone, Default)]
 pub struct AuthMethodBody {
     name: String,
@@ -34,7 +34,7 @@ pub struct AuthMethodBody {
     config: Value,
 }
 
-/// An auth method, written.
+/// JSON representation of an auth method.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AuthMethodJson<'a> {
@@ -55,7 +55,7 @@ pub struct AuthMethodJson<'a> {
 }
 
 impl AuthMethodBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("AuthMethod", body, |fields: &mut ObjectDecoder| {
             Ok(Self {
@@ -70,7 +70,7 @@ impl AuthMethodBody {
         })
     }
 
-    /// The name of the auth method that is meant: that of the path, if it has one.
+    /// Returns the auth method name from the path, or from the body if the path has none. Fails if they differ.
     pub fn name_for(&self, of_path: &str) -> Result<String, ApiError> {
         if of_path.is_empty() || self.name.is_empty() || self.name == of_path {
             return Ok(if of_path.is_empty() { &self.name } else { of_path }.to_owned());
@@ -78,7 +78,7 @@ impl AuthMethodBody {
         Err(ApiError::bad_request("AuthMethod Name in URL and payload do not match"))
     }
 
-    /// The auth method, in place of an older one of its name, and which proofs it believes.
+    /// Validates the body and returns the auth method with its JWT configuration. `old` is the method it replaces.
     pub fn into_method(self, name: &str, old: Option<&AuthMethod>) -> Result<(AuthMethod, JwtConfig), ApiError> {
         let is_name_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         if name.is_empty() {
@@ -121,13 +121,13 @@ impl AuthMethodBody {
     }
 }
 
-/// The refusal of an auth method.
+/// Returns the error for an invalid auth method.
 fn invalid(why: &str) -> ApiError {
     ApiError::server_error(format!("Invalid Auth Method: {why}"))
 }
 
 impl<'a> AuthMethodJson<'a> {
-    /// An auth method, unless the object is something else. Lists are without the configuration.
+    /// Returns `None` if the object is not an auth method. Lists omit the configuration.
     pub fn from_stored(stored: &'a Versioned<AclObject>, with_config: bool) -> Option<Self> {
         let AclObject::AuthMethod(method) = &stored.value else { return None };
         Some(Self {
@@ -137,14 +137,14 @@ impl<'a> AuthMethodJson<'a> {
             display_name: &method.display_name,
             description: &method.description,
             token_locality: method.token_locality.map(TokenLocality::as_str),
-            // It was made from JSON when the method was stored.
+            // The configuration was serialized from JSON when the method was stored.
             config: with_config.then(|| serde_json::from_str(&method.config).unwrap_or_default()),
             create_index: stored.created.0,
             modify_index: stored.modified.0,
         })
     }
 
-    /// Its name, by which lists are sorted.
+    /// Returns the name, which is the sort key of lists.
     pub fn name(&self) -> &'a str {
         self.name
     }

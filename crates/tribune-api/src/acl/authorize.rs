@@ -1,4 +1,4 @@
-//! Questions whether something is allowed, several at once.
+//! Request and response bodies for batched authorization checks.
 
 use serde::Serialize;
 use tribune_core::Authority;
@@ -7,24 +7,24 @@ use tribune_core::acl::{Access, Permission, Resource};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
-/// How many questions one request may ask.
+/// Maximum number of checks per request.
 const AUTHORIZATIONS_MAX: usize = 64;
 
-/// The access that removing everything below a key needs.
+/// The access level required to delete all keys under a prefix.
 const WRITE_BELOW: &str = "write-prefix";
 
-/// One question.
+/// A single authorization check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorizationRequest {
     resource: Resource,
     segment: String,
-    /// As it was written.
+    /// The access level as spelled in the request.
     access_text: String,
-    /// `None` asks for everything below a key.
+    /// `None` stands for `write-prefix`.
     access: Option<Access>,
 }
 
-/// A question and its answer.
+/// An authorization check and its result.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AuthorizedJson<'a> {
@@ -35,10 +35,10 @@ pub struct AuthorizedJson<'a> {
     allow: bool,
 }
 
-/// Reads the questions of a request.
+/// Decodes the authorization checks in a request body.
 pub fn decode_authorizations(body: &[u8]) -> Result<Vec<AuthorizationRequest>, ApiError> {
     let read = || -> Result<Vec<(String, String, String)>, DecodeError> {
-        // The decoder takes lists from objects only.
+        // The decoder reads lists only from object fields.
         let list = serde_json::Map::from_iter([("list".to_owned(), parse_body(body)?)]);
         ObjectDecoder::new(list.into())?.take_list(&["list"], |value| {
             let mut fields = ObjectDecoder::new(value)?;
@@ -63,18 +63,18 @@ pub fn decode_authorizations(body: &[u8]) -> Result<Vec<AuthorizationRequest>, A
 }
 
 impl AuthorizationRequest {
-    /// The texts of a question: what it is about, the name, what is to be done.
+    /// Takes the raw resource, segment and access fields.
     pub(super) fn take_texts(fields: &mut ObjectDecoder) -> Result<(String, String, String), DecodeError> {
         fields.refuse_enterprise()?;
         Ok((fields.take_text(&["Resource"])?, fields.take_text(&["Segment"])?, fields.take_text(&["Access"])?))
     }
 
-    /// What is asked for, unless that is everything below a key.
+    /// Returns the requested permission, or `None` for `write-prefix`.
     pub(super) fn to_permission(&self) -> Option<Permission> {
         Some(Permission::new(self.resource, self.name(), self.access?))
     }
 
-    /// A question from its texts.
+    /// Parses a check from its raw fields.
     pub(super) fn parse(resource: &str, segment: String, access_text: String) -> Result<Self, ApiError> {
         let invalid = || ApiError::bad_request(format!("Invalid ACL resource requested: {resource:?}"));
         let resource = Resource::parse(resource).ok_or_else(invalid)?;
@@ -91,7 +91,7 @@ impl AuthorizationRequest {
         Ok(Self { resource, segment, access_text, access })
     }
 
-    /// What the decision is about. Some resources have no names, whatever is asked.
+    /// Returns the name to authorize against. The segment is ignored for resources without names.
     fn name(&self) -> &str {
         if self.resource.has_names() { &self.segment } else { "" }
     }
@@ -105,7 +105,7 @@ impl AuthorizationRequest {
 }
 
 impl<'a> AuthorizedJson<'a> {
-    /// The answer for a caller.
+    /// Evaluates the check for `caller`.
     pub fn new(asked: &'a AuthorizationRequest, caller: &Authority) -> Self {
         Self {
             resource: asked.resource.as_str(),

@@ -1,4 +1,4 @@
-//! Binding rules as bodies hold them, and which of them are refused.
+//! Request and response bodies for binding rules, and their validation.
 
 use serde::Serialize;
 use tribune_core::acl::{AclId, AclObject, BindName, BindType, BindingRule, LoginClaims, PolicyTemplate};
@@ -10,7 +10,7 @@ use super::jwt::JwtConfig;
 use crate::decode::ObjectDecoder;
 use crate::error::ApiError;
 
-/// A binding rule as somebody wants it.
+/// Request body that creates or updates a binding rule.
 #[derive(Debug, Clone, Default)]
 pub struct BindingRuleBody {
     id: String,
@@ -22,7 +22,7 @@ pub struct BindingRuleBody {
     template_variable: String,
 }
 
-/// A binding rule, written.
+/// JSON representation of a binding rule.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct BindingRuleJson<'a> {
@@ -46,7 +46,7 @@ struct BindVarsJson<'a> {
 }
 
 impl BindingRuleBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("BindingRule", body, |fields| {
             let variable = fields.take_nested(&["BindVars"], |value| {
@@ -66,13 +66,13 @@ impl BindingRuleBody {
         })
     }
 
-    /// Refuses a body that is about another rule than the path names; a new one has no id yet.
+    /// Rejects a body whose ID differs from the one in the path. A new rule has no ID yet.
     pub fn require_id(&self, of_path: &str) -> Result<(), ApiError> {
         let refusal = || ApiError::bad_request("BindingRule ID in URL and payload do not match");
         if self.id.is_empty() || self.id.eq_ignore_ascii_case(of_path) { Ok(()) } else { Err(refusal()) }
     }
 
-    /// What the rule that a path names becomes. It stays with its auth method.
+    /// Returns the updated rule for the ID in the path. The auth method is immutable.
     pub fn into_changed(mut self, id: &str, acl: &AclTable) -> Result<BindingRule, ApiError> {
         let id = AclId::new(id).map_err(|_| ApiError::server_error("Binding Rule ID invalid UUID"))?;
         let old =
@@ -85,7 +85,7 @@ impl BindingRuleBody {
         self.into_rule(id, acl)
     }
 
-    /// The rule under this id, if it can ever grant something.
+    /// Builds the rule with this ID. Rejects a rule that could never grant anything.
     pub fn into_rule(self, id: AclId, acl: &AclTable) -> Result<BindingRule, ApiError> {
         if self.auth_method.is_empty() {
             return Err(invalid("no AuthMethod is set"));
@@ -115,11 +115,11 @@ impl BindingRuleBody {
         let template = PolicyTemplate::parse(&self.bind_name).filter(|_| bind_type == BindType::TemplatedPolicy);
         match template.is_some_and(PolicyTemplate::needs_name) {
             true if self.template_variable.is_empty() => {
-                return Err(invalid(&format!("{} needs a Name in BindVars", self.bind_name)));
+                return Err(invalid(&format!("{} requires a Name in BindVars", self.bind_name)));
             }
             true => check(BindType::Service, &self.template_variable)?,
             false if self.template_variable.is_empty() => {}
-            false => return Err(invalid("BindVars are only for templated policies with a name")),
+            false => return Err(invalid("BindVars are only valid for templated policies that take a name")),
         }
         Ok(BindingRule {
             id,
@@ -138,7 +138,7 @@ fn invalid(why: &str) -> ApiError {
 }
 
 impl<'a> BindingRuleJson<'a> {
-    /// A binding rule, unless the object is something else.
+    /// Returns `None` if the object is not a binding rule.
     pub fn from_stored(stored: &'a Versioned<AclObject>) -> Option<Self> {
         let AclObject::BindingRule(rule) = &stored.value else { return None };
         Some(Self {
@@ -154,7 +154,7 @@ impl<'a> BindingRuleJson<'a> {
         })
     }
 
-    /// Whether it belongs to this auth method.
+    /// Returns whether the rule belongs to the named auth method.
     pub fn is_of_method(&self, name: &str) -> bool {
         self.auth_method.eq_ignore_ascii_case(name)
     }
@@ -219,7 +219,7 @@ mod tests {
             ),
             (
                 r#""AuthMethod":"j","BindType":"templated-policy","BindName":"builtin/node""#,
-                "500 Invalid Binding Rule: builtin/node needs a Name",
+                "500 Invalid Binding Rule: builtin/node requires a Name",
             ),
             (r#""X":1"#, "400 BindingRule decoding failed: json: unknown field \"X\""),
         ] {

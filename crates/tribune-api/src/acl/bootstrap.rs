@@ -1,4 +1,4 @@
-//! The first token, which may do everything.
+//! ACL bootstrap: creation of the initial management token.
 
 use serde::Serialize;
 use tribune_core::Timestamp;
@@ -9,13 +9,13 @@ use super::token::{NewTokenIds, TokenJson, check_new_ids};
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
-/// What somebody wants of the first token.
+/// Body of a bootstrap request.
 #[derive(Debug, Clone, Default)]
 pub struct BootstrapRequest {
     secret: Option<TokenSecret>,
 }
 
-/// The first token, written. Old clients read its secret as `ID`.
+/// JSON representation of the bootstrap token. Old clients read its secret from `ID`.
 #[derive(Debug, Serialize)]
 pub struct BootstrapJson<'a> {
     #[serde(rename = "ID")]
@@ -25,7 +25,7 @@ pub struct BootstrapJson<'a> {
 }
 
 impl BootstrapRequest {
-    /// Reads a body, which may be absent.
+    /// Decodes a request body, which may be empty.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         if body.iter().all(u8::is_ascii_whitespace) {
             return Ok(Self::default());
@@ -39,7 +39,7 @@ impl BootstrapRequest {
     }
 }
 
-/// The first token: with the secret that was asked for, or this one.
+/// Builds the bootstrap token with the requested secret, or with the one in `ids` if none was requested.
 pub fn bootstrap_token(
     request: BootstrapRequest,
     ids: NewTokenIds,
@@ -51,7 +51,7 @@ pub fn bootstrap_token(
     Ok(management_token(ids, "Bootstrap Token (Global Management)", now))
 }
 
-/// A token that may do everything, everywhere.
+/// Builds a global token with unrestricted access.
 pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> AclToken {
     AclToken {
         accessor: ids.accessor,
@@ -67,7 +67,7 @@ pub fn management_token(ids: NewTokenIds, description: &str, now: Timestamp) -> 
 }
 
 impl<'a> BootstrapJson<'a> {
-    /// The token as its maker sees it.
+    /// Wraps the token for the caller that created it.
     pub fn new(token: TokenJson<'a>) -> Self {
         Self { id: token.secret, token }
     }

@@ -1,4 +1,4 @@
-//! The objects that are there before anybody makes one.
+//! Built-in ACL policies and the anonymous token.
 
 use tribune_core::Timestamp;
 use tribune_core::acl::{
@@ -8,7 +8,7 @@ use tribune_core::acl::{
 
 use super::template::write_rules;
 
-/// The policies that nobody may remove, nor change their rules.
+/// Returns the built-in policies. They cannot be deleted and their rules cannot be changed.
 pub fn builtin_policies() -> [AclPolicy; 2] {
     let policy = |id, name: &'static str, description: &str, level| {
         let rules = rules_for_everything(level);
@@ -31,7 +31,7 @@ pub fn builtin_policies() -> [AclPolicy; 2] {
     ]
 }
 
-/// The token of whoever shows none. It grants nothing until somebody links it.
+/// Returns the token used for requests without one. It grants nothing until a policy or role is linked to it.
 pub fn anonymous_token(now: Timestamp) -> AclToken {
     AclToken {
         accessor: ANONYMOUS_TOKEN,
@@ -46,7 +46,7 @@ pub fn anonymous_token(now: Timestamp) -> AclToken {
     }
 }
 
-/// A rule for each resource. What services say of intentions stands with them, as in the text.
+/// Returns one rule per resource. The intention rule follows the service rule, as in the policy text.
 fn rules_for_everything(level: AccessLevel) -> Vec<Rule> {
     let others = Resource::ALL.into_iter().filter(|resource| *resource != Resource::Intention);
     let resources = others.flat_map(|resource| match resource {

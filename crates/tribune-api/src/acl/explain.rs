@@ -1,4 +1,4 @@
-//! Why a token allows something or not, and what a changed policy would change.
+//! Bodies that explain an ACL decision and preview the effect of a policy change.
 
 use serde::Serialize;
 use tribune_core::acl::{AclId, DefaultPolicy, Permission};
@@ -9,28 +9,28 @@ use super::grants::AclLinkJson;
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
-/// A question why.
+/// A request to explain an ACL decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExplainRequest {
-    /// The token that it is about; the caller's own if there is none.
+    /// The token to evaluate; defaults to the caller's.
     pub accessor: Option<AclId>,
-    /// What should be explained.
+    /// The permission to explain.
     pub asked: Permission,
 }
 
-/// An explanation, written.
+/// JSON representation of an explanation.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ExplanationJson<'a> {
     allowed: bool,
-    /// Empty when the default policy has decided.
+    /// Empty if the default policy decided.
     rule: String,
     default_policy: &'static str,
     granted_by: Vec<RuleSourceJson<'a>>,
     change: RemedyJson,
 }
 
-/// What gives a token a rule.
+/// The role, policy or template through which a token has a rule.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct RuleSourceJson<'a> {
@@ -52,7 +52,7 @@ struct RemedyJson {
     add: String,
 }
 
-/// What a changed policy would change for one token, written.
+/// The permissions that one token would gain and lose through a policy change.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RightsChangeJson<'a> {
@@ -64,7 +64,7 @@ pub struct RightsChangeJson<'a> {
 }
 
 impl ExplainRequest {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         let decode = || -> Result<_, DecodeError> {
             let mut fields = ObjectDecoder::new(parse_body(body)?)?;
@@ -75,7 +75,8 @@ impl ExplainRequest {
         let (accessor, (resource, segment, access)) =
             decode().map_err(|error| ApiError::bad_request(format!("Failed to decode request body: {error}")))?;
         let asked = AuthorizationRequest::parse(&resource, segment, access)?;
-        let below = || ApiError::bad_request("write-prefix cannot be explained: ask for write to one name");
+        let below =
+            || ApiError::bad_request("write-prefix cannot be explained: request write access to a single name instead");
         Ok(Self {
             accessor: if accessor.is_empty() { None } else { Some(super::parse_acl_id(&accessor)?) },
             asked: asked.to_permission().ok_or_else(below)?,
@@ -84,7 +85,7 @@ impl ExplainRequest {
 }
 
 impl<'a> ExplanationJson<'a> {
-    /// An explanation where `default` holds if no rule does.
+    /// Builds the response. `default` applies if no rule matches.
     pub fn new(explained: &'a AccessExplanation<'a>, default: DefaultPolicy) -> Self {
         let (replace, add) = match &explained.remedy {
             RuleRemedy::Add(rule) => (None, rule),
@@ -122,7 +123,7 @@ impl<'a> From<&RightsChange<'a>> for RightsChangeJson<'a> {
     }
 }
 
-/// `key:write on "a/…"`.
+/// Formats a changed permission, such as `key:write on "a/…"`.
 fn changed_text(changed: &ChangedAccess) -> String {
     let Permission { resource, name, access } = &changed.permission;
     let rest = if changed.is_prefix { "…" } else { "" };

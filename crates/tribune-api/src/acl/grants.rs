@@ -1,4 +1,4 @@
-//! What tokens and roles are linked to, as bodies name it: policies and roles by id or name, and identities.
+//! Grants of tokens and roles in request and response bodies: identities, and policy and role links by ID or name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,23 +12,23 @@ use super::template::{TemplatedPolicyBody, TemplatedPolicyJson};
 use crate::decode::{DecodeError, ObjectDecoder};
 use crate::error::ApiError;
 
-/// What has grants, as refusals name it.
+/// The kind of object that owns the grants, for error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GrantOwner {
-    /// A token, which may exist in its own datacenter only.
+    /// A token, which may be local to its datacenter.
     Token { is_local: bool },
     /// A role.
     Role,
 }
 
-/// A link as a body names it.
+/// A policy or role link in a request body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LinkBody {
     id: String,
     name: String,
 }
 
-/// Grants as a body names them; nothing is looked up yet.
+/// Unresolved grants from a request body.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GrantsBody {
     policies: Vec<LinkBody>,
@@ -37,7 +37,7 @@ pub(super) struct GrantsBody {
     templates: Vec<TemplatedPolicyBody>,
 }
 
-/// A link, written.
+/// JSON representation of a policy or role link.
 #[derive(Debug, Serialize)]
 pub struct AclLinkJson<'a> {
     #[serde(rename = "ID")]
@@ -46,7 +46,7 @@ pub struct AclLinkJson<'a> {
     name: &'a str,
 }
 
-/// Grants, written; they stand among the fields of their owner.
+/// JSON representation of identities and templated policies, flattened into their owner.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct IdentitiesJson<'a> {
@@ -83,7 +83,7 @@ impl LinkBody {
         })
     }
 
-    /// The ids of what links name, each once. `kind` names it in refusals.
+    /// Resolves links to deduplicated IDs. `kind` names the object type in errors.
     pub(super) fn resolve_list(
         links: &[Self],
         kind: &str,
@@ -107,7 +107,7 @@ impl LinkBody {
 }
 
 impl GrantsBody {
-    /// Takes the fields of grants from a body.
+    /// Takes the grant fields from a body.
     pub(super) fn take(fields: &mut ObjectDecoder) -> Result<Self, DecodeError> {
         Ok(Self {
             policies: LinkBody::take_list(fields, "Policies")?,
@@ -125,7 +125,7 @@ impl GrantsBody {
         })
     }
 
-    /// The grants, if everything that they name is there.
+    /// Resolves the grants. Fails if a referenced object does not exist.
     pub(super) fn resolve(&self, acl: &AclTable, owner: GrantOwner) -> Result<Grants, ApiError> {
         let id_of = |policy: &AclPolicy| policy.id.clone();
         let (by_id, by_name) = (|id: &AclId| acl.policy(id).map(id_of), |name: &str| acl.policy_named(name).map(id_of));
@@ -150,7 +150,7 @@ impl GrantOwner {
     }
 }
 
-/// The identities by name. Of several for one service the datacenters are put together; none means all.
+/// Sorts identities by service name and merges the datacenters of duplicates. An empty datacenter list means all.
 fn merge_services(services: &[(String, Vec<String>)], owner: GrantOwner) -> Result<Vec<ServiceIdentity>, ApiError> {
     let mut merged = BTreeMap::<&str, Vec<SmolStr>>::new();
     for (name, datacenters) in services {
@@ -207,12 +207,12 @@ impl<'a> AclLinkJson<'a> {
         self.id
     }
 
-    /// Links to policies. Those that no longer exist are left out.
+    /// Returns links to the given policies, omitting those that no longer exist.
     pub(super) fn to_policies(ids: &'a [AclId], acl: &'a AclTable) -> Vec<Self> {
         ids.iter().filter_map(|id| Some(Self::new(id, &acl.policy(id)?.name))).collect()
     }
 
-    /// Links to roles.
+    /// Returns links to the given roles.
     pub(super) fn to_roles(ids: &'a [AclId], acl: &'a AclTable) -> Vec<Self> {
         ids.iter().filter_map(|id| Some(Self::new(id, &acl.role(id)?.name))).collect()
     }

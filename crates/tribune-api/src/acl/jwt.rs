@@ -1,5 +1,4 @@
-//! The configuration of auth methods for JSON Web Tokens, and what it makes of the claims of a token whose signature is
-//! verified.
+//! Configuration of JWT auth methods, and validation and mapping of the claims of a token with a verified signature.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +10,22 @@ use tribune_core::acl::{AuthMethod, JwtAlgorithm, JwtKeySource, LoginClaims};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, decode_text, decode_texts};
 use crate::duration::GoDuration;
 
-/// How long a token is good when it does not say until when, or since when. In seconds, as all leeways here.
+/// Assumed lifetime of a token that lacks an expiration or start time. In seconds, like all leeways here.
 const LIFETIME_SECONDS: i64 = 150;
 
-/// How much the clocks of whoever signs tokens and of servers may differ.
+/// Default tolerance for clock skew between the token issuer and the servers.
 const CLOCK_SKEW_SECONDS: i64 = 60;
 
-/// Which tokens an auth method believes, and what it reads in them.
+/// Configuration of a JWT auth method: the tokens it accepts and the claims it maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtConfig {
-    /// Where the keys are.
+    /// Source of the verification keys.
     pub keys: JwtKeySource,
-    /// How tokens may be signed.
+    /// Accepted signature algorithms.
     pub algorithms: Vec<JwtAlgorithm>,
     issuer: String,
     audiences: Vec<String>,
-    /// The names of single values and of lists, by the claims that they are read from.
+    /// Maps from claim to the name of a single value, and from claim to the name of a list.
     value_claims: BTreeMap<String, String>,
     list_claims: BTreeMap<String, String>,
     expiration_leeway: i64,
@@ -34,18 +33,18 @@ pub struct JwtConfig {
     clock_skew: i64,
 }
 
-/// Why the claims of a token are not believed.
+/// The reason a token's claims were rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidClaims(String);
 
 impl JwtConfig {
-    /// The configuration of a stored auth method.
+    /// Decodes the configuration of a stored auth method.
     pub fn of_method(method: &AuthMethod) -> Result<Self, String> {
         Self::decode(&serde_json::from_str(&method.config).map_err(|error| error.to_string())?)
     }
 
-    /// Reads a configuration, or says in Consul's words what is wrong with it.
+    /// Decodes a configuration. Errors use Consul's wording.
     pub fn decode(config: &Value) -> Result<Self, String> {
         let fields = ConfigFields::decode(config.clone()).map_err(|error| {
             let why = match &error.reason {
@@ -74,12 +73,12 @@ impl JwtConfig {
         })
     }
 
-    /// Whether proofs may have a single value of this name.
+    /// Returns whether a claim is mapped to a single value with this name.
     pub fn has_value(&self, name: &str) -> bool {
         self.value_claims.values().any(|known| known == name)
     }
 
-    /// What a token says at this time, if it is meant for this datacenter and not too old.
+    /// Validates a token's times, issuer and audience at `now`, and returns its mapped claims.
     pub fn read_claims(&self, claims: &Value, now: Timestamp) -> Result<LoginClaims, InvalidClaims> {
         self.check_times(claims, i64::try_from(now.0 / 1000).unwrap_or(i64::MAX))?;
         let refuse = |why: &str| Err(InvalidClaims(format!("error validating claims: {why}")));
@@ -101,7 +100,7 @@ impl JwtConfig {
         self.map_claims(claims)
     }
 
-    /// A token without an end is good for a while from its beginning, one without a beginning for a while before its end.
+    /// Checks `iat`, `nbf` and `exp`. A missing start or end time is derived from the other one and the leeway.
     fn check_times(&self, claims: &Value, now: i64) -> Result<(), InvalidClaims> {
         let [issued, not_before, expires] = ["iat", "nbf", "exp"].map(|name| time_claim(claims, name));
         let (issued, not_before, expires) = (issued?, not_before?, expires?);
@@ -127,7 +126,7 @@ impl JwtConfig {
         for (claim, name) in &self.value_claims {
             if let Some(value) = find_claim(claims, claim) {
                 let refusal =
-                    || InvalidClaims(format!("error converting claim '{claim}' to string: it is no single value"));
+                    || InvalidClaims(format!("error converting claim '{claim}' to string: not a scalar value"));
                 read.values.insert(name.into(), scalar_text(value).ok_or_else(refusal)?);
             }
         }
@@ -143,7 +142,7 @@ impl JwtConfig {
     }
 }
 
-/// The fields of a configuration as they were written.
+/// The raw configuration fields.
 struct ConfigFields {
     public_keys: Vec<String>,
     key_set: (String, String),
@@ -202,7 +201,7 @@ impl ConfigFields {
     }
 }
 
-/// A list of texts, or a single one in its place.
+/// Takes a list of strings, or a single string in its place.
 fn take_texts(fields: &mut ObjectDecoder, key: &'static str) -> Result<Vec<String>, DecodeError> {
     let texts = fields.take_nested(&[key], |value| match value {
         Value::String(text) if text.is_empty() => Ok(Vec::new()),
@@ -225,12 +224,12 @@ fn check_names(field: &str, mappings: &BTreeMap<String, String>) -> Result<(), S
     repeated.map_or(Ok(()), |name| Err(format!("{field} contains multiple mappings for key {name:?}")))
 }
 
-/// Nothing set means the default, below zero none.
+/// Zero selects the default; a negative value disables the leeway.
 fn leeway_seconds(set: GoDuration, default: i64) -> i64 {
     if set.0 == 0 { default } else { set.0.max(0) / 1_000_000_000 }
 }
 
-/// A time in seconds. Zero is none, as in Go.
+/// Returns a time claim in seconds. Zero counts as absent, as in Go.
 fn time_claim(claims: &Value, name: &str) -> Result<Option<i64>, InvalidClaims> {
     match claims.get(name) {
         None | Some(Value::Null) => Ok(None),
@@ -238,7 +237,7 @@ fn time_claim(claims: &Value, name: &str) -> Result<Option<i64>, InvalidClaims> 
             let seconds = number.as_i64().or_else(|| number.as_f64().map(|float| float as i64));
             Ok(seconds.filter(|seconds| *seconds != 0))
         }
-        Some(_) => Err(InvalidClaims(format!("error validating claims: {name} is no time"))),
+        Some(_) => Err(InvalidClaims(format!("error validating claims: {name} is not a timestamp"))),
     }
 }
 
@@ -248,10 +247,10 @@ fn audiences_of(claims: &Value) -> Result<Vec<String>, InvalidClaims> {
         Some(Value::Array(items)) => items.into_iter().map(decode_text).collect(),
         Some(one) => decode_text(one).map(|one| vec![one]),
     }
-    .map_err(|_| InvalidClaims("error validating claims: aud is no list of texts".to_owned()))
+    .map_err(|_| InvalidClaims("error validating claims: aud is not a list of strings".to_owned()))
 }
 
-/// A claim by its name or, when that begins with a slash, by its place.
+/// Looks up a claim by name, or by JSON pointer if it starts with a slash.
 fn find_claim<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
     let found = if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
     found.filter(|value| !value.is_null())
@@ -332,7 +331,7 @@ mod tests {
             (none, json!({"iat": NOW - 1}), late),
             (json!({}), json!({}), "no issue time, notbefore, or expiration time encoded in token"),
             (json!({}), json!({"exp": 0, "iat": null}), "no issue time, notbefore, or expiration time"),
-            (json!({}), json!({"exp": "9999999999"}), "exp is no time"),
+            (json!({}), json!({"exp": "9999999999"}), "exp is not a timestamp"),
             (json!({}), json!({"exp": i64::MAX, "iat": i64::MIN}), ""),
             (json!({}), json!([NOW]), "no issue time"),
         ] {
@@ -349,7 +348,7 @@ mod tests {
             (bound.clone(), json!({"iss": "iss", "aud": ["x", "b"]}), ""),
             (bound.clone(), json!({"iss": "iss", "aud": "x"}), "aud claim does not match any bound audience"),
             (bound.clone(), json!({"iss": "iss"}), "aud claim does not match any bound audience"),
-            (bound.clone(), json!({"iss": "iss", "aud": {"a": "a"}}), "aud is no list"),
+            (bound.clone(), json!({"iss": "iss", "aud": {"a": "a"}}), "aud is not a list"),
             (bound.clone(), json!({"iss": "ISS", "aud": "a"}), "invalid issuer claim (iss)"),
             (bound, json!({"aud": "a"}), "invalid issuer claim (iss)"),
             (json!({}), json!({"aud": "a"}), "audience claim found in JWT but no audiences are bound"),

@@ -1,4 +1,4 @@
-//! The body of a login, and the token that comes of it.
+//! The login request body and the token created from it.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use crate::decode::{ObjectDecoder, parse_body};
 use crate::error::ApiError;
 use crate::json::{self, Layout};
 
-/// What somebody shows who logs in. There is no `Debug`: the proof is a secret.
+/// Body of a login request. Does not implement `Debug` because the bearer token is a secret.
 pub struct LoginBody {
-    /// The auth method that should judge the proof.
+    /// The auth method that validates the bearer token.
     pub auth_method: String,
-    /// The proof.
+    /// The credential to validate.
     pub bearer_token: String,
     meta: BTreeMap<String, String>,
 }
 
 impl LoginBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         let decode = || {
             let mut fields = ObjectDecoder::new(parse_body(body)?)?;
@@ -34,7 +34,7 @@ impl LoginBody {
         decode().map_err(|error| ApiError::bad_request(format!("Failed to decode request body: {error}")))
     }
 
-    /// The token that the bearer of the proof gets.
+    /// Builds the ACL token for a successful login.
     pub fn into_token(
         self,
         (accessor, secret): (AclId, TokenSecret),

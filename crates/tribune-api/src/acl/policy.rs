@@ -1,4 +1,4 @@
-//! Policies as bodies hold them, and which of them are refused.
+//! Request and response bodies for policies, and their validation.
 
 use serde::{Serialize, Serializer};
 use smol_str::SmolStr;
@@ -10,24 +10,24 @@ use super::rules::{InvalidRules, parse_rules};
 use super::{NAME_CHARS, content_hash, decode_acl_body};
 use crate::error::ApiError;
 
-/// Longest name of a policy.
+/// Maximum length of a policy name.
 const POLICY_NAME_CHARS_MAX: usize = 128;
 
-/// Names that begin so belong to built-in policies.
+/// Name prefix reserved for built-in policies.
 const BUILTIN_PREFIX: &str = "builtin/";
 
-/// A policy as somebody wants it.
+/// Request body that creates or updates a policy.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyBody {
     id: String,
     name: String,
     description: String,
-    /// Its text.
+    /// The rules as HCL or JSON text.
     pub rules: String,
     datacenters: Vec<String>,
 }
 
-/// A policy, written.
+/// JSON representation of a policy.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PolicyJson<'a> {
@@ -57,7 +57,7 @@ pub struct PolicyListEntryJson<'a> {
     modify_index: u64,
 }
 
-/// A policy that a token has, whoever wrote it, or nobody.
+/// A stored or synthetic policy in an expanded token.
 #[derive(Debug)]
 pub(super) struct ExpandedPolicyJson {
     policy: AclPolicy,
@@ -66,7 +66,7 @@ pub(super) struct ExpandedPolicyJson {
 }
 
 impl PolicyBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("Policy", body, |fields| {
             Ok(Self {
@@ -79,19 +79,19 @@ impl PolicyBody {
         })
     }
 
-    /// Refuses a new policy that has an id already.
+    /// Rejects a new policy that specifies an ID.
     pub fn require_no_id(&self) -> Result<(), ApiError> {
         let refusal = || ApiError::bad_request("Cannot specify the ID when creating a new policy");
         if self.id.is_empty() { Ok(()) } else { Err(refusal()) }
     }
 
-    /// Refuses a change that is about another policy than the path names.
+    /// Rejects an update whose ID differs from the one in the path.
     pub fn require_id(&self, of_path: &str) -> Result<(), ApiError> {
         let refusal = || ApiError::bad_request("Policy ID in URL and payload do not match");
         if self.id.is_empty() || self.id.eq_ignore_ascii_case(of_path) { Ok(()) } else { Err(refusal()) }
     }
 
-    /// A new policy.
+    /// Validates the body and builds a new policy.
     pub fn into_new(self, id: AclId, acl: &AclTable) -> Result<AclPolicy, ApiError> {
         check_name(&self.name)?;
         if acl.policy_named(&self.name).is_some() {
@@ -100,7 +100,7 @@ impl PolicyBody {
         self.into_policy(id)
     }
 
-    /// What the policy that a path names becomes.
+    /// Returns the updated policy for the ID in the path.
     pub fn into_changed(self, id: &str, acl: &AclTable) -> Result<AclPolicy, ApiError> {
         let id_text = id;
         let id = AclId::new(id).map_err(|_| ApiError::server_error("Policy ID invalid UUID"))?;
@@ -147,7 +147,7 @@ impl From<InvalidRules> for ApiError {
     }
 }
 
-/// Refuses to remove a built-in policy.
+/// Rejects the deletion of a built-in policy.
 pub fn refuse_policy_delete(policy: &AclPolicy) -> Result<(), ApiError> {
     if !is_builtin(&policy.id) {
         return Ok(());
@@ -181,7 +181,7 @@ fn invalid(why: &str) -> ApiError {
 }
 
 impl<'a> PolicyJson<'a> {
-    /// A policy, unless the object is something else.
+    /// Returns `None` if the object is not a policy.
     pub fn from_stored(stored: &'a Versioned<AclObject>) -> Option<Self> {
         match &stored.value {
             AclObject::Policy(policy) => Some(Self::new(policy, stored.created, stored.modified)),
@@ -189,7 +189,7 @@ impl<'a> PolicyJson<'a> {
         }
     }
 
-    /// A policy that is stored nowhere.
+    /// Represents a synthetic policy, which is not stored.
     pub fn from_made_up(policy: &'a AclPolicy) -> Self {
         Self::new(policy, Index(0), Index(0))
     }
@@ -231,7 +231,7 @@ impl Serialize for ExpandedPolicyJson {
 }
 
 impl<'a> PolicyListEntryJson<'a> {
-    /// A policy, unless the object is something else.
+    /// Returns `None` if the object is not a policy.
     pub fn from_stored(stored: &'a Versioned<AclObject>) -> Option<Self> {
         let AclObject::Policy(policy) = &stored.value else { return None };
         Some(Self {
@@ -245,7 +245,7 @@ impl<'a> PolicyListEntryJson<'a> {
         })
     }
 
-    /// Its name, by which lists are sorted.
+    /// Returns the name, which is the sort key of lists.
     pub fn name(&self) -> &'a str {
         self.name
     }

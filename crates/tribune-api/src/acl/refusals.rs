@@ -1,4 +1,4 @@
-//! `/v1/tribune/acl/refusals`: what callers lacked lately, and what they would lack under another default policy.
+//! Body of `/v1/tribune/acl/refusals`: recent ACL denials, including those that another default policy would cause.
 
 use std::cmp::Reverse;
 
@@ -8,21 +8,21 @@ use tribune_core::state::AclTable;
 
 use crate::timestamp::format_rfc3339;
 
-/// How many are told: those that were seen last. Whoever mends these sees the others then.
+/// Maximum number of denials reported, most recent first. The rest appear once these are fixed.
 const REFUSALS_MAX: usize = 1000;
 
-/// How many names are told of each.
+/// Maximum number of names reported per denial.
 const NAMES_MAX: usize = 16;
 
-/// The refusals of the last hour.
+/// The denials of the last hour.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RefusalsBody {
     /// `allow` or `deny`.
     pub default_policy: String,
-    /// Servers that did not tell theirs, and why.
+    /// Servers that did not report their denials, with the reason.
     pub unanswered: Vec<String>,
-    /// The latest first.
+    /// The denials, most recent first.
     pub refusals: Vec<RefusalBody>,
 }
 
@@ -30,27 +30,27 @@ pub struct RefusalsBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RefusalBody {
-    /// The token; that of requests without one is the anonymous one.
+    /// Accessor ID of the token. Requests without a token count as the anonymous token.
     #[serde(rename = "AccessorID")]
     pub accessor_id: String,
-    /// What the token is for.
+    /// Description of the token.
     pub description: String,
-    /// What it was about, such as `key`.
+    /// The resource, such as `key`.
     pub resource: String,
     /// `read`, `list` or `write`.
     pub access: String,
-    /// Some of the names; an empty one stands for a list of everything.
+    /// A sample of the resource names. An empty name stands for a list of everything.
     pub names: Vec<String>,
-    /// How often that was decided.
+    /// Number of denials.
     pub count: u64,
-    /// When it was decided last, in RFC 3339.
+    /// Time of the most recent denial, in RFC 3339 format.
     pub last: String,
-    /// Whether it was allowed nevertheless, since `default_policy` is `allow`.
+    /// Whether the request was allowed anyway because `default_policy` is `allow`.
     pub dry_run: bool,
 }
 
 impl RefusalBody {
-    /// A refusal with what is known of its token.
+    /// Builds the entry for a denial and looks up its token's description.
     pub fn new(refusal: RefusalCount, acl: &AclTable) -> Self {
         let accessor = refusal.accessor.unwrap_or(ANONYMOUS_TOKEN);
         Self {
@@ -72,7 +72,7 @@ impl RefusalBody {
 }
 
 impl RefusalsBody {
-    /// Adds what another server has counted.
+    /// Merges the denials reported by another server.
     pub fn add(&mut self, refusals: Vec<RefusalBody>) {
         for other in refusals {
             let Some(known) = self.refusals.iter_mut().find(|known| known.is_same(&other)) else {
@@ -80,7 +80,7 @@ impl RefusalsBody {
                 continue;
             };
             known.count += other.count;
-            // Times of one format and zone are in the order of their texts.
+            // Timestamps with the same format and zone sort lexicographically.
             known.last = std::mem::take(&mut known.last).max(other.last);
             known.names.extend(other.names);
             known.names.sort_unstable();

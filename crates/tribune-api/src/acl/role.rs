@@ -1,4 +1,4 @@
-//! Roles as bodies hold them, and which of them are refused.
+//! Request and response bodies for roles, and their validation.
 
 use serde::Serialize;
 use tribune_core::Versioned;
@@ -9,10 +9,10 @@ use super::grants::{AclLinkJson, GrantOwner, GrantsBody, IdentitiesJson};
 use super::{NAME_CHARS, content_hash, decode_acl_body};
 use crate::error::ApiError;
 
-/// Longest name of a role.
+/// Maximum length of a role name.
 const ROLE_NAME_CHARS_MAX: usize = 256;
 
-/// A role as somebody wants it.
+/// Request body that creates or updates a role.
 #[derive(Debug, Clone, Default)]
 pub struct RoleBody {
     id: String,
@@ -21,7 +21,7 @@ pub struct RoleBody {
     grants: GrantsBody,
 }
 
-/// A role, written.
+/// JSON representation of a role.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RoleJson<'a> {
@@ -39,7 +39,7 @@ pub struct RoleJson<'a> {
 }
 
 impl RoleBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("Role", body, |fields| {
             Ok(Self {
@@ -51,18 +51,18 @@ impl RoleBody {
         })
     }
 
-    /// Refuses a body that is about another role than the path names; a new one has no id yet.
+    /// Rejects a body whose ID differs from the one in the path. A new role has no ID yet.
     pub fn require_id(&self, of_path: &str) -> Result<(), ApiError> {
         let refusal = || ApiError::bad_request("Role ID in URL and payload do not match");
         if self.id.is_empty() || self.id.eq_ignore_ascii_case(of_path) { Ok(()) } else { Err(refusal()) }
     }
 
-    /// A new role.
+    /// Validates the body and builds a new role.
     pub fn into_new(self, id: AclId, acl: &AclTable) -> Result<AclRole, ApiError> {
         self.into_role(id, acl)
     }
 
-    /// What the role that a path names becomes.
+    /// Returns the updated role for the ID in the path.
     pub fn into_changed(self, id: &str, acl: &AclTable) -> Result<AclRole, ApiError> {
         let id_text = id;
         let id = AclId::new(id).map_err(|_| ApiError::server_error("Role ID invalid UUID"))?;
@@ -93,7 +93,7 @@ fn invalid(why: &str) -> ApiError {
 }
 
 impl<'a> RoleJson<'a> {
-    /// A role, unless the object is something else.
+    /// Returns `None` if the object is not a role.
     pub fn from_stored(stored: &'a Versioned<AclObject>, acl: &'a AclTable) -> Option<Self> {
         let AclObject::Role(role) = &stored.value else { return None };
         Some(Self {
@@ -108,12 +108,12 @@ impl<'a> RoleJson<'a> {
         })
     }
 
-    /// Whether it is linked to this policy.
+    /// Returns whether the role is linked to this policy.
     pub fn has_policy(&self, id: &str) -> bool {
         self.policies.iter().any(|policy| policy.id() == id)
     }
 
-    /// Its name, by which lists are sorted.
+    /// Returns the name, which is the sort key of lists.
     pub fn name(&self) -> &'a str {
         self.name
     }

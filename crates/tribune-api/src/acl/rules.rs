@@ -1,7 +1,7 @@
-//! The text of a policy: its rules, in HCL or JSON, and what is odd about them.
+//! Parser and linter for policy rules in HCL or JSON.
 //!
-//! Consul passes over every name that it does not know, so a typing error makes a rule that does nothing. Such a text is
-//! taken here too, since clients send them, but [`lint_rules`] says so.
+//! Consul ignores unknown names, so a typo produces a rule without effect. Such policies are accepted here too because
+//! clients send them, but [`lint_rules`] warns about them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use tribune_core::acl::{AccessLevel, Resource, Rule};
 
 use crate::hcl::{self, ConfigFormat, ConfigNode, ConfigValue, Diagnostic, SourceLocation, nearest_name};
 
-/// What rules can be about, as the top level of a text names it.
+/// The valid top-level names in a policy.
 const KINDS: [&str; 19] = [
     "acl",
     "agent",
@@ -33,34 +33,34 @@ const KINDS: [&str; 19] = [
     "session_prefix",
 ];
 
-/// What belongs to Consul's enterprise edition. It is kept without effect.
+/// Consul Enterprise rule kinds. They are stored but have no effect.
 const ENTERPRISE_KINDS: [&str; 6] =
     ["identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"];
 
-/// Why a text is no policy, in Consul's words.
+/// A policy parse error, in Consul's wording.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidRules(pub String);
 
-/// The rules that a text says.
+/// Parses the rules of a policy.
 pub fn parse_rules(text: &str) -> Result<Vec<Rule>, InvalidRules> {
     Ok(RuleReader::read(text, "")?.rules.into_iter().map(|(rule, _)| rule).collect())
 }
 
-/// What whoever wrote a text should know of it: names and rules without effect. `source` names the text in warnings.
+/// Returns warnings about names and rules without effect. `source` identifies the policy in the warnings.
 pub fn lint_rules(text: &str, source: &str) -> Result<Vec<Diagnostic>, InvalidRules> {
     let mut reader = RuleReader::read(text, source)?;
     reader.check_prefixes();
     reader.check_repeated_rules();
     if reader.rules.is_empty() && reader.warnings.is_empty() {
         let place = SourceLocation { source: source.into(), line: 1, column: 1 };
-        reader.warnings.push(place.diagnostic("this policy has no rule, so it allows and denies nothing"));
+        reader.warnings.push(place.diagnostic("this policy has no rules, so it neither allows nor denies anything"));
     }
     reader.warnings.sort_by_key(|warning| (warning.place.line, warning.place.column));
     Ok(reader.warnings)
 }
 
-/// The rules found so far, with their places.
+/// The rules parsed so far, with their source locations.
 #[derive(Default)]
 struct RuleReader {
     rules: Vec<(Rule, SourceLocation)>,
@@ -96,7 +96,7 @@ impl RuleReader {
     fn warn_of_kind(&mut self, kind: &str, node: &ConfigNode) {
         let text = match nearest_name(kind, KINDS.into_iter()) {
             _ if ENTERPRISE_KINDS.contains(&kind) => {
-                format!("{kind:?} belongs to Consul's enterprise edition and has no effect")
+                format!("{kind:?} is a Consul Enterprise feature and has no effect")
             }
             Some(near) => format!("unknown name {kind:?} has no effect; did you mean {near:?}?"),
             None => format!("unknown name {kind:?} has no effect"),
@@ -104,25 +104,25 @@ impl RuleReader {
         self.warn(node, text);
     }
 
-    /// `operator = "read"`.
+    /// Parses a rule such as `operator = "read"`.
     fn read_value(&mut self, resource: Resource, node: &ConfigNode) -> Result<(), InvalidRules> {
         let text = level_text(resource.as_str(), node)?;
         if text.is_empty() {
             self.warn(node, format!("{resource} = \"\" has no effect"));
             return Ok(());
         }
-        // Consul passes over "READ" here, where it has an effect in blocks.
+        // Consul ignores "READ" here, although it honors it in blocks.
         let level = parse_level(&text, false).filter(|level| level.as_str() == text);
         let level = level.ok_or_else(|| InvalidRules(format!("Invalid {resource} policy: {text:?}")))?;
         self.rules.push((Rule::exact(resource, "", level), node.place.clone()));
         Ok(())
     }
 
-    /// `key "a" { … }`, once or several times.
+    /// Parses one or more blocks such as `key "a" { … }`.
     fn read_names(&mut self, kind: &str, about: (Resource, bool), node: &ConfigNode) -> Result<(), InvalidRules> {
         let Some(names) = node.value.block_entries() else {
             let found = node.value.kind_name();
-            return Err(broken_text(&node.place, &format!("{kind} needs a name and a block, not {found}")));
+            return Err(broken_text(&node.place, &format!("{kind} requires a name and a block, not {found}")));
         };
         for (name, node) in names {
             match &node.value {
@@ -139,7 +139,7 @@ impl RuleReader {
         Ok(())
     }
 
-    /// `{ policy = "write" intentions = "read" }`.
+    /// Parses a block body such as `{ policy = "write" intentions = "read" }`.
     fn read_block(
         &mut self,
         kind: &str,
@@ -152,7 +152,7 @@ impl RuleReader {
             match field.as_str() {
                 "policy" => refuse_repeated(&mut fields, "policy", node)?,
                 "intentions" if resource == Resource::Service => refuse_repeated(&mut fields, "intentions", node)?,
-                "sentinel" => self.warn(node, "sentinel belongs to Consul's enterprise edition and has no effect"),
+                "sentinel" => self.warn(node, "sentinel is a Consul Enterprise feature and has no effect"),
                 _ => self.warn(node, unknown_field(&field, resource)),
             }
         }
@@ -181,21 +181,19 @@ impl RuleReader {
         self.rules.push((rule, node.place.clone()));
     }
 
-    /// `key_prefix "app"` is also about `apple`.
+    /// Warns about key prefixes without a trailing slash: `key_prefix "app"` also matches `apple`.
     fn check_prefixes(&mut self) {
         let open = self.rules.iter().filter(|(rule, _)| {
             rule.resource == Resource::Key && rule.is_prefix && !rule.name.is_empty() && !rule.name.ends_with('/')
         });
         let warnings = open.map(|(rule, place)| {
             let name = &rule.name;
-            place
-                .clone()
-                .diagnostic(format!("the prefix {name:?} is also that of \"{name}x\"; did you mean \"{name}/\"?"))
+            place.clone().diagnostic(format!("the prefix {name:?} also matches \"{name}x\"; did you mean \"{name}/\"?"))
         });
         self.warnings.extend(warnings.collect::<Vec<_>>());
     }
 
-    /// Of several rules for the same name only the strongest counts.
+    /// Warns about overridden rules: only the strongest rule for a name applies.
     fn check_repeated_rules(&mut self) {
         let about = |rule: &Rule| (rule.resource, rule.name.clone(), rule.is_prefix);
         let mut strongest = BTreeMap::new();
@@ -206,21 +204,22 @@ impl RuleReader {
         for (rule, place) in &self.rules {
             let counts = strongest[&about(rule)];
             if rule.level != counts {
-                let text = format!("this has no effect: another rule for the same name says {:?}", counts.as_str());
+                let text =
+                    format!("this has no effect: another rule for the same name specifies {:?}", counts.as_str());
                 self.warnings.push(place.clone().diagnostic(text));
             }
         }
     }
 }
 
-/// What rules of this name are about, and whether they hold for prefixes.
+/// Returns the resource of a rule kind and whether the kind matches by prefix.
 fn resource_of_kind(kind: &str) -> Option<(Resource, bool)> {
     let (name, is_prefix) = kind.strip_suffix("_prefix").map_or((kind, false), |name| (name, true));
     let resource = Resource::parse(name).filter(|resource| *resource != Resource::Intention)?;
     (resource.has_names() || !is_prefix).then_some((resource, is_prefix))
 }
 
-/// Notes a value, unless there is one already: nobody could say which of them counts.
+/// Records a value. Rejects a duplicate because it would be ambiguous which one applies.
 fn refuse_repeated<'a>(
     values: &mut BTreeMap<String, &'a ConfigNode>,
     name: &str,
@@ -233,7 +232,7 @@ fn refuse_repeated<'a>(
     Err(broken_text(&node.place, &text))
 }
 
-/// The text of a level. Consul reads numbers as texts, and then finds that they are no level.
+/// Returns an access level as text. Consul converts numbers to strings and then rejects them as invalid levels.
 fn level_text(name: &str, node: &ConfigNode) -> Result<String, InvalidRules> {
     match &node.value {
         ConfigValue::Text(text) => Ok(text.clone()),
@@ -242,7 +241,7 @@ fn level_text(name: &str, node: &ConfigNode) -> Result<String, InvalidRules> {
     }
 }
 
-/// A level in any letter case, as blocks have it.
+/// Parses an access level case-insensitively, as blocks allow.
 fn parse_level(text: &str, may_list: bool) -> Option<AccessLevel> {
     use AccessLevel::{Deny, List, Read, Write};
     let levels = [Read, Write, Deny].into_iter().chain(may_list.then_some(List));
@@ -321,7 +320,7 @@ mod tests {
         refuse(r#"operator = "READ""#, "Invalid operator policy: \"READ\"");
         refuse(r#"acl = "read" acl = "write""#, "Failed to parse ACL rules: At 1:14: The argument \"acl\" at 1:1 was");
         refuse(r#"key "a" { policy = read }"#, "Failed to parse ACL rules: At 1:20: ");
-        refuse(r#"key = "read""#, "Failed to parse ACL rules: At 1:1: key needs a name");
+        refuse(r#"key = "read""#, "Failed to parse ACL rules: At 1:1: key requires a name");
         refuse(r#"key "a" { policy = "read""#, "Failed to parse ACL rules: At 1:26: ");
         refuse(r#"{"key":{"a":{"policy":"read"}}"#, "Failed to parse ACL rules: At 1:");
         refuse("acl = true", "Failed to parse ACL rules: At 1:1: acl must be a string");
@@ -335,11 +334,11 @@ mod tests {
         );
         warn("key \"a\" {\n policy = \"read\"\n polcy = \"write\"\n}", &["x:3:2: unknown name \"polcy\""]);
         warn(r#"key { policy = "read" } acl = "read""#, &["write key \"<name>\" { policy = … }"]);
-        warn(r#"key "a" { policy = "read" sentinel { code = "" } }"#, &["sentinel belongs"]);
+        warn(r#"key "a" { policy = "read" sentinel { code = "" } }"#, &["sentinel is a Consul Enterprise"]);
         warn(r#"key_prefix "app" { policy = "read" }"#, &["did you mean \"app/\"?"]);
         warn(
             r#"key "a" { policy = "write" } key "a" { policy = "deny" }"#,
-            &["x:1:5: this has no effect: another rule for the same name says \"deny\""],
+            &["x:1:5: this has no effect: another rule for the same name specifies \"deny\""],
         );
         warn("", &["x:1:1: this policy has no rule"]);
         warn(r#"key_prefix "" { policy = "read" } mesh = "read""#, &[]);

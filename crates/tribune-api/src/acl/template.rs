@@ -1,4 +1,4 @@
-//! Templated policies: built-in policies with a name filled in, and how rules are written that nobody wrote.
+//! Templated policies (built-in policies parameterized by a name) and the rendering of generated rules as HCL.
 
 use std::fmt::Write as _;
 
@@ -11,14 +11,14 @@ use tribune_core::acl::{AclId, AclPolicy, PolicyTemplate, Resource, Rule, Templa
 use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 
-/// Stands in a template for the name that is filled in.
+/// Placeholder for the name in a template.
 const NAME_PLACE: &str = "{{.Name}}";
 
-/// What has to be filled into a template that is about a name.
+/// JSON schema of the variables of a template that takes a name.
 const NAME_SCHEMA: &str =
     r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
-/// A templated policy as a body names it.
+/// A templated policy in a request body.
 #[derive(Debug, Clone)]
 pub(super) struct TemplatedPolicyBody {
     id: String,
@@ -27,7 +27,7 @@ pub(super) struct TemplatedPolicyBody {
     datacenters: Vec<String>,
 }
 
-/// A templated policy on a token or a role, written.
+/// JSON representation of a templated policy on a token or role.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct TemplatedPolicyJson<'a> {
@@ -45,7 +45,7 @@ struct VariablesJson<'a> {
     name: &'a str,
 }
 
-/// A template, written.
+/// JSON representation of a template.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TemplateJson {
@@ -95,18 +95,20 @@ impl From<PolicyTemplate> for TemplateJson {
             schema: if template.needs_name() { NAME_SCHEMA } else { "" },
             template: write_rules(&template.rules(NAME_PLACE)),
             description: match template {
-                PolicyTemplate::Service => "what a service needs that registers itself and its proxy, and finds others",
-                PolicyTemplate::Node => "what the agent of a node needs",
-                PolicyTemplate::Dns => "what whoever answers DNS needs",
-                PolicyTemplate::NomadServer => "what a server of Nomad needs",
-                PolicyTemplate::NomadClient => "what a client agent of Nomad needs",
-                PolicyTemplate::ApiGateway => "what a gateway for the API needs",
+                PolicyTemplate::Service => {
+                    "Allows a service to register itself and its proxy and to discover other services"
+                }
+                PolicyTemplate::Node => "Grants the permissions that a node's agent requires",
+                PolicyTemplate::Dns => "Grants the permissions required to answer DNS queries",
+                PolicyTemplate::NomadServer => "Grants the permissions that a Nomad server requires",
+                PolicyTemplate::NomadClient => "Grants the permissions that a Nomad client requires",
+                PolicyTemplate::ApiGateway => "Grants the permissions that an API gateway requires",
             },
         }
     }
 }
 
-/// The policy that a template makes of the variables in a body. It is stored nowhere.
+/// Renders a template with the variables in `body`. The resulting policy is not stored.
 pub fn preview_template(name: &str, body: &[u8]) -> Result<AclPolicy, ApiError> {
     let template = PolicyTemplate::parse(name).ok_or_else(|| unknown_template(name))?;
     // A template without variables needs no body.
@@ -116,7 +118,7 @@ pub fn preview_template(name: &str, body: &[u8]) -> Result<AclPolicy, ApiError> 
     Ok(made_up_policy(template, &check_name(template, &variables)?))
 }
 
-/// Shows what an identity or a templated policy stands for as if somebody had written it.
+/// Builds the synthetic policy that an identity or templated policy stands for.
 pub(super) fn made_up_policy(template: PolicyTemplate, name: &str) -> AclPolicy {
     let rules = template.rules(name);
     let digest: [u8; 32] = Sha256::digest(format!("{}\n{name}", template.as_str())).into();
@@ -131,7 +133,7 @@ pub(super) fn made_up_policy(template: PolicyTemplate, name: &str) -> AclPolicy 
     }
 }
 
-/// Rules as a text that says the same, one to a paragraph.
+/// Renders rules as equivalent HCL, one block or assignment per rule.
 pub(super) fn write_rules(rules: &[Rule]) -> String {
     let is_intention_of = |rule: &Rule, service: &Rule| {
         rule.resource == Resource::Intention && rule.name == service.name && rule.is_prefix == service.is_prefix
@@ -140,7 +142,7 @@ pub(super) fn write_rules(rules: &[Rule]) -> String {
     for rule in rules.iter().filter(|rule| rule.resource != Resource::Intention) {
         let (resource, level) = (rule.resource, rule.level.as_str());
         let kind = if rule.is_prefix { "_prefix" } else { "" };
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match resource.has_names() {
             true => write!(text, "{resource}{kind} {:?} {{\n  policy = {level:?}\n", rule.name),
             false => writeln!(text, "{resource} = {level:?}"),
@@ -170,7 +172,7 @@ fn check_name(template: PolicyTemplate, name: &str) -> Result<SmolStr, ApiError>
     };
     match (template.needs_name(), name.is_empty()) {
         (true, true) => refuse("the variable Name is required"),
-        (false, false) => refuse("there is no variable Name"),
+        (false, false) => refuse("the variable Name is not supported"),
         _ => Ok(name.into()),
     }
 }
@@ -179,7 +181,7 @@ fn unknown_template(name: &str) -> ApiError {
     ApiError::server_error(format!("no such ACL templated policy with Name {name:?}"))
 }
 
-/// The ids that Consul gives them.
+/// Returns the ID that Consul assigns to the template.
 fn template_id(template: PolicyTemplate) -> &'static str {
     match template {
         PolicyTemplate::Service => "00000000-0000-0000-0000-000000000003",

@@ -1,4 +1,4 @@
-//! Tokens as bodies hold them, and which of them are refused.
+//! Request and response bodies for tokens, and their validation.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::duration::GoDuration;
 use crate::error::ApiError;
 use crate::timestamp::{format_rfc3339_millis, parse_rfc3339};
 
-/// A token that lives shorter than this would often be gone before it is used.
+/// Minimum token TTL. A shorter-lived token would often expire before it is used.
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(60);
 
-/// A token as somebody wants it.
+/// Request body that creates, updates or clones a token.
 #[derive(Debug, Clone, Default)]
 pub struct TokenBody {
     accessor: String,
@@ -28,36 +28,36 @@ pub struct TokenBody {
     description: String,
     roles: Vec<LinkBody>,
     grants: GrantsBody,
-    /// Whether it exists in its own datacenter only.
+    /// Whether the token is local to its datacenter.
     pub is_local: bool,
     auth_method: String,
     ttl: GoDuration,
     expires: Option<Timestamp>,
 }
 
-/// What a new token is called if nobody has said so.
+/// Generated IDs for a new token, used unless the request specifies its own.
 #[derive(Debug, Clone)]
 pub struct NewTokenIds {
-    /// Its public name.
+    /// The accessor ID, which is public.
     pub accessor: AclId,
-    /// Its secret.
+    /// The secret ID.
     pub secret: TokenSecret,
 }
 
-/// Which tokens a list holds. Nothing set: all.
+/// Filter for token lists. Matches all tokens if no field is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TokenFilter {
-    /// Those that are linked to this policy.
+    /// Matches tokens linked to this policy.
     pub policy: Option<String>,
-    /// Those that are linked to this role.
+    /// Matches tokens linked to this role.
     pub role: Option<String>,
-    /// Those that were made by this auth method.
+    /// Matches tokens created by this auth method.
     pub auth_method: Option<String>,
-    /// Those with an identity for this service.
+    /// Matches tokens with an identity for this service.
     pub service: Option<String>,
 }
 
-/// A token, written.
+/// JSON representation of a token.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TokenJson<'a> {
@@ -83,7 +83,7 @@ pub struct TokenJson<'a> {
     modify_index: u64,
 }
 
-/// A token with everything that it is granted (`?expanded`).
+/// A token with its policies and roles expanded (`?expanded`).
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ExpandedTokenJson<'a> {
@@ -103,7 +103,7 @@ pub struct ExpandedTokenJson<'a> {
 }
 
 impl TokenBody {
-    /// Reads a body.
+    /// Decodes a request body.
     pub fn decode(body: &[u8]) -> Result<Self, ApiError> {
         decode_acl_body("Token", body, |fields| {
             Ok(Self {
@@ -120,14 +120,14 @@ impl TokenBody {
         })
     }
 
-    /// Refuses a change that is about another token than the path names.
+    /// Rejects an update whose accessor ID differs from the one in the path.
     pub fn require_accessor(&self, of_path: &str) -> Result<(), ApiError> {
         let refusal = || ApiError::bad_request("Token Accessor ID in URL and payload do not match");
         let matches = self.accessor.is_empty() || self.accessor.eq_ignore_ascii_case(of_path);
         if matches { Ok(()) } else { Err(refusal()) }
     }
 
-    /// A new token. It has the ids that the body says, or these.
+    /// Validates the body and builds a new token. IDs in the body take precedence over `ids`.
     pub fn into_new(self, ids: NewTokenIds, acl: &AclTable, now: Timestamp) -> Result<AclToken, ApiError> {
         let accessor = match self.accessor.as_str() {
             "" => ids.accessor,
@@ -153,7 +153,7 @@ impl TokenBody {
         })
     }
 
-    /// What a token becomes. Its ids, where it is known and when it expires stay as they are.
+    /// Returns the updated token. Its IDs, locality and expiration time are immutable.
     pub fn into_changed(self, old: &AclToken, acl: &AclTable) -> Result<AclToken, ApiError> {
         let accessor = &old.accessor;
         // Clients send back what they read, and a secret that is stored as a hash reads as hidden.
@@ -179,7 +179,7 @@ impl TokenBody {
         Err(ApiError::server_error(refusal))
     }
 
-    /// A copy of a token under other ids. The body can only give it another description.
+    /// Clones a token under new IDs. The body can override only the description.
     pub fn into_clone(self, of: &AclToken, ids: NewTokenIds, now: Timestamp) -> Result<AclToken, ApiError> {
         if of.auth_method.is_some() {
             return Err(ApiError::server_error("Cannot clone a token created from an auth method"));
@@ -224,7 +224,7 @@ impl TokenBody {
     }
 }
 
-/// Refuses ids of a new token that another one has, in whatever place.
+/// Rejects IDs for a new token that are already in use as either an accessor ID or a secret ID.
 pub(super) fn check_new_ids(accessor: &AclId, secret: &TokenSecret, acl: &AclTable) -> Result<(), ApiError> {
     let accessor_as_secret = TokenSecret::new(accessor.as_str());
     let Ok(secret_as_accessor) = AclId::new(secret.expose_secret()) else {
@@ -242,7 +242,7 @@ pub(super) fn check_new_ids(accessor: &AclId, secret: &TokenSecret, acl: &AclTab
     Ok(())
 }
 
-/// Refuses to remove the anonymous token, and the one that the request itself shows.
+/// Rejects the deletion of the anonymous token and of the request's own token.
 pub fn refuse_token_delete(accessor: &AclId, own: Option<&AclId>) -> Result<(), ApiError> {
     let refuse = |text: &str| Err(ApiError::server_error(text));
     if *accessor == ANONYMOUS_TOKEN {
@@ -258,7 +258,7 @@ fn invalid(why: &str) -> ApiError {
     ApiError::server_error(format!("Invalid Token: {why}"))
 }
 
-/// A time, if there is one. Go writes the year 1 for none.
+/// Takes an optional timestamp. Go encodes an unset time as year 1.
 fn take_time(fields: &mut ObjectDecoder, key: &'static str) -> Result<Option<Timestamp>, DecodeError> {
     let text = fields.take_text(&[key])?;
     if text.is_empty() || text.starts_with("0001-01-01T00:00:00") {
@@ -272,14 +272,14 @@ fn take_time(fields: &mut ObjectDecoder, key: &'static str) -> Result<Option<Tim
 }
 
 impl TokenFilter {
-    /// Refuses more than one condition, as Consul does.
+    /// Rejects more than one condition, as Consul does.
     pub fn check(&self) -> Result<(), ApiError> {
         let given = [&self.policy, &self.role, &self.auth_method, &self.service].into_iter().flatten().count();
         let refusal = || ApiError::server_error("can only filter by one of policy, role, or methodName at a time");
         if given <= 1 { Ok(()) } else { Err(refusal()) }
     }
 
-    /// Whether a token is in the list.
+    /// Returns whether the token passes the filter.
     pub fn matches(&self, token: &AclToken) -> bool {
         let links = |ids: &[AclId], id: &str| ids.iter().any(|it| it.as_str().eq_ignore_ascii_case(id));
         let has_service = |name: &str| token.grants.service_identities.iter().any(|it| it.service == name);
@@ -291,8 +291,8 @@ impl TokenFilter {
 }
 
 impl<'a> TokenJson<'a> {
-    /// A token, unless the object is something else. Its secret is for those who may write tokens, and for its bearer.
-    /// A secret that is stored as a hash is always hidden.
+    /// Returns `None` if the object is not a token. The secret is shown only to the token's bearer and to callers that
+    /// may write tokens. A secret that is stored as a hash is always hidden.
     pub fn from_stored(stored: &'a Versioned<AclObject>, acl: &'a AclTable, shows_secret: bool) -> Option<Self> {
         let AclObject::Token(token) = &stored.value else { return None };
         Some(Self {
@@ -320,7 +320,7 @@ impl<'a> TokenJson<'a> {
 }
 
 impl<'a> ExpandedTokenJson<'a> {
-    /// A token with all that it has in this datacenter, and what holds beside it.
+    /// Expands a token with its policies and roles in this datacenter, plus the default and down policies.
     pub fn new(
         token: TokenJson<'a>,
         (stored, acl): (&'a AclToken, &'a AclTable),
@@ -336,7 +336,7 @@ impl<'a> ExpandedTokenJson<'a> {
                     ExpandedPolicyJson::from_made_up(made_up_policy(template, name))
                 }
             };
-            // Several roles may grant the same.
+            // Several roles may grant the same policy.
             if !expanded_policies.iter().any(|known| known.id() == policy.id()) {
                 expanded_policies.push(policy);
             }

@@ -1,4 +1,4 @@
-//! Definitions of services and checks, as requests and configuration files write them.
+//! Service and check definitions, as given in requests and configuration files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use crate::health::decode_check_definition;
 use crate::mesh::{MeshFields, ProxyBody};
 use crate::render::{SecretVisibility, SparseMapWriter, write_check_definition};
 
-/// Within a service, and in files, the id of a check has more names.
+/// Alternative keys for a check's ID, accepted inside a service and in files.
 const ID_SPELLINGS: [&str; 3] = ["ID", "CheckID", "check_id"];
 
-/// Where a definition was written. Files may hold tokens and repeat blocks.
+/// The source of a definition. Files may contain tokens and repeated blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefinitionOrigin {
     /// The body of a request.
     Request,
     /// A configuration file.
     File,
-    /// The configuration of an agent, which starts whatever checks there are: one that cannot be read is kept with its
-    /// [`AgentCheckDefinition::fault`].
+    /// An agent's configuration. The agent starts even with invalid checks: a check that fails to decode is kept with
+    /// its [`AgentCheckDefinition::fault`].
     AgentFile,
 }
 
@@ -35,7 +35,7 @@ impl DefinitionOrigin {
         self != Self::Request
     }
 
-    /// Reads a check, or keeps what tells which one it is.
+    /// Decodes a check. In an agent's configuration, a failure yields the check's identity and the error instead.
     fn read_check(
         self,
         value: Value,
@@ -61,86 +61,86 @@ pub struct ServiceDefinition {
     pub id: String,
     /// Tags.
     pub tags: Vec<String>,
-    /// Own address; empty means the node's.
+    /// Service address; empty means the node's address.
     pub address: String,
-    /// Further addresses by purpose.
+    /// Additional addresses by tag.
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
-    /// Port; 0 when it has none.
+    /// Port, or 0 if there is none.
     pub port: u16,
     /// Path of a Unix socket, or empty.
     pub socket_path: String,
     /// Metadata.
     pub meta: BTreeMap<String, String>,
-    /// SRV weights; absent means one each.
+    /// SRV weights; both default to 1.
     pub weights: Option<WeightsBody>,
-    /// Whether others may change its tags.
+    /// Whether tags may be changed through the catalog.
     pub enable_tag_override: bool,
-    /// Token to register it with; only in files.
+    /// ACL token for the registration; only in files.
     pub token: String,
-    /// Its checks: the lone `Check`, then the list of `Checks`; in files the other way round.
+    /// The checks: the single `Check` followed by the `Checks` list. In files the order is reversed.
     pub checks: Vec<AgentCheckDefinition>,
-    /// Whether it speaks the service mesh's protocol by itself.
+    /// Whether the service natively supports the service mesh protocol.
     pub connect_native: bool,
-    /// All its ports, when it has several.
+    /// All ports of a multi-port service.
     pub ports: Vec<PortBody>,
     /// `connect-proxy`, `mesh-gateway`, …; empty for an ordinary service.
     pub kind: String,
-    /// How the proxy is described, if it is one.
+    /// Proxy configuration, if the service is a proxy.
     pub proxy: Option<ProxyBody>,
-    /// The proxy of a service mesh that is to be registered with it.
+    /// The sidecar proxy to register with the service.
     pub sidecar: Option<Box<Self>>,
 }
 
-/// A check that an agent is to run.
+/// A check for an agent to run.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentCheckDefinition {
-    /// Unique on the node; empty means the name, or what is made from the service's id.
+    /// Unique on the node. Defaults to the name, or to an ID derived from the service ID.
     pub id: String,
-    /// For people.
+    /// Human-readable name.
     pub name: String,
-    /// For people.
+    /// Human-readable notes.
     pub notes: String,
     /// The instance it belongs to, or empty.
     pub service_id: String,
     /// The status until the first result; empty means critical.
     pub status: String,
-    /// Token to register it with; only in files.
+    /// ACL token for the registration; only in files.
     pub token: String,
-    /// What is probed, and how.
+    /// The probe's target and method.
     pub probe: Probe,
-    /// How many good results in a row make it passing.
+    /// Number of consecutive successes before the check becomes passing.
     pub success_before_passing: u32,
-    /// How many failures in a row make it a warning.
+    /// Number of consecutive failures before the check becomes warning.
     pub failures_before_warning: u32,
-    /// How many failures in a row make it critical.
+    /// Number of consecutive failures before the check becomes critical.
     pub failures_before_critical: u32,
-    /// A good answer that takes this long counts as a warning.
+    /// A successful probe that takes this long counts as a warning.
     pub slow_warning: Option<Duration>,
-    /// A good answer that takes this long counts as a failure.
+    /// A successful probe that takes this long counts as a failure.
     pub slow_critical: Option<Duration>,
-    /// A resource of this host, if that is what is checked.
+    /// The host resource to check, if any.
     pub host: Option<HostCheck>,
-    /// Why it cannot be run, if it comes from the configuration of an agent and is wrong; else empty.
+    /// The error if the check comes from an agent's configuration and is invalid; otherwise empty.
     pub fault: String,
 }
 
 impl ServiceDefinition {
-    /// Reads the body of `/v1/agent/service/register`.
+    /// Decodes the body of `/v1/agent/service/register`.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         Self::decode(parse_body(body)?, DefinitionOrigin::Request)
     }
 
-    /// Reads a service from a request or from a `service` block of a configuration file.
+    /// Decodes a service from a request or from a `service` block of a configuration file.
     pub fn decode(value: Value, origin: DefinitionOrigin) -> Result<Self, DecodeError> {
         let mut object = ObjectDecoder::new(value)?;
         let check = |value| AgentCheckDefinition::decode_within_service(value, origin);
         let mut checks = object.take_blocks(&["Check"], origin.is_file(), check)?;
-        // Some clients send the empty form of a check that they do not have.
+        // Some clients send an empty check instead of omitting it.
         checks.retain(|check| *check != AgentCheckDefinition::default());
         let alone = checks.len();
         checks.extend(object.take_list(&["Checks"], check)?);
         if origin.is_file() {
-            // Checks without an id are numbered, and in files the lone one comes last.
+            // Checks without an ID are numbered, and in files the single `check` comes last.
             checks.rotate_left(alone);
         }
         let missing_weight = i64::from(origin.is_file());
@@ -171,12 +171,12 @@ impl ServiceDefinition {
 }
 
 impl AgentCheckDefinition {
-    /// Reads the body of `/v1/agent/check/register`.
+    /// Decodes the body of `/v1/agent/check/register`.
     pub fn from_body(body: &[u8]) -> Result<Self, DecodeError> {
         Self::decode(parse_body(body)?, DefinitionOrigin::Request)
     }
 
-    /// Reads a check from a request or from a `check` block of a configuration file.
+    /// Decodes a check from a request or from a `check` block of a configuration file.
     pub fn decode(value: Value, origin: DefinitionOrigin) -> Result<Self, DecodeError> {
         origin.read_check(value, |value| {
             let mut object = ObjectDecoder::new(value)?;
@@ -187,7 +187,7 @@ impl AgentCheckDefinition {
         })
     }
 
-    /// A check inside a service: it belongs to that service whatever it says, and has no token of its own.
+    /// Decodes a check nested in a service. It always belongs to that service and has no token of its own.
     fn decode_within_service(value: Value, origin: DefinitionOrigin) -> Result<Self, DecodeError> {
         origin.read_check(value, |value| {
             let mut object = ObjectDecoder::new(value)?;
@@ -220,12 +220,14 @@ impl AgentCheckDefinition {
             probe: decode_check_definition(&mut object)?,
             ..Self::default()
         };
-        object
-            .refuse_unsupported(&["ProxyHTTP", "ProxyGRPC"], "the service mesh is not part of Tribune; leave it out")?;
+        object.refuse_unsupported(
+            &["ProxyHTTP", "ProxyGRPC"],
+            "the service mesh is not supported by Tribune; remove this field",
+        )?;
         if origin.is_file() {
             object.refuse_unsupported(
                 &["Script"],
-                "a script as one text is not run; write `args` with the program and its arguments",
+                "a script given as a single string is not supported; use `args` with the command and its arguments",
             )?;
         }
         object.refuse_enterprise()?;
@@ -233,7 +235,7 @@ impl AgentCheckDefinition {
     }
 }
 
-/// `{"Resource": "cpu" | "memory" | "disk", "Path": …, "WarningPercent": …, "CriticalPercent": …}`.
+/// Decodes `{"Resource": "cpu" | "memory" | "disk", "Path": …, "WarningPercent": …, "CriticalPercent": …}`.
 fn decode_host(value: Value) -> Result<HostCheck, DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     let name = object.take_text(&["Resource"])?;
@@ -247,7 +249,7 @@ fn decode_host(value: Value) -> Result<HostCheck, DecodeError> {
         "disk" if path.is_empty() => HostResource::Disk("/".into()),
         "disk" => HostResource::Disk(path.as_str().into()),
         _ => {
-            let why = format!("Invalid check: no host resource {name:?}; write \"cpu\", \"memory\" or \"disk\"");
+            let why = format!("Invalid check: unknown host resource {name:?}; use \"cpu\", \"memory\" or \"disk\"");
             return Err(DecodeError::from_reason(DecodeReason::Invalid(why)));
         }
     };
@@ -295,7 +297,7 @@ impl Serialize for AgentCheckDefinition {
     }
 }
 
-/// A check inside a service, where Consul knows its id by another name only.
+/// A check nested in a service, where Consul accepts its ID only as `CheckID`.
 struct ServiceCheckJson<'a>(&'a AgentCheckDefinition);
 
 impl Serialize for ServiceCheckJson<'_> {

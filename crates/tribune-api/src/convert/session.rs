@@ -1,4 +1,4 @@
-//! Sessions: from the body of a request to the core's type.
+//! Conversion of session request bodies into the core type.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::error::ApiError;
 use crate::session::{SessionCreateRequest, TTL_MAX};
 
 impl SessionCreateRequest {
-    /// The session with this id, on this node unless the request names one.
+    /// Builds a session with this ID, on `node` unless the request names another node.
     pub fn into_session(self, id: SessionId, node: &NodeName, ttl_min: Duration) -> Result<Session, ApiError> {
         let behavior = match self.behavior.as_str() {
             "" | "release" => SessionBehavior::Release,
@@ -53,8 +53,8 @@ fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, ApiError> {
     })
 }
 
-/// Which checks a session depends on. An explicitly empty list of either spelling switches the default off; those
-/// of the older spelling are bound beside the others.
+/// Selects the checks that a session depends on. An explicitly empty `NodeChecks` or legacy `Checks` list disables the
+/// default. Legacy checks are added to the node checks.
 fn select_checks(
     node: Option<Vec<String>>,
     service: Option<Vec<String>>,
@@ -78,14 +78,14 @@ fn parse_check_ids(texts: Vec<String>) -> Result<Box<[CheckId]>, ApiError> {
     texts.into_iter().map(id).collect()
 }
 
-/// Why a session was refused, in Consul's words.
+/// Returns the error text for a rejected session, in Consul's wording.
 pub(crate) fn refused_session(refusal: &SessionRefusal) -> String {
     match refusal {
         SessionRefusal::NoNode(_) => "Missing node registration".to_owned(),
         SessionRefusal::NoCheck(id) => format!("Missing check '{id}' registration"),
         SessionRefusal::CriticalCheck(id) => format!("Check '{id}' is in critical state"),
-        SessionRefusal::IdTaken(id) => format!("Session id '{id}' is taken: create the session again"),
-        SessionRefusal::Superseded => "another leader measures the time of sessions now".to_owned(),
+        SessionRefusal::IdTaken(id) => format!("Session id '{id}' is already in use: create the session again"),
+        SessionRefusal::Superseded => "session TTLs are now tracked by another leader".to_owned(),
     }
 }
 

@@ -1,5 +1,4 @@
-//! The proxy of a service mesh that is registered together with the service it stands in front of. What its definition
-//! leaves open is filled in as Consul does.
+//! Sidecar proxies, which are registered together with their service. Omitted fields get Consul's defaults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +9,10 @@ use super::ServiceSpec;
 use crate::agent::{AgentCheckDefinition, ServiceDefinition};
 use crate::error::ApiError;
 
-/// Where a service and its proxy reach each other.
+/// The address at which a service and its proxy reach each other.
 const OWN_HOST: &str = "127.0.0.1";
 
-/// The sidecar of the instance `id`, which `owner` defines.
+/// Builds the sidecar of the instance `id`, which `owner` defines.
 pub(super) fn sidecar_spec(
     mut sidecar: ServiceDefinition,
     owner: &ServiceDefinition,
@@ -52,7 +51,7 @@ pub(super) fn sidecar_spec(
     Ok(spec)
 }
 
-/// Whether somebody listens on the port of the proxy, and whether the service behind it is healthy.
+/// Returns the default checks: the proxy's port is listening, and the service behind it is healthy.
 fn default_checks(port: u16, id: &InstanceId) -> [AgentCheckDefinition; 2] {
     let listening = CheckDefinition {
         tcp: format!("{OWN_HOST}:{port}").into(),

@@ -1,5 +1,5 @@
-//! Transactions: from the body of a request to operations. An invalid operation is reported with its number, like one
-//! that the state refuses.
+//! Conversion of transaction request bodies into operations. An invalid operation is reported with its index, like one
+//! that the state rejects.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,20 +17,20 @@ use crate::health::HealthCheck;
 use crate::kv::parse_session_id;
 use crate::txn::{OPERATIONS_MAX, TxnFailure};
 
-/// A decoded request body: its operations, or why some of them are invalid.
+/// A decoded request body: the operations, or the errors of the invalid ones.
 pub type TxnRequest = Result<Transaction, InvalidTransaction>;
 
-/// A transaction that is refused whatever the state is.
+/// A transaction that is rejected regardless of the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidTransaction {
-    /// What is wrong, with the number of each operation.
+    /// The errors, each with the index of its operation.
     failures: Vec<TxnFailure>,
-    /// The valid operations with their numbers, unless the caller is told of invalid ones alone.
+    /// The valid operations with their indexes. Empty if only the invalid ones are reported to the caller.
     others: Vec<(usize, TxnOp)>,
 }
 
 impl InvalidTransaction {
-    /// The faults of all operations, when `refuse` tells those that a state finds with the valid ones.
+    /// Returns the failures of all operations. `refuse` evaluates the valid ones against the state.
     pub fn all_failures(self, refuse: impl FnOnce(Transaction) -> Vec<TxnFailure>) -> Vec<TxnFailure> {
         let (numbers, operations): (Vec<_>, Vec<_>) = self.others.into_iter().unzip();
         let found = if operations.is_empty() { Vec::new() } else { refuse(Transaction(operations)) };
@@ -41,20 +41,20 @@ impl InvalidTransaction {
     }
 }
 
-/// The status of a fault that Consul finds only when it applies an operation, together with those of the others.
+/// Status of an error that Consul detects only on apply, and thus reports together with those of other operations.
 const FOUND_LATE: u16 = 409;
 
 fn found_late(error: ApiError) -> ApiError {
     ApiError { status: FOUND_LATE, ..error }
 }
 
-/// Reads the body of `/v1/txn`; no value may be longer than `value_bytes_max`.
+/// Decodes the body of `/v1/txn`. Rejects values longer than `value_bytes_max`.
 pub fn decode_transaction(body: &[u8], value_bytes_max: usize) -> Result<TxnRequest, ApiError> {
     let failed = |error: DecodeError| ApiError::bad_request(format!("Failed to parse body: {error}"));
     let items = match parse_body(body).map_err(failed)? {
         Value::Array(items) => items,
         Value::Null => Vec::new(),
-        _ => return Err(ApiError::bad_request("Failed to parse body: json: a list of operations is wanted")),
+        _ => return Err(ApiError::bad_request("Failed to parse body: json: expected a list of operations")),
     };
     if items.len() > OPERATIONS_MAX {
         let text = format!("Transaction contains too many operations ({} > {OPERATIONS_MAX})", items.len());
@@ -93,15 +93,15 @@ fn refuse_large(op: &TxnOp, bytes_max: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// One operation; `None` for an empty one, which is skipped.
+/// Decodes one operation. Returns `None` for an empty one, which is skipped.
 fn decode_operation(item: Value) -> Result<Option<Result<TxnOp, ApiError>>, DecodeError> {
     let mut object = ObjectDecoder::new(item)?;
     let kv = object.take_nested(&["KV"], decode_kv_op)?;
     let node = object.take_nested(&["Node"], decode_node_op)?;
     let service = object.take_nested(&["Service"], decode_service_op)?;
     let check = object.take_nested(&["Check"], decode_check_op)?;
-    object.refuse_unsupported(&["Intention"], "intentions are not part of Tribune")?;
-    object.refuse_unsupported(&["Session"], "sessions are created and ended outside of transactions")?;
+    object.refuse_unsupported(&["Intention"], "intentions are not supported by Tribune")?;
+    object.refuse_unsupported(&["Session"], "sessions cannot be created or destroyed in a transaction")?;
     object.finish(kv.or(node).or(service).or(check))
 }
 
@@ -178,7 +178,7 @@ fn decode_node_op(value: Value) -> Result<Result<TxnOp, ApiError>, DecodeError> 
         let maps = (node.take_text_map(&["TaggedAddresses"])?, node.take_text_map(&["Meta"])?);
         let index = node.take_nested(&["ModifyIndex"], decode_number)?.unwrap_or(0);
         node.skip_fields(&["Datacenter", "CreateIndex", "Locality"])?;
-        node.refuse_unsupported(&["PeerName"], "cluster peering is not part of Tribune; leave it out")?;
+        node.refuse_unsupported(&["PeerName"], "cluster peering is not supported by Tribune; remove this field")?;
         node.refuse_enterprise()?;
         node.finish((read, maps, Index(index)))
     })?;
@@ -241,7 +241,7 @@ fn check_op(verb: &str, check: HealthCheck, index: Index) -> Result<TxnOp, ApiEr
     Ok(TxnOp::Check(node, op))
 }
 
-/// The operation of this verb on a record of the catalog, which is named by `key` and written as `record`.
+/// Builds the catalog operation for `verb`. `key` identifies the record and `record` supplies its content.
 fn catalog_op<K, T>(
     what: &str,
     verb: &str,
@@ -259,7 +259,7 @@ fn catalog_op<K, T>(
     })
 }
 
-/// The index that a service or check is given with, which registrations pass over.
+/// Returns the `ModifyIndex` of a service or check, which the registration decoder ignores.
 fn modify_index(value: &Value) -> Result<Index, DecodeError> {
     let fields = value.as_object().into_iter().flatten();
     let mut found = fields.filter(|(key, _)| key.eq_ignore_ascii_case("ModifyIndex"));
@@ -267,7 +267,8 @@ fn modify_index(value: &Value) -> Result<Index, DecodeError> {
 }
 
 fn decode_number(value: Value) -> Result<u64, DecodeError> {
-    let refused = || DecodeError::from_reason(DecodeReason::Invalid(format!("json: {value} is no whole number")));
+    let refused =
+        || DecodeError::from_reason(DecodeReason::Invalid(format!("json: {value} is not an unsigned integer")));
     value.as_u64().ok_or_else(refused)
 }
 

@@ -1,6 +1,6 @@
-//! What somebody may have meant who wrote a name that nobody knows.
+//! "Did you mean" suggestions for unknown names.
 
-/// The name most like `name`, if one is like it at all.
+/// Returns the known name closest to `name` by edit distance, if any is close enough.
 pub fn nearest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let tolerated = (name.chars().count() / 3).max(1);
     let plain = |name: &str| name.to_lowercase().replace('-', "_");

@@ -1,27 +1,26 @@
-//! A text as it was written: values with the place each one stands at. Nothing here knows which keys
-//! exist.
+//! The syntax tree of a configuration: values with their source locations. It has no knowledge of valid keys.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Where something was written.
+/// A position in a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceLocation {
-    /// The file, or a name for what is no file (`-hcl`, `-http-port`).
+    /// File name, or the name of another source (`-hcl`, `-http-port`).
     pub source: Arc<str>,
-    /// Line, from 1; 0 for what has no lines, such as a flag.
+    /// 1-based line; 0 for sources without lines, such as flags.
     pub line: u32,
-    /// Column in characters, from 1.
+    /// 1-based column, in characters.
     pub column: u32,
 }
 
 impl SourceLocation {
-    /// A place in something that is no file.
+    /// Returns the location of a command-line flag.
     pub fn of_flag(name: &str) -> Self {
         Self { source: format!("-{name}").into(), line: 0, column: 0 }
     }
 
-    /// A diagnostic about what stands here.
+    /// Creates a diagnostic at this location.
     pub fn diagnostic(self, text: impl Into<String>) -> Diagnostic {
         Diagnostic { place: self, text: text.into() }
     }
@@ -36,29 +35,29 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// An error or a warning for whoever wrote a configuration.
+/// An error or warning about a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {text}")]
 pub struct Diagnostic {
-    /// What it is about.
+    /// The location it refers to.
     pub place: SourceLocation,
-    /// What is wrong, and what would be right.
+    /// The problem and how to fix it.
     pub text: String,
 }
 
-/// A value and its place.
+/// A value and its source location.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConfigNode {
-    /// Where it begins; for the value of a key, where the key stands.
+    /// Start of the value or, for the value of a key, of the key.
     pub place: SourceLocation,
-    /// What it is.
+    /// The value.
     pub value: ConfigValue,
 }
 
-/// What can stand in a configuration.
+/// A configuration value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ConfigValue {
-    /// `null`; means the same as leaving the key out.
+    /// `null`, equivalent to omitting the key.
     Null,
     /// `true` or `false`.
     Bool(bool),
@@ -66,17 +65,17 @@ pub enum ConfigValue {
     Number(serde_json::Number),
     /// A string, escapes resolved.
     Text(String),
-    /// `[…]`, or a key written several times with a block each time.
+    /// `[…]`, or a repeated block.
     List(Vec<ConfigNode>),
     /// `{…}`.
     Map(Entries),
 }
 
-/// What stands in a block, in the order written; a key may be there several times.
+/// The entries of a block in source order. Keys may repeat.
 pub type Entries = Vec<(String, ConfigNode)>;
 
 impl ConfigValue {
-    /// What people call this kind of value, with its article.
+    /// Returns the type's name with its article, for error messages.
     pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Null => "null",
@@ -88,7 +87,7 @@ impl ConfigValue {
         }
     }
 
-    /// A list of one value means that value, which is what JSON made from HCL looks like.
+    /// Unwraps a single-element list, which is how JSON generated from HCL represents a value.
     pub fn unwrap_single_item(&self) -> &Self {
         match self {
             Self::List(items) if items.len() == 1 => &items[0].value,
@@ -96,7 +95,7 @@ impl ConfigValue {
         }
     }
 
-    /// What stands in a block, or in several written one after the other; `None` for everything else.
+    /// Returns the entries of a block or of a list of blocks, or `None` for any other value.
     pub fn block_entries(&self) -> Option<Vec<&(String, ConfigNode)>> {
         let mut entries = match self {
             Self::Map(entries) => entries.iter().collect(),
@@ -112,10 +111,10 @@ impl ConfigValue {
 }
 
 impl ConfigNode {
-    /// Everything that is written at a path such as `dns_config.soa.min_ttl` within this block, in any letter case.
+    /// Returns all values in this block at a case-insensitive path such as `dns_config.soa.min_ttl`.
     pub fn find(&self, path: &str) -> Vec<&Self> {
         let entries = self.value.block_entries().unwrap_or_default().into_iter();
-        // A name may have a dot of its own, as `disable_compat_1.9` has.
+        // A key may itself contain a dot, as in `disable_compat_1.9`.
         let found = entries.flat_map(|(name, node)| match path.split_at_checked(name.len()) {
             Some((start, "")) if start.eq_ignore_ascii_case(name) => vec![node],
             Some((start, rest)) if start.eq_ignore_ascii_case(name) => {
@@ -126,17 +125,17 @@ impl ConfigNode {
         found.collect()
     }
 
-    /// A list of this value alone.
+    /// Wraps this value in a single-element list.
     pub fn into_list(self) -> Self {
         Self { place: self.place.clone(), value: ConfigValue::List(vec![self]) }
     }
 
-    /// A diagnostic about this value.
+    /// Creates a diagnostic about this value.
     pub fn diagnostic(&self, text: String) -> Diagnostic {
         Diagnostic { place: self.place.clone(), text }
     }
 
-    /// The same value as JSON, places forgotten. Of keys written twice the last one stays.
+    /// Converts the value to JSON, dropping locations. The last of duplicate keys wins.
     pub fn to_json(&self) -> serde_json::Value {
         match &self.value {
             ConfigValue::Null => serde_json::Value::Null,
@@ -149,7 +148,7 @@ impl ConfigNode {
     }
 }
 
-/// The number, if it is whole. JSON writers may print 8500 as 8500.0.
+/// Returns the number if it is an integer. JSON encoders may print 8500 as 8500.0.
 pub fn whole(number: &serde_json::Number) -> Option<i64> {
     let as_integer = |float: f64| (float.fract() == 0.0 && float.abs() < 9e15).then_some(float as i64);
     number.as_i64().or_else(|| number.as_f64().and_then(as_integer))

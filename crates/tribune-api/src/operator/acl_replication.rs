@@ -1,4 +1,4 @@
-//! Body of `/v1/acl/replication`: how a copy of the primary datacenter's access control is doing.
+//! Body of `/v1/acl/replication`: the status of ACL replication from the primary datacenter.
 
 use serde::{Deserialize, Serialize};
 use tribune_core::Timestamp;
@@ -6,32 +6,32 @@ use tribune_core::acl::AclReplicationStatus;
 
 use crate::timestamp::format_rfc3339;
 
-/// What stands for a time that never was.
+/// Go's zero time, which stands for "never".
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// How the copy is doing. Where there is nothing to copy, most of it is empty.
+/// ACL replication status. Most fields are empty if replication is disabled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclReplicationBody {
-    /// Whether there is anything to copy.
+    /// Whether replication is enabled.
     pub enabled: bool,
-    /// Whether that is being done.
+    /// Whether replication is running.
     pub running: bool,
     /// The primary datacenter.
     pub source_datacenter: String,
-    /// `tokens` when everything is copied.
+    /// `tokens` if all ACL objects are replicated.
     pub replication_type: String,
-    /// Up to which change of the primary datacenter its policies are here.
+    /// The primary datacenter's index up to which policies have been replicated.
     pub replicated_index: u64,
     /// The same for roles.
     pub replicated_role_index: u64,
     /// The same for tokens.
     pub replicated_token_index: u64,
-    /// When the copy was last known to be the same, in RFC 3339.
+    /// Time at which the replica was last known to be up to date, in RFC 3339 format.
     pub last_success: String,
-    /// When something last went wrong, in RFC 3339.
+    /// Time of the last error, in RFC 3339 format.
     pub last_error: String,
-    /// What it was.
+    /// Message of the last error.
     pub last_error_message: String,
 }
 

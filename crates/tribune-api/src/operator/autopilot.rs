@@ -19,27 +19,27 @@ use crate::timestamp::format_rfc3339;
 pub struct AutopilotConfiguration {
     /// Whether failed servers are removed from the Raft configuration.
     pub cleanup_dead_servers: bool,
-    /// Longest time since the last contact with a healthy server.
+    /// Maximum time since the last contact for a server to count as healthy.
     pub last_contact_threshold: String,
-    /// Most log entries that a healthy server lags behind.
+    /// Maximum number of log entries by which a healthy server may lag.
     pub max_trailing_logs: u64,
     /// Removing failed servers never leaves fewer voters than this.
     pub min_quorum: u64,
     /// How long a server must be healthy before it becomes a voter.
     pub server_stabilization_time: String,
-    /// Kept, not acted on.
+    /// Stored, but has no effect.
     pub redundancy_zone_tag: String,
-    /// Kept, not acted on.
+    /// Stored, but has no effect.
     pub disable_upgrade_migration: bool,
-    /// Kept, not acted on.
+    /// Stored, but has no effect.
     pub upgrade_version_tag: String,
-    /// When it was first written.
+    /// Index at which the configuration was created.
     pub create_index: u64,
-    /// When it last changed.
+    /// Index of the last modification.
     pub modify_index: u64,
 }
 
-/// Reads the autopilot configuration in a request body; what it leaves out is zero, as in Consul.
+/// Decodes an autopilot configuration from a request body. Omitted fields are zero, as in Consul.
 pub fn decode_autopilot_configuration(body: &[u8]) -> Result<Config, ApiError> {
     let read = || {
         let mut object = ObjectDecoder::new(parse_body(body)?)?;
@@ -85,29 +85,29 @@ impl From<&Versioned<Config>> for AutopilotConfiguration {
 pub struct AutopilotHealth {
     /// Whether all servers are healthy.
     pub healthy: bool,
-    /// How many more voters may fail.
+    /// Number of additional voters that can fail without losing quorum.
     pub failure_tolerance: usize,
-    /// Each server.
+    /// The health of each server.
     #[serde(deserialize_with = "or_default")]
     pub servers: Vec<ServerHealthBody>,
 }
 
-/// How one server is.
+/// The health of one server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServerHealthBody {
-    /// Its stable id.
+    /// Stable server ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its node name.
+    /// Node name.
     pub name: String,
-    /// Where other servers reach it.
+    /// Address at which other servers reach it.
     pub address: String,
     /// `alive`, `failed`, `left` or `none`.
     pub serf_status: String,
-    /// The Consul whose interface it says it has.
+    /// The Consul version whose API it advertises.
     pub version: String,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leader: bool,
     /// Time since the leader's last contact with it; `-1ns` when there was none.
     pub last_contact: String,
@@ -115,11 +115,11 @@ pub struct ServerHealthBody {
     pub last_term: u64,
     /// Index of its last log entry.
     pub last_index: u64,
-    /// Whether it can be relied on.
+    /// Whether it is healthy.
     pub healthy: bool,
-    /// Whether its vote counts.
+    /// Whether it is a voter.
     pub voter: bool,
-    /// Since when it has been so.
+    /// Time at which its health last changed.
     pub stable_since: String,
 }
 
@@ -161,25 +161,25 @@ fn serf_status_text(life: Option<Liveness>) -> &'static str {
     }
 }
 
-/// Body of `/v1/operator/autopilot/state`, which later versions of Consul have.
+/// Body of `/v1/operator/autopilot/state`, which was added in later Consul versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutopilotState {
     /// Whether all servers are healthy.
     pub healthy: bool,
-    /// How many more voters may fail.
+    /// Number of additional voters that can fail without losing quorum.
     pub failure_tolerance: usize,
-    /// The same when failures come one by one; without zones there is no difference.
+    /// The failure tolerance if servers fail one at a time. Without redundancy zones it is the same.
     pub optimistic_failure_tolerance: usize,
-    /// Each server by its id.
+    /// The servers by ID.
     #[serde(deserialize_with = "or_default")]
     pub servers: BTreeMap<String, AutopilotServer>,
-    /// The id of the leader.
+    /// ID of the leader.
     pub leader: String,
-    /// The ids of the voters.
+    /// IDs of the voters.
     #[serde(deserialize_with = "or_default")]
     pub voters: Vec<String>,
-    /// The ids of the read replicas, which never vote.
+    /// IDs of the read replicas, which never vote.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub read_replicas: Vec<String>,
 }
@@ -188,16 +188,16 @@ pub struct AutopilotState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutopilotServer {
-    /// Its stable id.
+    /// Stable server ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its node name.
+    /// Node name.
     pub name: String,
-    /// Where other servers reach it.
+    /// Address at which other servers reach it.
     pub address: String,
     /// `alive`, `failed`, `left` or `none`.
     pub node_status: String,
-    /// Its own version.
+    /// Its Tribune version.
     pub version: String,
     /// Time since the leader's last contact with it.
     pub last_contact: String,
@@ -205,15 +205,15 @@ pub struct AutopilotServer {
     pub last_term: u64,
     /// Index of its last log entry.
     pub last_index: u64,
-    /// Whether it can be relied on.
+    /// Whether it is healthy.
     pub healthy: bool,
-    /// Since when it has been so.
+    /// Time at which its health last changed.
     pub stable_since: String,
     /// Whether it is a read replica.
     pub read_replica: bool,
     /// `leader`, `voter` or `non-voter`.
     pub status: String,
-    /// What it says of itself.
+    /// Its metadata.
     #[serde(deserialize_with = "or_default")]
     pub meta: BTreeMap<String, String>,
     /// `voter` or `read-replica`.
@@ -221,7 +221,7 @@ pub struct AutopilotServer {
 }
 
 impl AutopilotState {
-    /// A report with what its servers say of themselves in the catalog.
+    /// Combines a report with the servers' metadata from the catalog.
     pub fn new(report: &AutopilotReport, state: &State) -> Self {
         let view = state.view(&Authority::Unrestricted);
         let meta = |name: &str| {

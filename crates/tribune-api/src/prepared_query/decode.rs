@@ -1,4 +1,4 @@
-//! Reading a prepared query.
+//! Decoding and validation of prepared queries.
 
 use serde_json::Value;
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
@@ -9,17 +9,17 @@ use crate::decode::{DecodeError, ObjectDecoder, parse_body};
 use crate::duration::GoDuration;
 use crate::error::ApiError;
 
-const PEERING_UNSUPPORTED: &str = "cluster peering is not part of Tribune; name datacenters instead";
+const PEERING_UNSUPPORTED: &str = "cluster peering is not supported by Tribune; specify datacenters instead";
 const SAMENESS_UNSUPPORTED: &str = "sameness groups are a Consul Enterprise feature";
 
-/// What a request body holds of a prepared query, before it is known to make sense.
+/// A prepared query from a request body, before validation.
 struct DecodedQuery {
     query: PreparedQueryDefinition,
     template_type: String,
     nearest_n: i64,
 }
 
-/// Reads the prepared query in a request body, or says why it makes no sense.
+/// Decodes and validates the prepared query in a request body.
 pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, ApiError> {
     let DecodedQuery { mut query, template_type, nearest_n } = decode_body(body)?;
     let invalid = |why: String| ApiError::server_error(format!("Invalid prepared query: {why}"));
@@ -54,7 +54,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
 
 fn decode_body(body: &[u8]) -> Result<DecodedQuery, DecodeError> {
     let mut object = ObjectDecoder::new(parse_body(body)?)?;
-    // What a client has read before may be sent back; the indexes in it mean nothing.
+    // Clients may send back a query they have read; its indexes are ignored.
     object.skip_fields(&["CreateIndex", "ModifyIndex"])?;
     let (template_type, template) = object.take_nested(&["Template"], decode_template)?.unwrap_or_default();
     let (nearest_n, service) = object.take_nested(&["Service"], decode_service_query)?.unwrap_or_default();
@@ -79,7 +79,7 @@ fn decode_template(value: Value) -> Result<(String, QueryTemplateSpec), DecodeEr
     object.finish((kind, QueryTemplateSpec { regexp, remove_empty_tags }))
 }
 
-/// The service query, and of how many of the nearest datacenters it asks.
+/// Decodes the service query and its `NearestN`, the number of nearest datacenters to fail over to.
 fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     object.refuse_unsupported(&["Peer"], PEERING_UNSUPPORTED)?;

@@ -1,4 +1,4 @@
-//! Reading an archive. Errors begin as Consul's do, because scripts look for them.
+//! Snapshot archive reader. Errors start with the same text as Consul's because scripts match on it.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
@@ -13,38 +13,38 @@ use super::{
     SUMS_FILE,
 };
 
-/// Most bytes of `meta.json` and of `SHA256SUMS`.
+/// Maximum size of `meta.json` and of `SHA256SUMS`, in bytes.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// Most bytes that an archive may decompress to: its files, and what tar puts between them.
+/// Maximum decompressed size of an archive in bytes, including tar overhead.
 const UNPACKED_BYTES_MAX: u64 = STATE_BYTES_MAX + 4 * TEXT_BYTES_MAX;
 
-/// What an archive holds.
+/// A summary of an archive's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveInspection {
-    /// Where it comes from.
+    /// The archive's metadata.
     pub meta: ArchiveMeta,
-    /// What is in the state, by kind.
+    /// Record counts and sizes by kind.
     pub kinds: BTreeMap<String, RecordKindSize>,
 }
 
-/// How much of one kind there is in a state.
+/// The number and total size of the records of one kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordKindSize {
-    /// Records.
+    /// Number of records.
     pub count: u64,
-    /// Bytes of all of them.
+    /// Total size in bytes.
     pub bytes: u64,
 }
 
-/// The records of an archive, once all of its checksums are verified.
+/// Returns the records of an archive after verifying all checksums.
 pub fn read_archive(archive: impl Read) -> Result<(ArchiveMeta, Vec<SnapshotRecord>), ArchiveError> {
     let mut records = Vec::new();
     let meta = read_files(archive, &mut |record, _| records.push(record))?;
     Ok((meta, records))
 }
 
-/// What an archive holds, once all of its checksums are verified.
+/// Summarizes an archive after verifying all checksums.
 pub fn inspect_archive(archive: impl Read) -> Result<ArchiveInspection, ArchiveError> {
     let mut kinds: BTreeMap<String, RecordKindSize> = BTreeMap::new();
     let meta = read_files(archive, &mut |record, bytes| {
@@ -55,7 +55,7 @@ pub fn inspect_archive(archive: impl Read) -> Result<ArchiveInspection, ArchiveE
     Ok(ArchiveInspection { meta, kinds })
 }
 
-/// The kind of a record, as the format names it.
+/// Returns the name of a record's kind in the snapshot format.
 fn record_kind(record: &SnapshotRecord) -> &'static str {
     match record {
         SnapshotRecord::Header { .. } => "Header",
@@ -92,12 +92,12 @@ fn read_files(archive: impl Read, take: &mut dyn FnMut(SnapshotRecord, usize)) -
         }
         files.read_file(&name, &mut entry, take)?;
     }
-    // The checksum of gzip itself stands at the very end.
+    // Read to the end, where gzip's own checksum is.
     io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(convert_read_error)?;
     files.verify_checksums()
 }
 
-/// What has been read of an archive.
+/// The files read from an archive so far.
 #[derive(Debug, Default)]
 struct ArchiveFiles {
     meta: Option<ArchiveMeta>,
@@ -117,7 +117,7 @@ impl ArchiveFiles {
             return Err(invalid_archive(format!("unexpected file {name:?} in snapshot")));
         };
         if self.found.contains_key(known) {
-            return Err(invalid_archive(format!("{name:?} is in the snapshot twice")));
+            return Err(invalid_archive(format!("duplicate file {name:?} in snapshot")));
         }
         let mut file = HashingReader { file, hasher: Sha256::new() };
         match known {
@@ -152,7 +152,7 @@ impl ArchiveFiles {
         let meta = self.meta.unwrap_or_default();
         if meta.version != ARCHIVE_VERSION {
             return Err(invalid_archive(format!(
-                "the snapshot has version {}, this program reads version {ARCHIVE_VERSION}",
+                "the snapshot has version {}, but this binary supports version {ARCHIVE_VERSION}",
                 meta.version
             )));
         }
@@ -160,39 +160,37 @@ impl ArchiveFiles {
     }
 }
 
-/// At most so many bytes; fewer only where the file ends.
+/// Reads up to `bytes_max` bytes, returning fewer only at the end of the file.
 fn read_up_to(file: &mut dyn Read, bytes_max: u64) -> Result<Vec<u8>, ArchiveError> {
     let mut bytes = Vec::new();
     file.take(bytes_max).read_to_end(&mut bytes).map_err(convert_read_error)?;
     Ok(bytes)
 }
 
-/// Reads the state record by record, to the last byte.
+/// Reads the state's records until the end of the file.
 fn read_records(file: &mut dyn Read, take: &mut dyn FnMut(SnapshotRecord, usize)) -> Result<(), ArchiveError> {
     let mark = read_up_to(file, STATE_MAGIC.len() as u64)?;
     if mark != STATE_MAGIC {
         let (name, version) = STATE_MAGIC.split_at(STATE_MAGIC.len() - 1);
         return Err(invalid_archive(match mark.strip_prefix(name) {
             Some(other) if other != version => {
-                "the state is of another version of Tribune: use that version to restore it".to_owned()
+                "the state was written by another version of Tribune: use that version to restore it".to_owned()
             }
-            _ => "this is a snapshot of Consul or of another program: what it holds cannot be read by Tribune; \
-                  move the services by registering them here"
+            _ => "this is a snapshot of Consul or another program, which Tribune cannot read; migrate the services \
+                 by registering them with Tribune"
                 .to_owned(),
         }));
     }
     while let Some(length) = read_record_length(file)? {
         if length > RECORD_BYTES_MAX {
-            return Err(invalid_archive(format!(
-                "an object of {length} bytes is larger than {RECORD_BYTES_MAX} bytes"
-            )));
+            return Err(invalid_archive(format!("a record of {length} bytes is larger than {RECORD_BYTES_MAX} bytes")));
         }
         let bytes = read_up_to(file, length as u64)?;
         if bytes.len() < length {
             return Err(convert_read_error(ErrorKind::UnexpectedEof.into()));
         }
         let record = rmp_serde::from_slice(&bytes).map_err(|error| {
-            invalid_archive(format!("an object is damaged, or of a newer version of Tribune: {error}"))
+            invalid_archive(format!("a record is corrupt or was written by a newer version of Tribune: {error}"))
         })?;
         take(record, length);
     }

@@ -1,4 +1,4 @@
-//! Archives that are whole, and all the ways in which they are not.
+//! Tests with valid and corrupt snapshot archives.
 
 use std::io::{Read, Write};
 
@@ -124,7 +124,7 @@ fn what_another_program_wrote_is_told_apart() {
     assert!(with_state(b"\x81\xa9LastIndex\x56\x00\x8d\xa7Address").contains("snapshot of Consul"));
     assert!(with_state(b"").contains("snapshot of Consul"));
     assert!(with_state(b"tribune state\x02").contains("another version of Tribune"));
-    assert!(with_state(b"tribune state\x01\x03\x00\x00\x00abc").contains("an object is damaged"));
+    assert!(with_state(b"tribune state\x01\x03\x00\x00\x00abc").contains("a record is corrupt"));
     assert!(with_state(b"tribune state\x01\xff\xff\xff\xff").contains("is larger than"));
     assert!(with_state(b"tribune state\x01\x03\x00").contains("unexpected EOF"));
     let mut files = unpacked(&archive());

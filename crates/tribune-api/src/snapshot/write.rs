@@ -1,4 +1,4 @@
-//! Writing an archive.
+//! Snapshot archive writer.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use super::{
     ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_BYTES_MAX, STATE_FILE, STATE_MAGIC, SUMS_FILE,
 };
 
-/// An archive of a state. `seconds` is the time that its files bear.
+/// Encodes a state as an archive. `seconds` is the modification time of its files.
 pub fn write_archive(
     mut meta: ArchiveMeta,
     seconds: u64,
@@ -39,8 +39,8 @@ fn encode_state(records: impl IntoIterator<Item = SnapshotRecord>) -> Result<Vec
         let length = state.len() - start - 4;
         if length > RECORD_BYTES_MAX || state.len() as u64 > STATE_BYTES_MAX {
             return Err(ArchiveError(format!(
-                "the state is larger than a snapshot may be: {STATE_BYTES_MAX} bytes, and {RECORD_BYTES_MAX} for \
-                 one object"
+                "the state exceeds the snapshot size limit: {STATE_BYTES_MAX} bytes in total and {RECORD_BYTES_MAX} \
+                 per record"
             )));
         }
         let length = u32::try_from(length).unwrap_or(u32::MAX);
@@ -67,5 +67,5 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
 }
 
 fn write_failure(error: impl std::fmt::Display) -> ArchiveError {
-    ArchiveError(format!("the snapshot could not be written: {error}"))
+    ArchiveError(format!("failed to write snapshot: {error}"))
 }

@@ -1,4 +1,4 @@
-//! Tokens signed here, keys published by a server on this host.
+//! Tests with locally signed tokens and keys served by a local HTTP server.
 
 use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicUsize, Ordering};

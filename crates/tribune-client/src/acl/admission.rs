@@ -14,8 +14,8 @@ pub fn admissions() -> ApiQuery<Vec<AdmissionBody>> {
 }
 
 impl Client {
-    /// Admits the datacenter `name`. A secondary that is not admitted knows no tokens, so a request to one of its agents must
-    /// name the primary as `datacenter`.
+    /// Admits the datacenter `name`. A secondary has no tokens until it is admitted, so a request to one of its agents
+    /// must specify the primary as `datacenter`.
     pub async fn admit_datacenter(&self, name: &str, datacenter: Option<&str>) -> Result<(), Error> {
         self.send_change(&ApiRequest::put(&["tribune", "acl", "datacenters", name]).in_datacenter(datacenter)).await
     }

@@ -1,4 +1,4 @@
-//! Auth methods: how the proof of somebody else, such as a JWT, is checked before it becomes a token.
+//! Auth methods, which define how a third-party credential such as a JWT is validated and exchanged for a token.
 
 use std::collections::BTreeMap;
 
@@ -11,29 +11,29 @@ use super::AclEntry;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AuthMethodEntry {
-    /// How long its tokens live, such as `5m0s`; none means for ever.
+    /// Lifetime of the tokens it issues, such as `5m0s`. `None` means they never expire.
     #[serde(rename = "MaxTokenTTL", skip_serializing_if = "Option::is_none")]
     pub max_token_ttl: Option<String>,
-    /// Its name, which is never changed.
+    /// Immutable name.
     pub name: String,
-    /// The kind of proof, such as `jwt`.
+    /// Credential type, such as `jwt`.
     #[serde(rename = "Type")]
     pub method_type: String,
-    /// A name for people.
+    /// Human-readable name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub display_name: String,
-    /// What it is for.
+    /// Free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// Whether its tokens are `local` or `global`; empty means `local`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub token_locality: String,
-    /// How the proof is checked; left out of lists.
+    /// Validation settings. Omitted from lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<BTreeMap<String, Value>>,
-    /// When it was created.
+    /// Raft index of creation.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index of the last change.
     pub modify_index: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Binding rules: what whoever logs in by an auth method may do.
+//! Binding rules, which grant permissions to callers that log in through an auth method.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,25 +10,25 @@ use crate::request::ApiRequest;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BindingRuleEntry {
-    /// UUID, given by the servers.
+    /// UUID assigned by the servers.
     #[serde(rename = "ID", skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// What it is for.
+    /// Free-form description.
     pub description: String,
     /// The auth method.
     pub auth_method: String,
-    /// Whom it is for: an expression about what the proof says; empty means everybody.
+    /// Expression over the credential's claims that selects the logins to bind. Empty matches all.
     pub selector: String,
-    /// What they get: `service`, `node`, `role`, `policy` or `templated-policy`.
+    /// Kind of grant: `service`, `node`, `role`, `policy` or `templated-policy`.
     pub bind_type: String,
-    /// The name of it, perhaps with `${…}` from the proof.
+    /// Name of the grant. May interpolate claims with `${…}`.
     pub bind_name: String,
-    /// What is put into a templated policy.
+    /// Variables for a templated policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bind_vars: Option<TemplatedPolicyVariables>,
-    /// When it was created.
+    /// Raft index of creation.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index of the last change.
     pub modify_index: u64,
 }
 
@@ -41,7 +41,7 @@ impl AclEntry for BindingRuleEntry {
     }
 }
 
-/// The binding rules of one auth method.
+/// Lists the binding rules of an auth method.
 pub fn binding_rules_of(auth_method: &str) -> ApiQuery<Vec<BindingRuleEntry>> {
     ApiQuery::new(ApiRequest::get(&["acl", BindingRuleEntry::LIST_PATH]).with_parameter("authmethod", auth_method))
 }

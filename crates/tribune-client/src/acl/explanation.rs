@@ -1,4 +1,4 @@
-//! Why a token may do something, or not.
+//! Explanations of why a token is allowed or denied an operation.
 
 use http::Method;
 use serde::{Deserialize, Serialize};
@@ -9,64 +9,65 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// Something that a token may do or not.
+/// An access check to explain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AclQuestion {
-    /// Accessor of the token; empty means that of the client.
+    /// Accessor ID of the token. Empty means the client's own token.
     #[serde(rename = "AccessorID", skip_serializing_if = "String::is_empty")]
     pub accessor_id: String,
-    /// What it is about, such as `key`.
+    /// Resource type, such as `key`.
     pub resource: String,
-    /// The name of it, for resources that have names.
+    /// Resource name, for resources that have one.
     pub segment: String,
     /// `read`, `list` or `write`.
     pub access: String,
 }
 
-/// The answer, and what it comes from.
+/// An authorization decision and its source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclExplanation {
-    /// Whether the token may do it.
+    /// Whether access is allowed.
     pub allowed: bool,
-    /// The rule that decides; empty if the default policy does.
+    /// The deciding rule. Empty if the default policy applies.
     pub rule: String,
-    /// `allow` or `deny`: what holds where no rule does.
+    /// The decision when no rule matches: `allow` or `deny`.
     pub default_policy: String,
-    /// How the token came by that rule.
+    /// The grants that give the token this rule.
     #[serde(deserialize_with = "or_default")]
     pub granted_by: Vec<AclRuleSource>,
-    /// The smallest change that would turn the answer around.
+    /// The smallest change that would reverse the decision.
     pub change: AclRuleChange,
 }
 
-/// How a token came by a rule.
+/// A grant that gives a token a rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclRuleSource {
-    /// The role that gave it, if one did.
+    /// The role that granted the rule, if any.
     pub role: Option<AclLink>,
-    /// The policy that holds it.
+    /// The policy that contains the rule.
     pub policy: Option<AclLink>,
-    /// The template that it is made from; identities are templates too.
+    /// The template that the rule was rendered from. Identities count as templates.
     pub templated_policy: Option<String>,
-    /// What was put into the template.
+    /// Value of the template's variable.
     pub name: String,
 }
 
-/// A change of rules.
+/// A change to a set of rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AclRuleChange {
-    /// The rule that would have to go.
+    /// The rule to remove.
     pub replace: Option<String>,
-    /// The rule that would have to come.
+    /// The rule to add.
     pub add: String,
 }
 
 impl Client {
-    /// Asks why a token may do something, or not. For other tokens than the client's own this needs `acl:read`.
+    /// Explains why a token is allowed or denied an operation. Requires `acl:read` for tokens other than the client's
+    /// own.
     pub async fn explain_acl(&self, question: &AclQuestion, datacenter: Option<&str>) -> Result<AclExplanation, Error> {
         let request = ApiRequest::new(Method::POST, &["tribune", "acl", "explain"]).with_json(question)?;
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await

@@ -1,9 +1,9 @@
-//! What a token or a role may do: links to policies and roles, and short forms that stand for rules.
+//! Grants of a token or role: links to policies and roles, and shorthands that expand to rules.
 
 use serde::{Deserialize, Serialize};
 use tribune_api::decode::or_default;
 
-/// All grants of a token or a role; a role has no roles.
+/// All grants of a token or role. For a role, `roles` is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct GrantsEntry {
@@ -13,69 +13,69 @@ pub struct GrantsEntry {
     /// Links to roles.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub roles: Vec<AclLink>,
-    /// Services it may act as.
+    /// Service identities.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub service_identities: Vec<ServiceIdentityBody>,
-    /// Nodes it may act as.
+    /// Node identities.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub node_identities: Vec<NodeIdentityBody>,
-    /// Policies made from templates.
+    /// Policies rendered from templates.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub templated_policies: Vec<TemplatedPolicyEntry>,
 }
 
-/// A link to a policy or a role. One of the two is enough when it is written.
+/// A link to a policy or role. Writes need only the ID or the name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AclLink {
-    /// Its id.
+    /// ID of the policy or role.
     #[serde(rename = "ID", skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// Its name.
+    /// Name of the policy or role.
     #[serde(rename = "Name", skip_serializing_if = "String::is_empty")]
     pub name: String,
 }
 
-/// Everything that an instance of a service needs.
+/// Grants the permissions that a service instance needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceIdentityBody {
     /// The service.
     pub service_name: String,
-    /// Where it counts; empty means everywhere.
+    /// Datacenters in which it applies. Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub datacenters: Vec<String>,
 }
 
-/// Everything that an agent needs for its own node.
+/// Grants the permissions that an agent needs for its own node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeIdentityBody {
     /// The node.
     pub node_name: String,
-    /// The only datacenter where it counts.
+    /// The only datacenter in which it applies.
     pub datacenter: String,
 }
 
-/// A policy that is made from a template.
+/// A policy rendered from a template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TemplatedPolicyEntry {
     /// The template, such as `builtin/service`.
     pub template_name: String,
-    /// What is put into it.
+    /// Values for the template's variables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub template_variables: Option<TemplatedPolicyVariables>,
-    /// Where it counts; empty means everywhere.
+    /// Datacenters in which it applies. Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub datacenters: Vec<String>,
 }
 
-/// What is put into a template.
+/// Values for a template's variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TemplatedPolicyVariables {
-    /// The name that the rules are about. Servers answer in lower case.
+    /// The name that the rules apply to. Servers return this field's key in lowercase.
     #[serde(rename = "Name", alias = "name", skip_serializing_if = "String::is_empty")]
     pub name: String,
 }

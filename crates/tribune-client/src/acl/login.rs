@@ -1,4 +1,4 @@
-//! Exchanging the proof of somebody else for a token, and giving the token back.
+//! Login, which exchanges a third-party credential for a token, and logout, which deletes that token.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::request::ApiRequest;
 
-/// What a token is asked for with.
+/// Parameters of a login.
 #[derive(Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LoginRequest {
     /// The auth method.
     pub auth_method: String,
-    /// The proof, such as a JWT.
+    /// The credential, such as a JWT.
     pub bearer_token: String,
     /// Shown in the description of the token.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -30,13 +30,13 @@ impl std::fmt::Debug for LoginRequest {
 }
 
 impl Client {
-    /// Exchanges the proof for a token.
+    /// Exchanges the credential for a token.
     pub async fn log_in(&self, login: &LoginRequest, datacenter: Option<&str>) -> Result<TokenEntry, Error> {
         let request = ApiRequest::new(Method::POST, &["acl", "login"]).with_json(login)?;
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 
-    /// Removes the token that this client has, provided that it comes from a login.
+    /// Deletes this client's token, which must have been created by a login.
     pub async fn log_out(&self, datacenter: Option<&str>) -> Result<(), Error> {
         self.send_change(&ApiRequest::new(Method::POST, &["acl", "logout"]).in_datacenter(datacenter)).await
     }

@@ -1,4 +1,4 @@
-//! Policies: named rules.
+//! Policies: named sets of rules.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,24 +8,24 @@ use super::AclEntry;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyEntry {
-    /// UUID, given by the servers.
+    /// UUID assigned by the servers.
     #[serde(rename = "ID", skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// Its name.
+    /// Policy name.
     pub name: String,
-    /// What it is for.
+    /// Free-form description.
     pub description: String,
-    /// The rules; left out of lists.
+    /// The rules. Omitted from lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rules: Option<String>,
-    /// Where it counts; none means everywhere.
+    /// Datacenters in which it applies. `None` means all.
     pub datacenters: Option<Vec<String>>,
-    /// Changes with the content.
+    /// Hash of the content.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
-    /// When it was created.
+    /// Raft index of creation.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index of the last change.
     pub modify_index: u64,
 }
 

@@ -8,22 +8,22 @@ use super::{AclEntry, GrantsEntry};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RoleEntry {
-    /// UUID, given by the servers.
+    /// UUID assigned by the servers.
     #[serde(rename = "ID", skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// Its name.
+    /// Role name.
     pub name: String,
-    /// What it is for.
+    /// Free-form description.
     pub description: String,
-    /// What it gives.
+    /// The role's grants.
     #[serde(flatten)]
     pub grants: GrantsEntry,
-    /// Changes with the content.
+    /// Hash of the content.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
-    /// When it was created.
+    /// Raft index of creation.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index of the last change.
     pub modify_index: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Templates that policies are made from.
+//! Policy templates.
 
 use std::collections::BTreeMap;
 
@@ -15,28 +15,28 @@ use crate::request::ApiRequest;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyTemplateBody {
-    /// Its name, such as `builtin/service`.
+    /// Template name, such as `builtin/service`.
     pub template_name: String,
     /// JSON schema of its variables; empty if it has none.
     pub schema: String,
-    /// The rules, with places for the variables.
+    /// The rules, with placeholders for the variables.
     pub template: String,
-    /// What it is for.
+    /// Free-form description.
     pub description: String,
 }
 
-/// All templates by name.
+/// Lists all templates, keyed by name.
 pub fn templated_policies() -> ApiQuery<BTreeMap<String, PolicyTemplateBody>> {
     ApiQuery::new(ApiRequest::get(&["acl", "templated-policies"]))
 }
 
-/// The template of this name.
+/// Reads a template by name.
 pub fn templated_policy(name: &str) -> ApiQuery<PolicyTemplateBody> {
     ApiQuery::new(ApiRequest::get(&["acl", "templated-policy", "name", name]))
 }
 
 impl Client {
-    /// The policy that a template makes; nothing is stored.
+    /// Renders a template into a policy without storing it.
     pub async fn preview_templated_policy(
         &self,
         name: &str,

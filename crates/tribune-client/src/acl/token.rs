@@ -1,4 +1,4 @@
-//! Tokens: who somebody is and what they may do.
+//! Tokens, which identify a caller and carry its permissions.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -14,40 +14,40 @@ use crate::request::ApiRequest;
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TokenEntry {
-    /// When it was created.
+    /// Raft index of creation.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index of the last change.
     pub modify_index: u64,
-    /// Its public name: a UUID.
+    /// Public identifier, a UUID.
     #[serde(rename = "AccessorID", skip_serializing_if = "String::is_empty")]
     pub accessor_id: String,
-    /// What whoever has the token sends. `<hidden>` for readers who may not write tokens; older servers leave it out
-    /// of lists.
+    /// The secret that the bearer sends. `<hidden>` for readers without permission to write tokens. Older servers omit
+    /// it from lists.
     #[serde(rename = "SecretID", skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
-    /// What it is for.
+    /// Free-form description.
     pub description: String,
-    /// What it may do.
+    /// The token's grants.
     #[serde(flatten)]
     pub grants: GrantsEntry,
     /// Whether it exists in one datacenter only.
     pub local: bool,
-    /// The auth method that it comes from, or empty.
+    /// The auth method that issued the token, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub auth_method: String,
-    /// For a new token: how long it is to live, such as `1h0m0s`.
+    /// Lifetime of a new token, such as `1h0m0s`.
     #[serde(rename = "ExpirationTTL", skip_serializing_if = "Option::is_none")]
     pub expiration_ttl: Option<String>,
-    /// From when on it counts no more.
+    /// Expiration time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiration_time: Option<String>,
-    /// When it was created.
+    /// Creation time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub create_time: Option<String>,
-    /// Changes with the content.
+    /// Hash of the content.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
-    /// Whether it belongs to the first access control that Consul had. Only in the lists of older servers.
+    /// Whether the token belongs to Consul's legacy ACL system. Present only in lists from older servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub legacy: Option<bool>,
 }
@@ -70,42 +70,42 @@ impl AclEntry for TokenEntry {
     }
 }
 
-/// A token with the rules of all that it is given. Older servers answer with the token alone.
+/// A token with the rules of all its grants. Older servers return only the token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExpandedTokenEntry {
-    /// All policies that count for it in the datacenter that answers; identities are among them.
+    /// All policies in effect in the responding datacenter, including identities.
     #[serde(deserialize_with = "or_default")]
     pub expanded_policies: Vec<PolicyEntry>,
-    /// All its roles.
+    /// All roles of the token.
     #[serde(deserialize_with = "or_default")]
     pub expanded_roles: Vec<RoleEntry>,
-    /// What holds where no rule does: `allow` or `deny`.
+    /// The decision when no rule matches: `allow` or `deny`.
     #[serde(rename = "AgentACLDefaultPolicy")]
     pub default_policy: String,
-    /// What holds while no server can be asked.
+    /// The policy that applies while no server is reachable.
     #[serde(rename = "AgentACLDownPolicy")]
     pub down_policy: String,
-    /// The node whose settings these are.
+    /// The node that these settings come from.
     pub resolved_by_agent: String,
     /// The token.
     #[serde(flatten)]
     pub token: TokenEntry,
 }
 
-/// The token that the request is sent with.
+/// Reads the token that the request is sent with.
 pub fn own_token() -> ApiQuery<TokenEntry> {
     ApiQuery::new(ApiRequest::get(&["acl", "token", "self"]))
 }
 
-/// A token with the rules of all that it is given; `self` is the one that the request is sent with.
+/// Reads a token with the rules of all its grants. The accessor ID `self` selects the request's own token.
 pub fn expanded_token(accessor_id: &str) -> ApiQuery<ExpandedTokenEntry> {
     ApiQuery::new(ApiRequest::get(&["acl", "token", accessor_id]).with_parameter("expanded", "true"))
 }
 
 impl Client {
-    /// Makes the first token, which may do everything. Works once. Servers choose its secret unless one is given, which
-    /// older ones pass over.
+    /// Creates the initial management token. Succeeds only once. The servers generate the secret unless one is given;
+    /// older servers ignore a given secret.
     pub async fn bootstrap_acl(&self, secret: Option<&str>, datacenter: Option<&str>) -> Result<TokenEntry, Error> {
         let mut request = ApiRequest::put(&["acl", "bootstrap"]);
         if let Some(secret) = secret {
@@ -114,7 +114,7 @@ impl Client {
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 
-    /// Makes another token with the same grants. An empty description keeps that of the original.
+    /// Creates a token with the same grants. An empty description keeps the original's.
     pub async fn clone_token(
         &self,
         accessor_id: &str,

@@ -1,4 +1,4 @@
-//! The session behind a lock, renewed in time.
+//! Renewal of the session that holds a lock.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::session::NewSession;
 
-/// Pause after a renewal that failed.
+/// Delay after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A session that lives as long as it is renewed.
@@ -16,7 +16,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct SessionLease {
     id: String,
     ttl: Duration,
-    /// When the last renewal that succeeded was sent: the servers' clock started later.
+    /// Send time of the last successful renewal. The TTL timer on the servers started no earlier.
     renewed: Instant,
     next: Instant,
 }
@@ -32,15 +32,15 @@ impl SessionLease {
         &self.id
     }
 
-    /// Renews at half its time, for as long as it is polled. Ends with the reason when the session has ended or
-    /// may have ended without anybody knowing.
+    /// Renews the session at half its TTL for as long as it is polled. Returns the reason once the session has ended or
+    /// may have expired.
     pub(super) async fn renew_until_lost(&mut self, client: &Client) -> String {
         loop {
             let end = self.renewed + self.ttl;
             sleep_until(self.next.min(end)).await;
             let begun = Instant::now();
             if begun >= end {
-                return "the session could not be renewed within its time to live".to_owned();
+                return "failed to renew the session within its TTL".to_owned();
             }
             let renewal = tokio::time::timeout_at(end, client.renew_session(&self.id)).await;
             match renewal {

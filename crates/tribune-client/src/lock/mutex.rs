@@ -19,12 +19,12 @@ impl KvMutex {
         Self { key }
     }
 
-    /// Watches the key and tries to acquire it whenever nobody holds it.
+    /// Watches the key and tries to acquire it whenever it is free.
     pub(super) async fn acquire(&self, client: &Client, session: &str) -> Result<(), LockError> {
         let mut changes = client.watch(kv::get(&self.key).consistent());
         let mut is_free = false;
         loop {
-            // A free key may be in its lock delay, and no change of it will tell when that is over.
+            // A free key may be in its lock delay, and the key does not change when the delay ends.
             let patience = if is_free { RETRY_PAUSE } else { Duration::MAX };
             if let Ok(change) = tokio::time::timeout(patience, changes.next()).await {
                 let found = change.ok_or(LockError::NotHeld)??.value.0.unwrap_or_default();
@@ -47,14 +47,14 @@ impl KvMutex {
         Ok(client.put(&put).await?)
     }
 
-    /// Watches the key until the session holds it no more, or until it cannot be watched.
+    /// Watches the key until the session no longer holds it or the watch fails.
     pub(super) async fn wait_until_lost(&self, client: &Client, session: &str, retries: u32) -> String {
         let watch = || client.watch(kv::get(&self.key).consistent());
         let holds = |found: &KvLookup| found.0.as_ref().is_some_and(|pair| pair.session == session);
-        watch_until_lost(watch, retries, holds, "another holds the lock, or nobody").await
+        watch_until_lost(watch, retries, holds, "the session no longer holds the lock").await
     }
 
-    /// Releases the key, and removes it unless somebody holds it by then.
+    /// Releases the key and deletes it unless another session has acquired it since.
     pub(super) async fn release(&self, client: &Client, session: &str) -> Result<(), LockError> {
         let put = KvPutRequest::new(&self.key, Vec::new()).flags(LOCK_FLAGS).release(session);
         if !client.put(&put).await? {
@@ -62,7 +62,7 @@ impl KvMutex {
         }
         let found = client.query(&kv::get(&self.key).consistent()).await?.value.0;
         if let Some(pair) = found.filter(|pair| pair.session.is_empty() && pair.flags == LOCK_FLAGS) {
-            // With compare-and-set, so that the key stays if somebody has just acquired it.
+            // Compare-and-set keeps the key if another session has just acquired it.
             client.delete(&KvDeleteRequest::key(&self.key).cas(pair.modify_index)).await?;
         }
         Ok(())

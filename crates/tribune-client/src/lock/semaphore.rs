@@ -1,5 +1,5 @@
-//! A lock for several holders: each contender has a key of its own, held by its session, and one more key lists the
-//! holders. That list is changed by compare-and-set, and whoever changes it removes those whose session has ended.
+//! A lock for several holders. Each contender has its own key, held by its session, and one more key lists the holders.
+//! The list is updated with compare-and-set, and each update prunes holders whose session has ended.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::kv::{self, KvDeleteRequest, KvPair, KvPutRequest};
 /// The keys of a semaphore.
 #[derive(Debug)]
 pub(super) struct KvSemaphore {
-    /// With its slash.
+    /// Includes the trailing slash.
     prefix: String,
     holders_max: usize,
 }
@@ -60,7 +60,7 @@ impl KvSemaphore {
         Err(LockError::NotHeld)
     }
 
-    /// The list without those whose session has ended.
+    /// Decodes the holder list, omitting holders whose session has ended.
     fn read_holders(&self, pairs: &[KvPair]) -> Result<SemaphoreHolders, LockError> {
         let key = self.list_key();
         let Some(pair) = pairs.iter().find(|pair| pair.key == key) else {
@@ -85,15 +85,15 @@ impl KvSemaphore {
         Ok(client.put(&put).await?)
     }
 
-    /// Watches all keys until the session is on the list no more, or until they cannot be watched.
+    /// Watches all keys until the session is no longer a holder or the watch fails.
     pub(super) async fn wait_until_lost(&self, client: &Client, session: &str, retries: u32) -> String {
         let watch = || client.watch(kv::get_tree(&self.prefix).consistent());
         let holds =
             |pairs: &Vec<KvPair>| self.read_holders(pairs).is_ok_and(|listed| listed.holders.contains_key(session));
-        watch_until_lost(watch, retries, holds, "this holder is no longer on the list of holders").await
+        watch_until_lost(watch, retries, holds, "the session no longer holds the semaphore").await
     }
 
-    /// Removes the session from the holders, then its contender key, and the list when nobody is on it.
+    /// Removes the session from the holders, deletes its contender key, and deletes the list if it is empty.
     pub(super) async fn release(&self, client: &Client, session: &str) -> Result<(), LockError> {
         loop {
             let pairs = client.query(&kv::get_tree(&self.prefix).consistent()).await?.value;
@@ -110,7 +110,7 @@ impl KvSemaphore {
         let pairs = client.query(&kv::get_tree(&self.prefix).consistent()).await?.value;
         let listed = self.read_holders(&pairs)?;
         if listed.modify_index > 0 && listed.holders.is_empty() {
-            // With compare-and-set, so that the list stays if somebody has just joined it.
+            // Compare-and-set keeps the list if another session has just joined it.
             client.delete(&KvDeleteRequest::key(&self.list_key()).cas(listed.modify_index)).await?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! An agent that does as a test tells it, on a real socket.
+//! A scripted fake agent that listens on a real socket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Several agents, and what is left when all of them are away.
+//! Failover between agents, and the fallback cache when all are unreachable.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Locks against an agent whose servers are unavailable now and then.
+//! Locks against an agent whose servers are intermittently unavailable.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -34,5 +34,5 @@ async fn failures_of_separate_outages_do_not_add_up() {
     let agent = agent_reporting(&[Some("own"), None, Some("own"), None, Some("other")]).await;
     let settings = LockSettings { monitor_retries: 1, ..LockSettings::new("a") };
     let mut lock = DistributedLock::prepare(agent.client(), settings).await.unwrap();
-    assert_eq!(lock.wait_until_lost().await, "another holds the lock, or nobody");
+    assert_eq!(lock.wait_until_lost().await, "the session no longer holds the lock");
 }

@@ -1,4 +1,4 @@
-//! The client against real servers on loopback: agents that are away, slow, broken or lying.
+//! Client tests against loopback servers that act as unreachable, slow or misbehaving agents.
 
 #![allow(clippy::unwrap_used, reason = "a test harness fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! What is read out of an answer, and answers nobody should read.
+//! Response decoding, including malformed and oversized responses.
 
 use tribune_client::{Client, Config, Error, SecretString, catalog, health};
 
@@ -26,7 +26,7 @@ async fn garbage_is_called_garbage() {
         let server = FakeAgent::start(move |_, _| Reply::Json(5, body.into())).await;
         let error = server.client().query(&catalog::datacenters()).await.unwrap_err();
         assert!(matches!(error, Error::Malformed { .. }), "{body:?}: {error:?}");
-        assert!(error.to_string().contains("is this the HTTP address of an agent?"));
+        assert!(error.to_string().contains("check that this is an agent's HTTP address"));
     }
 }
 

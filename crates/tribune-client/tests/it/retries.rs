@@ -1,4 +1,4 @@
-//! What is repeated, how often, and what never is.
+//! Retry behavior of reads and writes.
 
 use std::time::Duration;
 

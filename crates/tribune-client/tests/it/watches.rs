@@ -1,4 +1,4 @@
-//! Watches against agents that answer early, late, wrongly or not at all.
+//! Watches against agents that respond early, late, incorrectly or not at all.
 
 use std::sync::Mutex;
 use std::time::Duration;

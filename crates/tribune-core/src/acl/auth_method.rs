@@ -1,4 +1,4 @@
-//! How a foreign proof becomes a token: auth methods say which proofs are believed, binding rules what they are worth.
+//! Auth methods, which define the external credentials accepted at login, and binding rules, which map them to grants.
 
 use std::time::Duration;
 
@@ -7,36 +7,36 @@ use smol_str::SmolStr;
 
 use super::object::AclId;
 
-/// A way to log in.
+/// A method of exchanging an external credential for a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthMethod {
-    /// Its name.
+    /// The unique name.
     pub name: SmolStr,
-    /// What kind of proof it takes, such as `jwt`.
+    /// The credential type, such as `jwt`.
     pub kind: SmolStr,
-    /// Its name for people.
+    /// The human-readable name.
     pub display_name: String,
-    /// For people.
+    /// A free-form description.
     pub description: String,
-    /// How long tokens live that are made by it; zero for ever.
+    /// Lifetime of the tokens that this method creates. Zero means no expiry.
     pub token_ttl: Duration,
-    /// Where tokens made by it are known; in their own datacenter only, if that is not said.
+    /// Locality of the tokens that this method creates. Defaults to local.
     pub token_locality: Option<TokenLocality>,
-    /// Which proofs it believes, as JSON. Its form depends on the kind.
+    /// JSON configuration that defines the accepted credentials. The schema depends on `kind`.
     pub config: String,
 }
 
-/// Where a token is known.
+/// The scope in which a token is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenLocality {
-    /// In the datacenter that made it.
+    /// Only the datacenter that created the token.
     Local,
-    /// In all datacenters.
+    /// All datacenters.
     Global,
 }
 
 impl TokenLocality {
-    /// Its name.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Local => "local",
@@ -45,46 +45,46 @@ impl TokenLocality {
     }
 }
 
-/// What somebody gets who logs in by an auth method.
+/// A rule that grants permissions to logins through an auth method.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BindingRule {
-    /// Its id.
+    /// The rule ID.
     pub id: AclId,
-    /// For people.
+    /// A free-form description.
     pub description: String,
     /// The auth method.
     pub auth_method: SmolStr,
-    /// A filter over what the proof says; empty for everybody.
+    /// A filter expression over the claims. Empty matches every login.
     pub selector: String,
-    /// What kind of grant it is.
+    /// The kind of grant.
     pub bind_type: BindType,
-    /// The name that is granted, with `${…}` where a value of the proof belongs.
+    /// The name to grant, with `${…}` placeholders for claim values.
     pub bind_name: String,
-    /// The name that is filled into a templated policy, written alike. Empty for all other grants.
+    /// The name variable of a templated policy, with the same placeholders. Empty for other bind types.
     #[serde(default)]
     pub template_variable: String,
 }
 
-/// What a binding rule grants.
+/// The kind of grant that a binding rule produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BindType {
     /// A service identity.
     Service,
     /// A node identity in the datacenter of the login.
     Node,
-    /// A role, if there is one of that name.
+    /// The named role, if it exists.
     Role,
-    /// A policy, if there is one of that name.
+    /// The named policy, if it exists.
     Policy,
     /// A templated policy.
     TemplatedPolicy,
 }
 
 impl BindType {
-    /// All of them.
+    /// All bind types.
     pub const ALL: [Self; 5] = [Self::Service, Self::Node, Self::Role, Self::Policy, Self::TemplatedPolicy];
 
-    /// Its name.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Service => "service",

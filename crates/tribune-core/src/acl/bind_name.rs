@@ -1,54 +1,54 @@
-//! The names that binding rules grant: text with `${value.x}` where something of the proof belongs.
+//! Validation and interpolation of bind names, which contain `${value.x}` placeholders for claim values.
 
 use super::auth_method::BindType;
 use super::grants::{PolicyTemplate, is_identity_name};
 
-/// Longest names of roles and of policies, in bytes.
+/// Maximum lengths of role and policy names, in bytes.
 const ROLE_NAME_BYTES_MAX: usize = 256;
 const POLICY_NAME_BYTES_MAX: usize = 128;
 
-/// Stands for any value while a rule is checked.
+/// Substituted for every claim value during validation.
 const SAMPLE_VALUE: &str = "x";
 
-/// Why a text names nothing that can be granted, in Consul's words.
+/// An invalid bind name. The messages match Consul's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidBindName {
-    /// `${` without its end.
+    /// An unclosed `${`.
     #[error("invalid BindName: parse error: syntax error")]
     Unclosed,
-    /// The proof says no such thing.
+    /// A placeholder refers to an unknown claim.
     #[error("invalid BindName: unknown variable accessed: {0}")]
     UnknownVariable(String),
-    /// Whatever is filled in, the name is none.
+    /// No claim values can produce a valid name.
     #[error("invalid BindName")]
     Never,
-    /// It is no name with what the proof says.
+    /// The name is invalid after interpolating the claims.
     #[error("computed {:?} bind name for bind target is invalid: {name:?}", .kind.as_str())]
     Computed {
-        /// What it should name.
+        /// The bind type.
         kind: BindType,
-        /// The text.
+        /// The interpolated name.
         name: String,
     },
 }
 
-/// A name as a binding rule has it.
+/// The name template of a binding rule.
 #[derive(Debug, Clone, Copy)]
 pub struct BindName<'a> {
-    /// What it names.
+    /// The bind type.
     pub kind: BindType,
-    /// Its text.
+    /// The template text.
     pub text: &'a str,
 }
 
 impl BindName<'_> {
-    /// Refuses a text that cannot become a name when the proof has these values.
+    /// Checks that the template can produce a valid name from the available claims.
     pub fn validate(self, has_value: impl Fn(&str) -> bool) -> Result<(), InvalidBindName> {
         let name = interpolate(self.text, |value| has_value(value).then_some(SAMPLE_VALUE))?;
         if self.kind.accepts(&name) { Ok(()) } else { Err(InvalidBindName::Never) }
     }
 
-    /// The name with the values of a proof, in lower case. One that is missing is empty.
+    /// Interpolates the lowercased claim values. Missing values are treated as empty.
     pub fn compute<'v>(self, value: impl Fn(&str) -> Option<&'v str>) -> Result<String, InvalidBindName> {
         let name = interpolate(self.text, |name| Some(value(name).unwrap_or_default()))?;
         if self.kind.accepts(&name) { Ok(name) } else { Err(InvalidBindName::Computed { kind: self.kind, name }) }
@@ -56,7 +56,7 @@ impl BindName<'_> {
 }
 
 impl BindType {
-    /// Whether something of this kind can have the name.
+    /// Returns whether `name` is valid for this bind type.
     fn accepts(self, name: &str) -> bool {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         match self {
@@ -71,8 +71,8 @@ impl BindType {
     }
 }
 
-/// Fills `${value.x}` in; `$${` stands for `${`. Values are written in lower case, ASCII only: no other letter
-/// may become one that another name has.
+/// Substitutes `${value.x}`; `$${` escapes `${`. Only ASCII is lowercased, because Unicode case mapping could make a
+/// value collide with another name.
 fn interpolate<'v>(text: &str, value: impl Fn(&str) -> Option<&'v str>) -> Result<String, InvalidBindName> {
     let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once("${") {

@@ -1,4 +1,4 @@
-//! Changes of access control, and why one is refused.
+//! ACL write operations and their rejection reasons.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -7,30 +7,31 @@ use super::object::{AclKey, AclObject, AclToken, DatacenterAdmission};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DatacenterName, Index};
 
-/// A change of the objects of access control.
+/// A change to the ACL objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclChange {
     /// Stores an object.
     Put {
         /// The object.
         object: AclObject,
-        /// Whether it is new; else it must be there already. A new auth method replaces that of its name.
+        /// True to create the object; otherwise it must already exist. A new auth method replaces one of the same name.
         is_new: bool,
     },
-    /// Removes objects. With an auth method go its binding rules and the tokens that were made by it.
+    /// Removes objects. Removing an auth method also removes its binding rules and the tokens it created.
     Remove(Vec<AclKey>),
-    /// Stores the first token, which may do everything.
+    /// Stores the initial management token.
     Bootstrap {
         /// The token.
         token: AclToken,
-        /// When it was done before, from somebody who has lost all tokens and can write to the disk of the leader.
+        /// The index of the previous bootstrap, to reset it. Supplied by an operator who has lost all tokens and can
+        /// write to the leader's disk.
         reset: Option<Index>,
     },
-    /// Takes over what the primary datacenter has.
+    /// Applies changes replicated from the primary datacenter.
     Copy {
-        /// What is new or differs.
+        /// New or modified objects.
         put: Vec<AclObject>,
-        /// What is gone.
+        /// Deleted objects.
         removed: Vec<AclKey>,
     },
     /// Admits a secondary datacenter, and with it the primary, which the secondaries have to trust too. An admission by
@@ -63,19 +64,19 @@ impl AclChange {
     }
 }
 
-/// Why a change of access control is refused.
+/// The reason an ACL change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclRefusal {
     /// Another policy has the name.
     PolicyNameTaken(SmolStr),
     /// Another role has the name.
     RoleNameTaken(SmolStr),
-    /// The accessor is an id of another token.
+    /// The accessor ID is in use by another token.
     AccessorTaken,
-    /// The secret is one of another token.
+    /// The secret is in use by another token.
     SecretTaken,
-    /// What should be changed is not there.
+    /// The object to update does not exist.
     Missing(AclKey),
-    /// Bootstrap was done, at this index.
+    /// ACLs were already bootstrapped at this index.
     Bootstrapped(Index),
 }

@@ -1,4 +1,4 @@
-//! What a token or a role grants by itself: links to policies, and short forms that stand for rules.
+//! The direct grants of a token or role: policy links, identities and templated policies.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -6,24 +6,24 @@ use smol_str::SmolStr;
 use super::object::AclId;
 use super::rule::{AccessLevel, Resource, Rule};
 
-/// The links to policies, and the identities, of a token or a role.
+/// The policy links and identities of a token or role.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grants {
-    /// Policies by id. One that no longer exists grants nothing.
+    /// Linked policy IDs. A deleted policy grants nothing.
     pub policies: Vec<AclId>,
-    /// What these services need to register themselves and to find others.
+    /// Identities that let services register themselves and discover others.
     pub service_identities: Vec<ServiceIdentity>,
-    /// What the agents of these nodes need.
+    /// Identities that grant the permissions a node's agent needs.
     pub node_identities: Vec<NodeIdentity>,
-    /// Built-in policies with a name filled in.
+    /// Instances of built-in policy templates.
     pub templated_policies: Vec<TemplatedPolicy>,
 }
 
-/// Longest name of an identity, in bytes.
+/// Maximum length of an identity name, in bytes.
 const IDENTITY_NAME_BYTES_MAX: usize = 256;
 
-/// Whether a service or a node can have an identity under this name: lower case, digits, and `-` or `_` inside.
+/// Returns whether `name` is a valid service or node identity name: lowercase letters, digits, and interior `-` or `_`.
 pub fn is_identity_name(name: &str) -> bool {
     let is_outer = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
@@ -33,58 +33,58 @@ pub fn is_identity_name(name: &str) -> bool {
         && bytes.iter().all(|byte| is_outer(byte) || b"-_".contains(byte))
 }
 
-/// Stands for the rules that a service needs.
+/// Shorthand for the rules that a service needs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServiceIdentity {
     /// The name of the service.
     pub service: SmolStr,
-    /// The datacenters in which it counts; empty for all.
+    /// The datacenters in which it applies. Empty means all.
     pub datacenters: Vec<SmolStr>,
 }
 
-/// Stands for the rules that the agent of a node needs.
+/// Shorthand for the rules that a node's agent needs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// The name of the node.
     pub node: SmolStr,
-    /// The only datacenter in which it counts.
+    /// The only datacenter in which it applies.
     pub datacenter: SmolStr,
 }
 
-/// A built-in policy with a name filled in.
+/// An instance of a built-in policy template.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TemplatedPolicy {
-    /// Which one.
+    /// The template.
     pub template: PolicyTemplate,
-    /// The name that it is about; empty for those that need none.
+    /// The name variable. Empty if the template takes none.
     pub name: SmolStr,
-    /// The datacenters in which it counts; empty for all.
+    /// The datacenters in which it applies. Empty means all.
     pub datacenters: Vec<SmolStr>,
 }
 
-/// The policies that can be had by naming them.
+/// The built-in policy templates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum PolicyTemplate {
     /// A service that registers itself.
     Service,
     /// The agent of a node.
     Node,
-    /// Whoever answers DNS.
+    /// A DNS server.
     Dns,
-    /// A server of Nomad.
+    /// A Nomad server.
     NomadServer,
-    /// A client agent of Nomad.
+    /// A Nomad client.
     NomadClient,
-    /// A gateway for the API.
+    /// An API gateway.
     ApiGateway,
 }
 
 impl PolicyTemplate {
-    /// All of them, by name.
+    /// All templates, sorted by name.
     pub const ALL: [Self; 6] =
         [Self::ApiGateway, Self::Dns, Self::Node, Self::NomadClient, Self::NomadServer, Self::Service];
 
-    /// Its name.
+    /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Service => "builtin/service",
@@ -96,17 +96,17 @@ impl PolicyTemplate {
         }
     }
 
-    /// The one of this name.
+    /// Parses a template name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|template| template.as_str() == name)
     }
 
-    /// Whether a name is to be filled in.
+    /// Returns whether the template requires a name variable.
     pub fn needs_name(self) -> bool {
         matches!(self, Self::Service | Self::Node | Self::ApiGateway)
     }
 
-    /// The rules it stands for.
+    /// Expands the template into rules.
     pub fn rules(self, name: &str) -> Vec<Rule> {
         use AccessLevel::{Read, Write};
         use Resource::{Acl, Agent, Key, Mesh, Node, Query, Service};
@@ -130,12 +130,12 @@ impl PolicyTemplate {
 }
 
 impl Grants {
-    /// Whether it grants nothing.
+    /// Returns whether there are no grants.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The identities that count in this datacenter: the template that each stands for, and the name filled in.
+    /// Returns the template and name variable of each identity that applies in `datacenter`.
     pub fn identities_in(&self, datacenter: &str) -> impl Iterator<Item = (PolicyTemplate, &SmolStr)> {
         let counts = move |listed: &[SmolStr]| counts_in(listed, datacenter);
         let services = self.service_identities.iter().filter(move |it| counts(&it.datacenters));
@@ -148,7 +148,7 @@ impl Grants {
     }
 }
 
-/// Whether something that lists these datacenters counts in `datacenter`. An empty list means all.
+/// Returns whether the list includes `datacenter`. An empty list means all datacenters.
 pub(super) fn counts_in(listed: &[SmolStr], datacenter: &str) -> bool {
     listed.is_empty() || listed.iter().any(|name| name.eq_ignore_ascii_case(datacenter))
 }

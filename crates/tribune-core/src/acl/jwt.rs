@@ -1,7 +1,7 @@
-//! Which JSON Web Tokens an auth method may believe: how they are signed, and where the keys come from.
+//! Signature algorithms and key sources for JWT auth methods.
 
-/// How a token is signed. Only with private keys: a secret that both sides have would let whoever verifies tokens make
-/// them, and an unsigned one proves nothing.
+/// A JWT signature algorithm. Only asymmetric algorithms are supported: a shared secret would let the verifier forge
+/// tokens, and an unsigned token proves nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum JwtAlgorithm {
     /// RSA (PKCS #1 v1.5) with SHA-256.
@@ -23,11 +23,11 @@ pub enum JwtAlgorithm {
 }
 
 impl JwtAlgorithm {
-    /// All of them.
+    /// All supported algorithms.
     pub const ALL: [Self; 8] =
         [Self::Rs256, Self::Rs384, Self::Rs512, Self::Ps256, Self::Ps384, Self::Ps512, Self::Es256, Self::Es384];
 
-    /// Its name in a token.
+    /// Returns the name used in the JWT header.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rs256 => "RS256",
@@ -41,29 +41,29 @@ impl JwtAlgorithm {
         }
     }
 
-    /// The one of this name.
+    /// Parses an algorithm name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|algorithm| algorithm.as_str() == name)
     }
 }
 
-/// Where the keys are that verify tokens. Certificates and keys are always given as text: nothing here names a file.
+/// The source of the verification keys. Certificates and keys are always inline, never file paths.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum JwtKeySource {
-    /// They are these, in PEM.
+    /// Static PEM-encoded keys.
     Given(Vec<String>),
-    /// They are published at an address, as a JSON Web Key Set.
+    /// A JSON Web Key Set fetched from a URL.
     KeySet {
-        /// The address.
+        /// The JWKS URL.
         url: String,
-        /// The authorities that vouch for the server, in PEM; empty for the usual ones.
+        /// PEM-encoded CA certificates for the server. Empty uses the default roots.
         authorities: String,
     },
-    /// An OpenID provider tells where they are.
+    /// Keys located through OIDC discovery.
     Discovery {
-        /// The provider's name, which is its address too.
+        /// The issuer, which is also the provider's URL.
         issuer: String,
-        /// The authorities that vouch for the provider, in PEM; empty for the usual ones.
+        /// PEM-encoded CA certificates for the provider. Empty uses the default roots.
         authorities: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What is known of somebody who logs in by an auth method, and what they get.
+//! The claims of a login and the grants derived from them.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +8,26 @@ use super::grants::Grants;
 use super::object::AclId;
 use crate::filter::{FilterField, FilterFieldType, FilterValue, Filterable};
 
-/// What a verified proof says, under the names that the auth method gives it.
+/// The claims of a verified credential, keyed by the auth method's mapped names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LoginClaims {
-    /// Single values.
+    /// Single-valued claims.
     pub values: BTreeMap<SmolStr, String>,
-    /// Lists.
+    /// List-valued claims.
     pub lists: BTreeMap<SmolStr, Vec<SmolStr>>,
 }
 
-/// What the token of a login grants.
+/// The grants of a token created by a login.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LoginGrants {
-    /// Roles by id.
+    /// Role IDs.
     pub roles: Vec<AclId>,
-    /// What it grants beside its roles.
+    /// Direct grants, in addition to the roles.
     pub grants: Grants,
 }
 
 impl LoginGrants {
-    /// Whether it is nothing at all.
+    /// Returns whether there are no roles and no grants.
     pub fn is_empty(&self) -> bool {
         self.roles.is_empty() && self.grants.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The objects of access control, and how they are named.
+//! ACL objects and their identifiers.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -15,27 +15,27 @@ use crate::ids::{DatacenterName, FoldedName};
 use crate::secret::MASK;
 use crate::time::Timestamp;
 
-/// The policy that allows everything.
+/// The built-in policy that allows everything.
 pub const GLOBAL_MANAGEMENT: AclId = AclId(SmolStr::new_static("00000000-0000-0000-0000-000000000001"));
 
-/// The policy that allows to read everything.
+/// The built-in policy that allows all reads.
 pub const GLOBAL_READ_ONLY: AclId = AclId(SmolStr::new_static("00000000-0000-0000-0000-000000000002"));
 
-/// The token of whoever shows none.
+/// The accessor ID of the token used for requests without one.
 pub const ANONYMOUS_TOKEN: AclId = AclId(SmolStr::new_static("00000000-0000-0000-0000-000000000002"));
 
-/// The text is no id.
+/// The string is not a valid ACL ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a valid UUID")]
 pub struct InvalidAclId;
 
-/// The id of a policy, a role or a binding rule, or the public name of a token (its accessor): a UUID in lower case.
+/// The ID of a policy, role or binding rule, or the accessor ID of a token: a lowercase UUID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr")]
 pub struct AclId(SmolStr);
 
 impl AclId {
-    /// Reads an id in any letter case.
+    /// Parses an ID, ignoring case.
     pub fn new(text: &str) -> Result<Self, InvalidAclId> {
         if !is_uuid(text) {
             return Err(InvalidAclId);
@@ -43,31 +43,31 @@ impl AclId {
         Ok(Self(text.to_ascii_lowercase().into()))
     }
 
-    /// The id of these bytes, which whoever makes one draws at random.
+    /// Formats caller-supplied random bytes as an ID.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let mut text = String::with_capacity(36);
         for (at, byte) in bytes.iter().enumerate() {
             if matches!(at, 4 | 6 | 8 | 10) {
                 text.push('-');
             }
-            // Writing to memory does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "{byte:02x}");
         }
         Self(text.into())
     }
 
-    /// The id in lower case.
+    /// Returns the lowercase ID.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is one of those kept for built-in objects.
+    /// Returns whether the ID is reserved for built-in objects.
     pub fn is_reserved(&self) -> bool {
         self.0.starts_with("00000000-0000-0000-0000-0000000000")
     }
 }
 
-/// Whether the text has the form of a UUID.
+/// Returns whether `text` is formatted as a UUID.
 fn is_uuid(text: &str) -> bool {
     let fits = |(at, byte): (usize, u8)| match at {
         8 | 13 | 18 | 23 => byte == b'-',
@@ -90,33 +90,33 @@ impl fmt::Display for AclId {
     }
 }
 
-/// What the bearer of a token shows. `Debug` masks it, and there is no `Display`.
+/// The secret that a client presents. `Debug` masks it, and there is no `Display`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TokenSecret(SmolStr);
 
 impl TokenSecret {
-    /// The secret of the anonymous token, for whoever shows none.
+    /// The secret of the anonymous token, used for requests without a token.
     pub const ANONYMOUS: Self = Self(SmolStr::new_static("anonymous"));
 
-    /// A secret as it was shown. It is compared exactly.
+    /// Wraps a secret without normalizing it.
     pub fn new(text: impl Into<SmolStr>) -> Self {
         Self(text.into())
     }
 
-    /// The secret itself.
+    /// Returns the plaintext secret.
     pub fn expose_secret(&self) -> &str {
         &self.0
     }
 
-    /// Whether both are the same. How long that takes says nothing about how far they are alike.
+    /// Compares two secrets in time independent of how many bytes match.
     pub fn is_same(&self, other: &Self) -> bool {
         let (own, other) = (self.0.as_bytes(), other.0.as_bytes());
         let difference = own.iter().zip(other).fold(0, |difference, (own, other)| difference | (own ^ other));
         own.len() == other.len() && difference == 0
     }
 
-    /// Whether it has the form that secrets of new tokens must have.
+    /// Returns whether the secret is a UUID, as required for new tokens.
     pub fn is_uuid(&self) -> bool {
         is_uuid(&self.0)
     }
@@ -128,63 +128,63 @@ impl fmt::Debug for TokenSecret {
     }
 }
 
-/// Rules under a name.
+/// A named set of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclPolicy {
-    /// Its id.
+    /// The policy ID.
     pub id: AclId,
-    /// Its name, unique without regard to letter case.
+    /// The name, unique ignoring case.
     pub name: SmolStr,
-    /// For people.
+    /// A free-form description.
     pub description: String,
-    /// The text that the rules were written as, byte for byte.
+    /// The source text of the rules, verbatim.
     pub text: String,
-    /// What the text says.
+    /// The parsed rules.
     pub rules: Vec<Rule>,
-    /// The datacenters in which it counts; empty for all.
+    /// The datacenters in which it applies. Empty means all.
     pub datacenters: Vec<SmolStr>,
 }
 
 impl AclPolicy {
-    /// Whether it counts in this datacenter.
+    /// Returns whether the policy applies in `datacenter`.
     pub fn counts_in(&self, datacenter: &str) -> bool {
         counts_in(&self.datacenters, datacenter)
     }
 }
 
-/// Grants under a name, for several tokens.
+/// A named set of grants that tokens can share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclRole {
-    /// Its id.
+    /// The role ID.
     pub id: AclId,
-    /// Its name, unique without regard to letter case.
+    /// The name, unique ignoring case.
     pub name: SmolStr,
-    /// For people.
+    /// A free-form description.
     pub description: String,
-    /// What it grants.
+    /// The role's grants.
     pub grants: Grants,
 }
 
 /// A token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclToken {
-    /// Its public name.
+    /// The public accessor ID.
     pub accessor: AclId,
-    /// What its bearer shows, or the hash of that.
+    /// The secret or its hash.
     pub secret: StoredSecret,
-    /// For people.
+    /// A free-form description.
     pub description: String,
-    /// Roles by id. One that no longer exists grants nothing.
+    /// Linked role IDs. A deleted role grants nothing.
     pub roles: Vec<AclId>,
-    /// What it grants beside its roles.
+    /// Direct grants, in addition to the roles.
     pub grants: Grants,
-    /// Whether it exists in its own datacenter only.
+    /// Whether the token exists only in the datacenter that created it.
     pub is_local: bool,
-    /// The auth method that it was made by, at a login.
+    /// The auth method that created the token, if it came from a login.
     pub auth_method: Option<SmolStr>,
-    /// When it was made.
+    /// The creation time.
     pub created: Timestamp,
-    /// From when on nobody knows it any more.
+    /// The expiration time, from which the token is treated as unknown.
     pub expires: Option<Timestamp>,
 }
 
@@ -198,7 +198,7 @@ pub struct DatacenterAdmission {
     pub token: Option<AclId>,
 }
 
-/// Any object of access control.
+/// Any ACL object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclObject {
     /// A policy.
@@ -215,7 +215,7 @@ pub enum AclObject {
     Admission(DatacenterAdmission),
 }
 
-/// Names one object of access control.
+/// The key of an ACL object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum AclKey {
     /// A policy by its id.
@@ -224,7 +224,7 @@ pub enum AclKey {
     Role(AclId),
     /// A token by its accessor.
     Token(AclId),
-    /// An auth method by its name, in any letter case.
+    /// An auth method by its case-insensitive name.
     AuthMethod(FoldedName),
     /// A binding rule by its id.
     BindingRule(AclId),
@@ -233,7 +233,7 @@ pub enum AclKey {
 }
 
 impl AclObject {
-    /// What names it.
+    /// Returns the object's key.
     pub fn key(&self) -> AclKey {
         match self {
             Self::Policy(policy) => AclKey::Policy(policy.id.clone()),
@@ -245,7 +245,7 @@ impl AclObject {
         }
     }
 
-    /// Whether it is one that all datacenters have. The others stay in the datacenter that made them.
+    /// Returns whether the object is replicated to all datacenters.
     pub fn is_global(&self) -> bool {
         match self {
             Self::Policy(_) | Self::Role(_) | Self::Admission(_) => true,

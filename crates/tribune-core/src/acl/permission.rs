@@ -1,4 +1,4 @@
-//! A single permission, and the refusal that names it.
+//! A single permission and the error returned when it is denied.
 
 use std::fmt;
 
@@ -8,19 +8,19 @@ use smol_str::SmolStr;
 use super::object::AclId;
 use super::rule::Resource;
 
-/// What somebody wants to do with a name.
+/// The kind of access requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Access {
-    /// To read it.
+    /// Read access.
     Read,
-    /// To list what is below it; only keys know this.
+    /// List access to a prefix. Applies only to keys.
     List,
-    /// To change it.
+    /// Write access.
     Write,
 }
 
 impl Access {
-    /// Its name in error texts.
+    /// Returns the name used in error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -30,19 +30,19 @@ impl Access {
     }
 }
 
-/// What has to be allowed for a request to be carried out.
+/// A permission that a request requires.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Permission {
-    /// What it is about.
+    /// The resource type.
     pub resource: Resource,
-    /// The name; empty for a resource without names.
+    /// The resource name. Empty for unnamed resources.
     pub name: SmolStr,
-    /// What is to be done.
+    /// The requested access.
     pub access: Access,
 }
 
 impl Permission {
-    /// The permission for `access` to a name.
+    /// Creates a permission for `access` to the named resource.
     pub fn new(resource: Resource, name: impl Into<SmolStr>, access: Access) -> Self {
         Self { resource, name: name.into(), access }
     }
@@ -55,12 +55,12 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Somebody lacks a permission. The text is the one that clients look for; it never holds a secret.
+/// The caller lacks a permission. Clients match on the message, which never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PermissionDenied {
-    /// The public name of the token; `None` when the request had none.
+    /// The token's accessor ID, or `None` if the request had no token.
     pub accessor: Option<AclId>,
-    /// What it lacks.
+    /// The missing permission.
     pub permission: Permission,
 }
 

@@ -1,4 +1,4 @@
-//! What the bearers of a token were refused, or would have been under another default policy, counted.
+//! Per-token counts of denied requests, including those that a default-deny policy would have denied.
 
 use smol_str::SmolStr;
 
@@ -7,21 +7,21 @@ use super::permission::Access;
 use super::rule::Resource;
 use crate::time::Timestamp;
 
-/// How often the bearers of one token lacked one kind of permission.
+/// The number of times that one token lacked one kind of permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusalCount {
     /// The token; `None` for requests without one.
     pub accessor: Option<AclId>,
-    /// What it was about.
+    /// The resource type.
     pub resource: Resource,
-    /// What was to be done.
+    /// The requested access.
     pub access: Access,
-    /// Whether it was allowed nevertheless, by the default policy alone.
+    /// Whether access was allowed anyway, solely by the default policy.
     pub is_dry_run: bool,
-    /// Some of the names; an empty one stands for a list of everything.
+    /// A sample of the resource names. An empty name stands for an unfiltered listing.
     pub names: Vec<SmolStr>,
-    /// How often that was decided.
+    /// The number of occurrences.
     pub count: u64,
-    /// When it was decided last.
+    /// The time of the last occurrence.
     pub last: Timestamp,
 }

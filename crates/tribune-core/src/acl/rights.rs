@@ -1,4 +1,4 @@
-//! All rules that hold for one caller, merged, and the decision they lead to.
+//! The merged rules of one caller and the access decisions derived from them.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,18 +11,18 @@ use super::permission::{Access, Permission};
 use super::rule::{AccessLevel, Resource, Rule};
 use crate::ids::FoldedName;
 
-/// What holds where no rule does (`acl.default_policy`).
+/// The policy that applies when no rule matches (`acl.default_policy`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DefaultPolicy {
-    /// Everything but access control itself, and snapshots.
+    /// Allows everything except ACL management and snapshots.
     #[default]
     Allow,
-    /// Nothing.
+    /// Denies everything.
     Deny,
 }
 
 impl DefaultPolicy {
-    /// Its name in the configuration.
+    /// Returns the name used in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -31,24 +31,24 @@ impl DefaultPolicy {
     }
 }
 
-/// What a caller may do: the rules of all policies, roles and identities of a token, in which the order of policies has
-/// no meaning.
+/// A caller's effective permissions: the merged rules of a token's policies, roles and identities. Policy order is
+/// irrelevant.
 ///
-/// One rule decides for a name: the exact one, else the one with the longest prefix, else [`DefaultPolicy`].
+/// One rule decides for each name: the exact match, else the longest matching prefix, else [`DefaultPolicy`].
 ///
-/// A rule grants access to a name in its exact letter case only. Where look-ups ignore case, it restricts every spelling:
+/// A rule grants access to a name in its exact case only. Where lookups ignore case, it restricts every spelling:
 /// `service "bank" { policy = "deny" }` also denies `BANK`, which would resolve as `bank`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rights {
     default: DefaultPolicy,
-    /// By number of the resource.
+    /// Indexed by resource discriminant.
     rules: [ResourceRules; Resource::ALL.len()],
-    /// The same with folded names, for the resources that ignore case and have a rule whose name is not folded.
+    /// The rules with folded names, for the case-insensitive resources that have a rule whose name is not folded.
     folded: BTreeMap<Resource, ResourceRules>,
     digest: u64,
 }
 
-/// The rules for one resource. Names are compared with their letter case.
+/// The rules for one resource. Names are case-sensitive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct ResourceRules {
     exact: BTreeMap<SmolStr, AccessLevel>,
@@ -56,7 +56,7 @@ struct ResourceRules {
 }
 
 impl Rights {
-    /// Merges rules. Of several for the same name, or the same prefix, the strongest one stays.
+    /// Merges rules. Among rules for the same name or prefix, the highest precedence wins.
     pub fn new<'a>(default: DefaultPolicy, rules: impl IntoIterator<Item = &'a Rule>) -> Self {
         let mut merged: [ResourceRules; Resource::ALL.len()] = Default::default();
         for rule in rules {
@@ -72,17 +72,17 @@ impl Rights {
         Self { default, rules: merged, folded, digest: hasher.finish() }
     }
 
-    /// A number that is the same for equal rights, and hardly ever for others.
+    /// Returns a hash that is equal for equal rights and rarely collides otherwise.
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// What holds where no rule does.
+    /// Returns the policy that applies when no rule matches.
     pub fn default_policy(&self) -> DefaultPolicy {
         self.default
     }
 
-    /// All rules, merged. [`Rights::new`] makes the same rights of them.
+    /// Returns the merged rules. Passing them to [`Rights::new`] yields equal rights.
     pub fn rules(&self) -> impl Iterator<Item = Rule> {
         Resource::ALL.into_iter().zip(&self.rules).flat_map(|(resource, rules)| rules.to_rules(resource))
     }
@@ -110,7 +110,7 @@ impl Rights {
     fn allows_spelling(&self, resource: Resource, name: &str, access: Access) -> bool {
         match self.rules[resource as usize].level_of(name) {
             Some(level) => level.includes(access),
-            // Who says nothing about the mesh or about peerings means what is said of operators.
+            // Without a rule of their own, mesh and peering fall back to the operator rule.
             None if matches!(resource, Resource::Mesh | Resource::Peering) => {
                 self.allows(Resource::Operator, name, access)
             }
@@ -118,8 +118,8 @@ impl Rights {
         }
     }
 
-    /// Whether everything below a prefix of keys may be removed: the prefix itself may be written, and no rule for
-    /// anything beneath it says less.
+    /// Returns whether all keys under `prefix` may be deleted: the prefix is writable and no rule beneath it grants
+    /// less.
     pub fn allows_write_below(&self, prefix: &str) -> bool {
         let keys = &self.rules[Resource::Key as usize];
         let on_prefix = keys.longest_prefix(prefix).map(|(_, level)| level);
@@ -127,12 +127,12 @@ impl Rights {
         on_prefix.map_or(self.default == DefaultPolicy::Allow, is_write) && keys.below(prefix).all(is_write)
     }
 
-    /// Whether this permission is among them.
+    /// Returns whether `permission` is granted.
     pub fn include(&self, permission: &Permission) -> bool {
         self.allows(permission.resource, &permission.name, permission.access)
     }
 
-    /// The rule that decides about a name; `None` when that is the default policy.
+    /// Returns the rule that decides access to a name, or `None` if the default policy does.
     pub fn deciding_rule(&self, resource: Resource, name: &str) -> Option<Rule> {
         let rules = &self.rules[resource as usize];
         let restricts = |folded: &Rule| {
@@ -155,7 +155,7 @@ impl Rights {
         rules.rule_for(resource, FoldedName::new(name).as_str())
     }
 
-    /// All intentions may be read by whoever may read one, and written by whoever may write each.
+    /// Reading all intentions requires read access to any one; writing them requires write access to every one.
     fn allows_all_intentions(&self, access: Access) -> bool {
         let mut levels = self.rules[Resource::Intention as usize].levels();
         match access {
@@ -179,7 +179,7 @@ impl ResourceRules {
         exact.chain(self.prefixes.iter().map(move |(name, level)| Rule::prefix(resource, name.clone(), *level)))
     }
 
-    /// Returns these rules with folded names, or `None` if they have no others.
+    /// Returns these rules with folded names, or `None` if all names are already folded.
     fn to_folded(&self) -> Option<Self> {
         if self.exact.keys().chain(self.prefixes.keys()).all(|name| FoldedName::is_plain(name)) {
             return None;
@@ -201,7 +201,7 @@ impl ResourceRules {
         self.exact.get(name).copied().or_else(|| self.longest_prefix(name).map(|(_, level)| level))
     }
 
-    /// What rules for services say of intentions when they do not name them.
+    /// Returns the intention rules that service rules imply when they specify none.
     fn implied_intentions(&self) -> Self {
         let implied = |table: &BTreeMap<SmolStr, AccessLevel>| {
             let weaker = |level: AccessLevel| if level == AccessLevel::Deny { level } else { AccessLevel::Read };
@@ -218,11 +218,11 @@ impl ResourceRules {
         }
     }
 
-    /// The longest prefix of `name` that has a rule.
+    /// Returns the longest prefix of `name` that has a rule.
     ///
-    /// Every prefix of a text sorts before it, and what sorts between the two begins with that prefix, too. So the
-    /// greatest entry up to the text is either the one that is looked for, or shares its beginning with it: a few steps
-    /// are enough however long the name is.
+    /// Every prefix of a string sorts before it, and everything between the two also starts with that prefix. So the
+    /// greatest entry up to the string is either the match or starts with it, and a few steps suffice regardless of the
+    /// name's length.
     fn longest_prefix(&self, name: &str) -> Option<(&SmolStr, AccessLevel)> {
         let mut text = name;
         loop {
@@ -235,7 +235,7 @@ impl ResourceRules {
         }
     }
 
-    /// The levels of all rules for names that begin so, the prefix itself included.
+    /// Returns the levels of all rules whose names start with `prefix`, including `prefix` itself.
     fn below(&self, prefix: &str) -> impl Iterator<Item = AccessLevel> {
         let from = (Bound::Included(prefix), Bound::Unbounded);
         let beneath = move |table: &'_ BTreeMap<SmolStr, AccessLevel>| -> Vec<AccessLevel> {
@@ -254,7 +254,7 @@ fn fold_rule(rule: &Rule) -> Rule {
     Rule { name: FoldedName::new(&rule.name).as_str().into(), ..rule.clone() }
 }
 
-/// What both texts begin with.
+/// Returns the longest common prefix of two strings.
 fn common_beginning<'a>(text: &'a str, other: &str) -> &'a str {
     let alike = text.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
     let end = (0..=alike).rev().find(|&end| text.is_char_boundary(end)).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The rules of a policy, one resource and one name or prefix each.
+//! Policy rules, each covering one resource type and one name or prefix.
 
 use std::fmt;
 
@@ -7,26 +7,26 @@ use smol_str::SmolStr;
 
 use super::permission::Access;
 
-/// What a rule is about.
+/// The resource type that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Resource {
-    /// Tokens, policies, roles: whoever may write them may do everything.
+    /// Tokens, policies and roles. Write access is equivalent to full access.
     Acl,
-    /// The process of an agent, by the name of its node.
+    /// The agent process, by node name.
     Agent,
     /// User events, by their name.
     Event,
-    /// Which service may connect to which, by the name of the one that is connected to.
+    /// Service-to-service connection rules, by destination name.
     Intention,
     /// Keys and values.
     Key,
-    /// The keys that gossip is encrypted with.
+    /// The gossip encryption keys.
     Keyring,
     /// Settings of the whole service mesh.
     Mesh,
     /// Nodes of the catalog, their checks and coordinates.
     Node,
-    /// Raft, autopilot, and what else concerns all servers.
+    /// Raft, autopilot and other cluster-wide operations.
     Operator,
     /// Peerings with other clusters.
     Peering,
@@ -39,7 +39,7 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// All of them, in the order of their numbers.
+    /// All resources, in discriminant order.
     pub const ALL: [Self; 13] = [
         Self::Acl,
         Self::Agent,
@@ -56,7 +56,7 @@ impl Resource {
         Self::Session,
     ];
 
-    /// Its name in rules and error texts.
+    /// Returns the name used in rules and error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Acl => "acl",
@@ -75,17 +75,17 @@ impl Resource {
         }
     }
 
-    /// The resource of this name.
+    /// Parses a resource name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|resource| resource.as_str() == name)
     }
 
-    /// Whether its rules tell names apart. The others are one thing each, whose name is empty.
+    /// Returns whether rules for this resource are scoped by name. Other resources are singletons with an empty name.
     pub fn has_names(self) -> bool {
         !matches!(self, Self::Acl | Self::Keyring | Self::Mesh | Self::Operator | Self::Peering)
     }
 
-    /// Whether its names are looked up without their letter case.
+    /// Returns whether names of this resource are case-insensitive.
     pub fn ignores_case(self) -> bool {
         matches!(self, Self::Agent | Self::Intention | Self::Node | Self::Query | Self::Service | Self::Session)
     }
@@ -97,21 +97,21 @@ impl fmt::Display for Resource {
     }
 }
 
-/// What a rule allows. Of two rules for the same name the greater one counts: to deny is the strongest statement.
+/// The access that a rule grants. Of two rules for the same name the greater wins, so deny takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum AccessLevel {
-    /// To read.
+    /// Allows reading.
     Read,
-    /// To list keys, and to read.
+    /// Allows reading and listing keys.
     List,
-    /// Everything.
+    /// Allows everything.
     Write,
-    /// Nothing.
+    /// Allows nothing.
     Deny,
 }
 
 impl AccessLevel {
-    /// Its name in rules.
+    /// Returns the name used in rules.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -121,7 +121,7 @@ impl AccessLevel {
         }
     }
 
-    /// Whether it allows this.
+    /// Returns whether this level allows `access`.
     pub fn includes(self, access: Access) -> bool {
         match self {
             Self::Deny => false,
@@ -132,37 +132,37 @@ impl AccessLevel {
     }
 }
 
-/// One rule.
+/// A single ACL rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
-    /// What it is about.
+    /// The resource type.
     pub resource: Resource,
-    /// The name, exactly, or what names begin with. Empty for a resource without names.
+    /// The exact name or prefix. Empty for unnamed resources.
     pub name: SmolStr,
-    /// Whether it holds for all names that begin so.
+    /// Whether `name` is a prefix.
     pub is_prefix: bool,
-    /// What it allows.
+    /// The granted access level.
     pub level: AccessLevel,
 }
 
 impl Rule {
-    /// A rule for one name.
+    /// Creates a rule for one name.
     pub fn exact(resource: Resource, name: impl Into<SmolStr>, level: AccessLevel) -> Self {
         Self { resource, name: name.into(), is_prefix: false, level }
     }
 
-    /// A rule for all names that begin so; with an empty prefix for the whole resource.
+    /// Creates a prefix rule. An empty prefix matches every name.
     pub fn prefix(resource: Resource, prefix: impl Into<SmolStr>, level: AccessLevel) -> Self {
         Self { resource, name: prefix.into(), is_prefix: true, level }
     }
 
-    /// A rule for everything that a resource has.
+    /// Creates a rule that covers the whole resource type.
     pub fn for_all(resource: Resource, level: AccessLevel) -> Self {
         Self { resource, name: SmolStr::default(), is_prefix: resource.has_names(), level }
     }
 }
 
-/// The rule as it is written in a policy.
+/// Formats the rule in policy syntax.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (resource, level) = (self.resource, self.level.as_str());

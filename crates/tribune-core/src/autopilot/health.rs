@@ -1,4 +1,4 @@
-//! How healthy each server is, and how many of them may fail.
+//! Server health and the cluster's failure tolerance.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use crate::ids::Index;
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
-/// So many heartbeats may stay unanswered whatever `last_contact_threshold` says: servers with a long heartbeat
-/// interval would never count as healthy otherwise.
+/// Number of heartbeats that may be missed regardless of `last_contact_threshold`. Otherwise servers with a long
+/// heartbeat interval would never be healthy.
 const HEARTBEATS_MISSED: u32 = 3;
 
 /// The health of the servers of a datacenter.
@@ -32,23 +32,23 @@ pub struct AutopilotReport {
 pub struct ServerHealth {
     /// Its stable id.
     pub id: SmolStr,
-    /// Its node name; empty when no member has its id.
+    /// Its node name. Empty if no gossip member has its ID.
     pub name: SmolStr,
-    /// Where other servers reach it.
+    /// The server's address.
     pub address: SmolStr,
-    /// The Consul whose interface it says it has.
+    /// The Consul version that it advertises.
     pub version: SmolStr,
-    /// Its own version.
+    /// Its Tribune version.
     pub release: SmolStr,
-    /// Its state by gossip; `None` when no member has its id.
+    /// Its gossip status, or `None` if no member has its ID.
     pub liveness: Option<Liveness>,
     /// Whether it is the leader.
     pub leader: bool,
-    /// Whether its vote counts.
+    /// Whether it is a voter.
     pub voter: bool,
     /// Whether it is a read replica, which never votes.
     pub read_replica: bool,
-    /// How long ago it last answered the leader.
+    /// Time since its last response to the leader.
     pub last_contact: Option<Duration>,
     /// The term of its last log entry.
     pub last_term: u64,
@@ -56,25 +56,25 @@ pub struct ServerHealth {
     pub last_index: Index,
     /// Whether it is healthy.
     pub healthy: bool,
-    /// Since when it has been healthy, or not.
+    /// When `healthy` last changed.
     pub stable_since: Timestamp,
 }
 
-/// Whether a server is alive, answers the leader, keeps up with its log and has lost no part of it.
+/// Returns whether a server is alive, responds to the leader, keeps up with the log and has lost no entries.
 pub(super) fn is_healthy(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
     let alive = input.find_member(&peer.id).is_some_and(|member| member.liveness == Liveness::Alive);
     let behind = input.cluster.last_index.0.saturating_sub(peer.matched.0);
     alive && answers_leader(peer, input) && !peer.lost_log && behind <= input.config.max_trailing_logs
 }
 
-/// Whether a server has answered the leader lately.
+/// Returns whether a server has responded to the leader recently.
 pub(super) fn answers_leader(peer: &AutopilotPeer, input: AutopilotInput<'_>) -> bool {
     let least = input.cluster.heartbeat_interval * HEARTBEATS_MISSED;
     let threshold = input.config.last_contact_threshold.max(least);
     peer.last_contact.is_some_and(|contact| contact <= threshold)
 }
 
-/// The size of a majority among this many voters.
+/// Returns the quorum size for this many voters.
 pub(super) fn quorum_size(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -113,7 +113,7 @@ fn server_health(
         voter: peer.voter,
         read_replica: member.is_some_and(|member| member.read_replica),
         last_contact: peer.last_contact,
-        // An entry only counts as matched when it has the leader's term on both.
+        // An entry counts as matched only if it has the leader's term on both servers.
         last_term: peer.last_contact.map_or(0, |_| input.cluster.term),
         last_index: peer.matched,
         healthy: seen.is_some_and(|seen| seen.healthy),

@@ -1,5 +1,5 @@
-//! The next change of the Raft membership. No step is proposed that the healthy voters could not commit, or that
-//! would leave them without a quorum afterwards.
+//! Plans the next Raft membership change. Never proposes a step that the healthy voters could not commit or that would
+//! leave them without a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{AutopilotInput, AutopilotPeer, AutopilotStep, RemovalReason, ServerH
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
-/// How many voters there are, and how many of them are healthy.
+/// The total and healthy voter counts.
 #[derive(Debug, Clone, Copy)]
 struct VoterCounts {
     all: usize,
@@ -19,7 +19,7 @@ struct VoterCounts {
 }
 
 impl VoterCounts {
-    /// Whether the healthy ones are a quorum, now and after the change.
+    /// Returns whether the healthy voters form a quorum both now and after the change.
     fn keeps_quorum_with(self, after: VoterCounts) -> bool {
         self.healthy >= quorum_size(self.all) && after.healthy >= quorum_size(after.all)
     }
@@ -29,7 +29,7 @@ impl VoterCounts {
     }
 }
 
-/// Everything that the choice of the next step depends on.
+/// The inputs for choosing the next step.
 struct StepPlanner<'a> {
     histories: &'a BTreeMap<SmolStr, ServerHistory>,
     now: Timestamp,
@@ -70,8 +70,9 @@ impl<'a> StepPlanner<'a> {
         self.input.cluster.peers.iter().filter(move |peer| peer.id != *leader)
     }
 
-    /// A server that left gracefully or restarted without its log is removed at once, whatever `cleanup_dead_servers`
-    /// says. One that still answers has not left: it removes itself, and its leave message may have been forged.
+    /// Removes a server that left gracefully or restarted without its log immediately, regardless of
+    /// `cleanup_dead_servers`. A server that still responds has not left: it removes itself, and its leave message may
+    /// have been forged.
     fn remove_departed(&self) -> Option<AutopilotStep> {
         self.other_peers().find_map(|peer| {
             let why = match self.input.removal_reason(&peer.id) {
@@ -84,14 +85,14 @@ impl<'a> StepPlanner<'a> {
         })
     }
 
-    /// A server among the members that is not in the Raft cluster yet becomes a learner.
+    /// Adds a live member that is not yet a Raft peer as a learner.
     fn add_learner(&self) -> Option<AutopilotStep> {
         let knows = |id: &SmolStr| self.peers().any(|peer| peer.id == *id);
         let mut new = self.input.members.iter().filter(|member| member.liveness == Liveness::Alive);
         new.find(|member| !knows(&member.id)).map(|member| AutopilotStep::AddLearner(member.id.clone()))
     }
 
-    /// A learner that has been healthy long enough becomes a voter; while voters are missing, at once.
+    /// Promotes a learner that has been healthy long enough, or immediately while there are fewer voters than expected.
     fn promote_learner(&self) -> Option<AutopilotStep> {
         let wanted = self.votes.all < self.input.bootstrap_expect;
         let ready = |peer: &&AutopilotPeer| {
@@ -106,11 +107,11 @@ impl<'a> StepPlanner<'a> {
         Some(AutopilotStep::Promote(ready.id.clone()))
     }
 
-    /// Dead servers are removed when they are less than half of the voters, rounded down: three servers of which one
-    /// is dead stay three until a fourth is ready to vote, so that a server which restarts still has its vote.
+    /// Removes dead servers if they are fewer than half of the voters, rounded down. Three servers with one dead stay
+    /// three until a fourth is ready to vote, so a restarting server keeps its vote.
     ///
-    /// The dead one goes before that one is promoted. Beside it the new one would be needed for a quorum of three, and
-    /// if it failed then, two healthy servers would have no leader.
+    /// The dead server is removed before the new one is promoted. Otherwise the quorum of three would depend on the new
+    /// server, and its failure would leave two healthy servers without a leader.
     fn remove_dead(&self) -> Option<AutopilotStep> {
         if !self.input.config.cleanup_dead_servers {
             return None;
@@ -128,7 +129,7 @@ impl<'a> StepPlanner<'a> {
         (minority && enough && self.votes.keeps_quorum_with(after)).then(|| self.removal_step(first))
     }
 
-    /// Whether a voter has died too lately to be removed.
+    /// Returns whether a voter died too recently to be removed.
     fn awaits_removal(&self) -> bool {
         let time = self.input.config.server_stabilization_time;
         let is_newly_dead = |peer: &AutopilotPeer| peer.voter && self.dead_for(peer).is_some_and(|dead| dead < time);
@@ -144,7 +145,7 @@ impl<'a> StepPlanner<'a> {
         AutopilotStep::Remove(peer.id.clone(), why)
     }
 
-    /// A voter that has become a read replica loses its vote.
+    /// Demotes a voter that has become a read replica.
     fn demote_read_replica(&self) -> Option<AutopilotStep> {
         let reader = self.other_peers().find(|peer| {
             let reads_only = self.input.find_member(&peer.id).is_some_and(|member| member.read_replica);

@@ -1,4 +1,4 @@
-//! Servers that join, fail, return and leave, round by round.
+//! Round-by-round tests of servers joining, failing, returning and leaving.
 
 use super::*;
 

@@ -17,39 +17,39 @@ use crate::time::Timestamp;
 /// Services that have been critical for too long are removed at multiples of this time.
 const REMOVAL_GRANULARITY_MS: u64 = 30_000;
 
-/// What one probe found.
+/// The result of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeObservation {
-    /// The status by this one probe.
+    /// The status according to this probe alone.
     pub status: HealthStatus,
     /// The output, already truncated.
     pub output: Arc<str>,
-    /// How long the answer took.
+    /// The response time.
     pub took: Duration,
 }
 
-/// What a result or the clock changed.
+/// A change caused by a result or by elapsed time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckChange {
     /// The status, and perhaps the output.
     Status {
-        /// What it was.
+        /// The previous status.
         from: HealthStatus,
-        /// What it is now.
+        /// The new status.
         to: HealthStatus,
     },
     /// Only the output.
     Output,
 }
 
-/// What is due because time has passed.
+/// An event triggered by a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckEvent {
-    /// Probe now. The machine waits for the [`CheckMachine::record_result`] before it is due again.
+    /// A probe is due. The next one is not scheduled until [`CheckMachine::record_result`] is called.
     Probe,
-    /// A TTL ran out.
+    /// A TTL expired.
     Changed(CheckChange),
-    /// It has been critical for so long that its service is to be removed. Repeated until it is.
+    /// The check has been critical long enough to deregister its service. Repeats until that happens.
     RemoveService,
 }
 
@@ -89,8 +89,8 @@ struct RemovalTimer {
 }
 
 impl CheckMachine {
-    /// A check that starts `now` and is first probed `offset` later. The caller draws the offset at random below the
-    /// interval, so that checks defined together are not all probed at the same moment.
+    /// Creates a check that is first probed `offset` after `now`. The caller picks a random offset below the interval,
+    /// so that checks defined together are not probed simultaneously.
     pub fn new(spec: &CheckSpec, kind: CheckKind, now: Timestamp, offset: Duration) -> Self {
         let schedule = match (kind, spec.definition.ttl) {
             (CheckKind::Ttl, Some(ttl)) => CheckSchedule::Ttl(ttl),
@@ -119,7 +119,7 @@ impl CheckMachine {
         machine
     }
 
-    /// Takes over a renewal from before a restart, which is valid until `expires`.
+    /// Restores a TTL renewal from before a restart, valid until `expires`.
     pub fn restore_renewal(&mut self, status: HealthStatus, output: Arc<str>, expires: Timestamp, now: Timestamp) {
         if let CheckSchedule::Ttl(ttl) = self.schedule {
             self.set_status(status, output, now);
@@ -138,8 +138,8 @@ impl CheckMachine {
         self.set_status(reached, output, now)
     }
 
-    /// Takes a status that counts at once: a service reports its own, an alias that of the checks behind it, a new
-    /// definition that of the one it replaces. With a TTL it is valid for that long from now.
+    /// Sets the status immediately, bypassing the thresholds. Used for TTL updates, alias checks and a status carried
+    /// over from a replaced definition. Restarts the TTL, if any.
     pub fn report(&mut self, now: Timestamp, status: HealthStatus, output: Arc<str>) -> Option<CheckChange> {
         if let CheckSchedule::Ttl(ttl) = self.schedule {
             self.next_due = Some(now.saturating_add(ttl));
@@ -147,7 +147,7 @@ impl CheckMachine {
         self.set_status(status, output, now)
     }
 
-    /// Has the next probe be due at once, unless one is running. `false` for a check that is not probed.
+    /// Makes the next probe due immediately, unless one is running. Returns `false` if the check is not probed.
     pub fn probe_now(&mut self, now: Timestamp) -> bool {
         self.next_due = match self.schedule {
             CheckSchedule::Interval(_) => self.next_due.map(|due| due.min(now)),
@@ -156,7 +156,7 @@ impl CheckMachine {
         true
     }
 
-    /// What is due at `now`. To be called until it gives `None`.
+    /// Returns the next event due at `now`. Call it until it returns `None`.
     pub fn tick(&mut self, now: Timestamp) -> Option<CheckEvent> {
         if self.next_due.is_some_and(|next| next <= now) {
             self.next_due = None;
@@ -179,7 +179,7 @@ impl CheckMachine {
         None
     }
 
-    /// When [`Self::tick`] must be called next, unless a result or renewal comes first.
+    /// Returns when [`Self::tick`] must be called next, unless a result or renewal arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
         let removal = self.removal.and_then(|removal| removal.at);
         match (self.next_due, removal) {
@@ -188,7 +188,7 @@ impl CheckMachine {
         }
     }
 
-    /// When a TTL check expires if it is not renewed; `None` for other checks and once it has.
+    /// Returns when a TTL check expires unless renewed, or `None` for expired and non-TTL checks.
     pub fn expires_at(&self) -> Option<Timestamp> {
         match self.schedule {
             CheckSchedule::Ttl(_) => self.next_due,
@@ -201,12 +201,12 @@ impl CheckMachine {
         self.status
     }
 
-    /// The output of the last result that counted.
+    /// Returns the output of the last result that met its threshold.
     pub fn output(&self) -> &Arc<str> {
         &self.output
     }
 
-    /// Counts a result; gives the status that is reached by it, `None` while there are too few in a row.
+    /// Counts a result and returns the resulting status, or `None` if no threshold has been reached.
     fn count_result(&mut self, seen: HealthStatus) -> Option<HealthStatus> {
         if seen == HealthStatus::Critical {
             self.successes = 0;
@@ -214,7 +214,7 @@ impl CheckMachine {
             if self.failures >= self.thresholds.critical {
                 return Some(HealthStatus::Critical);
             }
-            // A failure never makes a check better than it is.
+            // A failure never improves the status.
             return (self.failures >= self.thresholds.warning).then_some(self.status.max(HealthStatus::Warning));
         }
         self.failures = 0;
@@ -256,7 +256,7 @@ impl CheckThresholds {
         }
     }
 
-    /// The result, with a worse status when the answer was too slow.
+    /// Downgrades the status if the response was too slow.
     fn apply_slowness(&self, status: HealthStatus, output: Arc<str>, took: Duration) -> (HealthStatus, Arc<str>) {
         let reached = |limit: Option<Duration>| limit.is_some_and(|limit| took >= limit);
         let slow = match () {
@@ -267,11 +267,11 @@ impl CheckThresholds {
         if slow <= status {
             return (status, output);
         }
-        (slow, Arc::from(format!("slow answer, it took {} ms: {output}", took.as_millis())))
+        (slow, Arc::from(format!("slow response (took {} ms): {output}", took.as_millis())))
     }
 }
 
-/// The first moment at or after `at` when services are removed.
+/// Returns the first removal time at or after `at`.
 fn next_removal_check(at: Timestamp) -> Timestamp {
     let looks = at.0.div_ceil(REMOVAL_GRANULARITY_MS);
     Timestamp(looks.saturating_mul(REMOVAL_GRANULARITY_MS))

@@ -1,12 +1,11 @@
-//! How much of a check's output is kept.
+//! Truncation of check output.
 
 use std::borrow::Cow;
 
-/// How many bytes of output are kept by default: enough for a person to see what is wrong, little enough to be kept
-/// for a hundred thousand checks.
+/// Default output limit in bytes: enough to diagnose a failure, and small enough to store for 100,000 checks.
 pub const OUTPUT_BYTES_DEFAULT: usize = 4096;
 
-/// The text itself when it fits in `bytes_max`, otherwise its beginning and a note of its full length.
+/// Returns `text` if it fits in `bytes_max`, or else a prefix followed by a note of the full length.
 pub fn truncate_output(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return Cow::Borrowed(text);

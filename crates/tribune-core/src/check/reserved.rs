@@ -1,4 +1,4 @@
-//! Check ids that have a meaning to the leader or to maintenance mode, and whom they belong to.
+//! Check IDs reserved for the leader and for maintenance mode.
 
 use super::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX};
 use crate::ids::FoldedName;

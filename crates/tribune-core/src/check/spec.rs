@@ -1,4 +1,4 @@
-//! The definition of a check as its owner wrote it, the kind that follows from it, and why one is invalid.
+//! Check definitions, their validation, and the check kind derived from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use crate::duration::GoDuration;
 use crate::ids::{CheckId, InstanceId};
 use crate::model::{Check, CheckDefinition, HealthStatus};
 
-/// The check that is critical while its node is in maintenance.
+/// ID of the check that is critical while its node is in maintenance mode.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
-/// Followed by the instance's id: the check that is critical while the instance is in maintenance.
+/// ID prefix of the check that is critical while an instance is in maintenance mode. The instance ID follows.
 pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 
-/// The shortest time between two probes. Shorter ones are raised to this: a check is no load generator.
+/// Minimum probe interval. Shorter intervals are raised to this to limit the load that a check generates.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Shortest time after which a critical service is removed; shorter ones are raised to this, so that a restart of a
-/// few seconds does not remove it.
+/// Minimum time before a critical service is deregistered. Shorter values are raised to this so that a brief restart
+/// does not remove the service.
 const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
 /// The definition of a check.
@@ -29,23 +29,23 @@ const REMOVAL_MIN: Duration = Duration::from_secs(60);
 pub struct CheckSpec {
     /// Unique on its node.
     pub id: CheckId,
-    /// For people.
+    /// The human-readable name.
     pub name: SmolStr,
-    /// For people.
+    /// Free-form notes.
     pub notes: Arc<str>,
     /// The instance it belongs to; `None` for a check of the node.
     pub service_id: Option<InstanceId>,
     /// The status until the first result.
     pub status: HealthStatus,
-    /// What is probed, and how.
+    /// The probe target and parameters.
     pub definition: CheckDefinition,
-    /// How many successes in a row make it passing or warning; 0 and 1 mean the first does.
+    /// Consecutive successes required for passing or warning. 0 is treated as 1.
     #[serde(default)]
     pub success_before_passing: u32,
-    /// How many failures in a row make it a warning; 0 means as many as make it critical.
+    /// Consecutive failures required for warning. 0 means the same as for critical.
     #[serde(default)]
     pub failures_before_warning: u32,
-    /// How many failures in a row make it critical; 0 and 1 mean the first does.
+    /// Consecutive failures required for critical. 0 is treated as 1.
     #[serde(default)]
     pub failures_before_critical: u32,
     /// A successful probe that takes this long or longer counts as a warning.
@@ -54,10 +54,11 @@ pub struct CheckSpec {
     /// A successful probe that takes this long or longer counts as a failure.
     #[serde(default)]
     pub slow_critical: Option<Duration>,
-    /// Which resource of this host is measured, if that is what is checked.
+    /// The host resource to measure, for host checks.
     #[serde(default)]
     pub host: Option<HostCheck>,
-    /// Why it cannot be run, if a configuration file defines it wrongly; it is critical then. Never saved.
+    /// The reason the check cannot run, if its definition in a configuration file is invalid. Such a check is critical.
+    /// Never persisted.
     #[serde(skip)]
     pub fault: Option<SmolStr>,
 }
@@ -65,33 +66,33 @@ pub struct CheckSpec {
 /// A check of this host's own resources.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HostCheck {
-    /// What is measured.
+    /// The resource to measure.
     pub resource: HostResource,
-    /// From this much use on it is a warning, in percent; 0 means never.
+    /// Usage in percent at which the status becomes warning. 0 disables it.
     pub warning_percent: u8,
-    /// From this much use on it is critical, in percent; 0 means never.
+    /// Usage in percent at which the status becomes critical. 0 disables it.
     pub critical_percent: u8,
 }
 
 /// A resource of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostResource {
-    /// Time spent computing, all processors together.
+    /// CPU utilization across all CPUs.
     Cpu,
-    /// Memory that is not available to new programs.
+    /// Memory that is not available to new processes.
     Memory,
     /// Space used on the file system that holds this path.
     Disk(SmolStr),
 }
 
-/// How a check gets its status.
+/// The mechanism that determines a check's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CheckKind {
     /// The gRPC health protocol.
     Grpc,
     /// An HTTP request.
     Http,
-    /// The service reports by itself, in time.
+    /// The service reports its own status within a TTL.
     Ttl,
     /// A TCP connection.
     Tcp,
@@ -99,23 +100,23 @@ pub enum CheckKind {
     Udp,
     /// The state of another service or node.
     Alias,
-    /// A program in a container.
+    /// A command run in a container.
     Docker,
-    /// A program.
+    /// A command.
     Script,
     /// An HTTP/2 ping.
     H2ping,
-    /// A service of the operating system.
+    /// An operating system service.
     OsService,
     /// A resource of this host.
     Host,
-    /// Somebody put the service or node into maintenance.
+    /// The service or node is in maintenance mode.
     Maintenance,
-    /// Its definition is wrong, and nothing is run.
+    /// The definition is invalid, so nothing runs.
     Invalid,
 }
 
-/// Why the definition of a check is invalid, in Consul's words where it has some.
+/// An invalid check definition. The messages match Consul's where it has an equivalent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCheck {
     /// It has both an interval and a TTL.
@@ -130,19 +131,22 @@ pub enum InvalidCheck {
     /// It is an alias with a TTL.
     #[error("TTL must be not be set for Alias checks")]
     TtlOnAlias,
-    /// It names nothing to probe and has no TTL.
+    /// It has neither a probe target nor a TTL.
     #[error("TTL must be > 0 for TTL checks")]
     MissingTtl,
     /// `slow_critical` is below `slow_warning`.
     #[error("SlowCritical must not be below SlowWarning")]
     SlowThresholds,
-    /// The percentages are not in order, beyond 100, or both zero.
-    #[error("a Host check needs WarningPercent or CriticalPercent from 1 to 100, the former not above the latter")]
+    /// The percentages are out of order, above 100, or both zero.
+    #[error(
+        "a Host check requires WarningPercent or CriticalPercent between 1 and 100, and WarningPercent must not \
+         exceed CriticalPercent"
+    )]
     HostThresholds,
 }
 
 impl CheckKind {
-    /// The word for it in a listing of checks.
+    /// Returns the name used in check listings.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Grpc => "grpc",
@@ -168,12 +172,12 @@ impl CheckKind {
 }
 
 impl CheckDefinition {
-    /// What the catalog calls a check with this definition; without an interval nothing is probed.
+    /// Returns the check type to report in the catalog. Probed kinds require an interval.
     pub fn kind(&self) -> Option<CheckKind> {
         self.kinds().find(|kind| !kind.is_probed() || self.interval.is_some())
     }
 
-    /// The kinds of check that its fields ask for. The first one counts: they are in the order of [`CheckKind`].
+    /// Returns the kinds that the fields select, in the order of [`CheckKind`]. The first takes precedence.
     fn kinds(&self) -> impl Iterator<Item = CheckKind> {
         let script = !self.script_args.is_empty();
         let asked = [
@@ -193,8 +197,7 @@ impl CheckDefinition {
 }
 
 impl CheckSpec {
-    /// A check with this definition and everything else at its default: critical until the first result, which counts
-    /// at once.
+    /// Creates a check with default settings: critical until the first result, which takes effect immediately.
     pub fn new(id: CheckId, name: impl Into<SmolStr>, definition: CheckDefinition) -> Self {
         Self {
             id,
@@ -213,7 +216,8 @@ impl CheckSpec {
         }
     }
 
-    /// Which kind of check this is. Of several things to probe the first in the order of [`CheckKind`] counts.
+    /// Validates the definition and returns its kind. Among several probe targets, the first in the order of
+    /// [`CheckKind`] wins.
     pub fn kind(&self) -> Result<CheckKind, InvalidCheck> {
         if self.fault.is_some() {
             return Ok(CheckKind::Invalid);
@@ -237,7 +241,7 @@ impl CheckSpec {
         }
     }
 
-    /// The check as the catalog is to show it.
+    /// Builds the catalog record for this check.
     pub fn to_check(&self, kind: CheckKind, status: HealthStatus, output: std::sync::Arc<str>) -> Check {
         Check {
             id: self.id.clone(),
@@ -253,23 +257,23 @@ impl CheckSpec {
         }
     }
 
-    /// How many bytes of output are kept, when `agent_max` is what the agent allows by default.
+    /// Returns the output limit in bytes, given the agent's default `agent_max`.
     pub fn output_bytes_max(&self, agent_max: usize) -> usize {
         match self.definition.output_max_size {
             None | Some(0) => agent_max,
-            // A check may ask for less than the agent's limit at will, for more only up to the usual limit.
+            // A check may lower the agent's limit freely, but raise it only up to the built-in default.
             Some(size) => (size as usize).min(agent_max.max(OUTPUT_BYTES_DEFAULT)),
         }
     }
 
-    /// After how long in the critical state its service is removed; `None` when it stays.
+    /// Returns how long the check may be critical before its service is deregistered, or `None` for no limit.
     pub fn removal_after(&self) -> Option<Duration> {
         let after = self.definition.deregister_critical_service_after?;
         let wanted = self.service_id.is_some() && !after.is_zero();
         wanted.then_some(after.max(REMOVAL_MIN))
     }
 
-    /// Whether it is an alias of something on a named node, rather than on its own.
+    /// Returns whether this is an alias check that names a target node.
     pub fn watches_other_node(&self) -> bool {
         !self.definition.alias_node.is_empty()
     }

@@ -1,11 +1,11 @@
-//! The answer to one client: which of the encoded records it gets, and how the message is written.
+//! Per-client record selection and DNS message encoding.
 //!
-//! Clients without EDNS get at most `udp_answer_limit` records of a set and 512 bytes; others as many bytes as they
-//! accept, up to [`UDP_BYTES_MAX`]. When not everything fits, the additional records that a client can do without are
-//! dropped first, then records from the end of the random order. The TC bit is set for that when `enable_truncate` asks
-//! for it, when the client accepts more than we send, and always when not a single record is left, or only aliases.
+//! Clients without EDNS get at most `udp_answer_limit` records of a set and 512 bytes; others get their advertised
+//! payload size, up to [`UDP_BYTES_MAX`]. If the answer does not fit, nonessential additional records are dropped
+//! first, then records from the end of the shuffled order. The TC bit is then set if `enable_truncate` is on, if the
+//! client accepts more than the server sends, and always if no records or only aliases remain.
 //!
-//! Aliases (CNAME) do not count towards a limit of records: without the addresses behind them they are useless.
+//! Aliases (CNAME) do not count toward record limits, because they are useless without their targets' addresses.
 
 use super::answer_draft::MessageSection;
 use super::encoded_draft::{
@@ -15,37 +15,37 @@ use super::record::ResponseCode;
 use super::zone::Zone;
 use crate::split_mix::SplitMix64;
 
-/// A request as it was received, with what the client accepts.
+/// A received request and the client's limits.
 #[derive(Debug, Clone, Copy)]
 pub struct DnsRequest<'q> {
-    /// Its id, which the answer repeats.
+    /// The message ID, echoed in the answer.
     pub id: u16,
     /// The opcode; 0 is an ordinary query.
     pub opcode: u8,
-    /// Whether the client asks for recursion.
+    /// Whether the client requests recursion (the RD bit).
     pub recursion_desired: bool,
     /// Whether the client disables DNSSEC validation (the CD bit).
     pub checking_disabled: bool,
-    /// The question section as it was received; empty when it could not be read.
+    /// The raw question section. Empty if it could not be parsed.
     pub question: &'q [u8],
-    /// How it was received.
+    /// The transport that it arrived on.
     pub transport: DnsTransport,
     /// The client's EDNS record.
     pub edns: Option<Edns<'q>>,
-    /// Whether we would recurse for this client.
+    /// Whether recursion is available to this client.
     pub recursion_available: bool,
 }
 
-/// How a request is received and answered.
+/// The transport of a request and its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DnsTransport {
     /// One datagram.
     Udp,
-    /// A message of a stream.
+    /// A message on a stream.
     Tcp,
 }
 
-/// What we use of a client's EDNS record (RFC 6891).
+/// The supported fields of a client's EDNS record (RFC 6891).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edns<'q> {
     /// The largest datagram that the client accepts.
@@ -61,7 +61,7 @@ pub struct DnsAnswer<'a> {
     request: DnsRequest<'a>,
     /// Positions of the chosen records in the set.
     chosen: Vec<u32>,
-    /// How many aliases the set begins with.
+    /// Number of aliases at the start of the set.
     aliases: usize,
     bundles: &'a [EncodedBundle],
     additional: AdditionalSelection,
@@ -72,7 +72,7 @@ pub struct DnsAnswer<'a> {
     header_only: bool,
 }
 
-/// Which additional records are sent along.
+/// The additional records to include.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AdditionalSelection {
     All,
@@ -80,8 +80,8 @@ enum AdditionalSelection {
     None,
 }
 
-/// Largest datagram that is sent, whatever the client accepts: longer ones may be fragmented, so that answers get lost
-/// or forged, and would amplify small questions with a forged sender address (DNS flag day 2020).
+/// Maximum datagram size, regardless of what the client accepts. Larger datagrams may be fragmented, which lets answers
+/// be lost or forged, and they amplify spoofed queries (DNS flag day 2020).
 pub const UDP_BYTES_MAX: usize = 1232;
 /// Bytes of a message header.
 const HEADER_BYTES: usize = 12;
@@ -89,17 +89,17 @@ const HEADER_BYTES: usize = 12;
 const OPT_BYTES: usize = 11;
 /// Largest datagram that every client accepts (RFC 1035).
 const PLAIN_UDP_BYTES: usize = 512;
-/// Room left unused in a datagram, as Consul leaves it.
+/// Bytes left unused in a datagram, as in Consul.
 const UDP_MARGIN_BYTES: usize = 7;
-/// Room left unused in a TCP message, whose length has 16 bits.
+/// Maximum size of a TCP message: the 16-bit length limit minus a margin.
 const TCP_BYTES_MAX: usize = 65_535 - 12;
 /// Compression pointers reach this far into a message (RFC 1035, 4.1.4).
 const POINTER_REACH_BYTES: usize = 0x3fff;
-/// Most records of a set over UDP without EDNS, whatever `udp_answer_limit` says.
+/// Maximum number of records of a set over UDP without EDNS, regardless of `udp_answer_limit`.
 const PLAIN_UDP_ANSWERS_MAX: usize = 8;
-/// Most records over TCP.
+/// Maximum number of records over TCP.
 const TCP_ANSWERS_MAX: usize = 4096;
-/// Most SRV records over TCP, which are larger and have additional records.
+/// Maximum number of SRV records over TCP. They are larger and have additional records.
 const TCP_LOCATIONS_MAX: usize = 1024;
 
 impl EncodedDraft {
@@ -149,14 +149,14 @@ impl EncodedDraft {
     }
 }
 
-/// What a client accepts.
+/// The size limits for one response.
 struct DnsResponseLimits {
     records: usize,
     bytes: usize,
-    /// Whether this is a datagram without EDNS, whose size is counted without compression once records were left out:
-    /// a forwarder on the way may write the names in full.
+    /// Whether this is UDP without EDNS. Once records have been dropped, its size is measured uncompressed, because a
+    /// forwarder may expand the names.
     is_plain_udp: bool,
-    /// Whether the client accepts larger datagrams than we send: it gets everything over TCP.
+    /// Whether the client accepts larger datagrams than the server sends. It can get the full answer over TCP.
     accepts_more: bool,
 }
 
@@ -191,14 +191,14 @@ impl Edns<'_> {
 }
 
 impl DnsAnswer<'_> {
-    /// An empty answer with the TC bit: the client asks again over TCP.
+    /// Converts this to an empty answer with the TC bit, so that the client retries over TCP.
     pub fn advise_tcp(mut self) -> Self {
         self.header_only = true;
         self.truncated = true;
         self
     }
 
-    /// How many records were left out for lack of room.
+    /// Returns the number of records dropped to fit the limits.
     pub fn dropped_records(&self) -> usize {
         self.dropped
     }
@@ -207,7 +207,7 @@ impl DnsAnswer<'_> {
         self.request.question.len().saturating_sub(4)
     }
 
-    /// Leaves out what does not fit.
+    /// Drops records until the message fits.
     fn fit_to_limits(&mut self, limits: &DnsResponseLimits, in_full: bool) {
         let cut_by_count = limits.is_plain_udp && self.dropped > 0;
         let namings: &[NameCompression] = match in_full {
@@ -254,7 +254,7 @@ impl DnsAnswer<'_> {
         Some(self.chosen.len())
     }
 
-    /// Keeps `fitting` records, and one without additional records rather than none.
+    /// Keeps `fitting` records. If none fit, tries one record without its additional records.
     fn truncate_to(&mut self, fitting: Option<usize>, room: usize) {
         let before = self.chosen.len();
         match fitting {
@@ -271,7 +271,7 @@ impl DnsAnswer<'_> {
             }
         }
         self.dropped += before - self.chosen.len();
-        // Of aliases and addresses the aliases alone are as good as nothing.
+        // Aliases without their addresses are as useless as an empty answer.
         let useless = if before > self.aliases { self.aliases } else { 0 };
         self.truncated |= self.header_only || (before > useless && self.chosen.len() <= useless);
     }
@@ -373,7 +373,8 @@ struct DnsMessageWriter<'a> {
 }
 
 impl DnsMessageWriter<'_> {
-    /// Appends a record; `target` is where the name is that it may point to. Returns where its own target is.
+    /// Appends a record and returns the offset of its target name. `target` is the offset of the name that its owner
+    /// may point to.
     fn write_record(&mut self, fragment: &EncodedRecord, target: usize) -> usize {
         match (&fragment.owner, self.compression) {
             (EncodedOwner::Question, NameCompression::Full) => self.out.extend_from_slice(self.question),
@@ -390,13 +391,13 @@ impl DnsMessageWriter<'_> {
     }
 
     fn point_to(&mut self, place: usize) {
-        debug_assert!(place <= POINTER_REACH_BYTES, "a compression pointer does not reach {place}");
+        debug_assert!(place <= POINTER_REACH_BYTES, "offset {place} is out of range for a compression pointer");
         self.out.extend_from_slice(&(0xc000 | place as u16).to_be_bytes());
     }
 }
 
-/// Repeats the client's payload size, so that it sees its limit was taken; flags and unknown options are not
-/// repeated (RFC 6891, 6.1).
+/// Writes the OPT record. Echoes the client's payload size to confirm its limit, but not its flags or unknown options
+/// (RFC 6891, 6.1).
 fn write_edns(edns: &Edns<'_>, draft: &EncodedDraft, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0, 41]);
     out.extend_from_slice(&edns.payload_bytes.max(PLAIN_UDP_BYTES as u16).to_be_bytes());
@@ -413,7 +414,7 @@ fn write_edns(edns: &Edns<'_>, draft: &EncodedDraft, out: &mut Vec<u8>) {
     }
 }
 
-/// Which additional records are in the message already.
+/// The additional records already written to the message.
 struct WrittenRecords {
     repeats: bool,
     identities: Vec<bool>,

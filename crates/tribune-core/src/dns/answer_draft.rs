@@ -1,17 +1,17 @@
-//! The draft of an answer: every record that it may hold, the same for all clients. Which of them a client gets, and in
-//! which order, is decided when the answer is rendered.
+//! Answer drafts: all candidate records for a question, identical for all clients. Selection and ordering happen when
+//! the answer is rendered.
 
 use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
 use crate::ids::{FoldedName, Index};
 use crate::state::{State, Topic};
 
-/// Most records copied from behind a host name into one answer.
+/// Maximum number of a host name's records copied into one answer.
 pub const COPIED_RECORDS_MAX: usize = 5;
-/// Most aliases copied from there in front of them: those of content delivery networks are rarely longer than five.
+/// Maximum number of aliases copied ahead of those records. CDN alias chains rarely exceed five.
 const COPIED_ALIASES_MAX: usize = 8;
 
-/// Everything that the answer to a question may hold.
+/// All candidate records for the answer to a question.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AnswerDraft {
     /// The response code.
@@ -22,52 +22,53 @@ pub struct AnswerDraft {
     pub authority: Vec<DnsRecord>,
     /// Records that go into the additional section while there is room.
     pub additional: Vec<DnsRecord>,
-    /// Sets of records, of which each client gets as much of one as there is room for. There are several where there is
-    /// a choice of aliases (CNAME), each with the records of its target: a name has at most one.
+    /// Alternative record sets. Each client gets as much of one set as fits. There are several if there is a choice of
+    /// aliases, because a name can have only one CNAME; each set includes its target's records.
     pub sets: Vec<Vec<RecordBundle>>,
-    /// Whether the records of a set come in random order, rather than in this one.
+    /// Whether the records of a set are shuffled for each client.
     pub shuffled: bool,
     /// The section that the records of the sets go into.
     pub set_section: MessageSection,
-    /// Most records taken from a set by configuration, whatever the client accepts.
+    /// Configured maximum number of records per set, regardless of what the client accepts.
     pub records_max: usize,
-    /// Whether it was made for one client's address, so that resolvers must not give it to other clients.
+    /// Whether the draft depends on the client's address, so that resolvers must not share it between clients.
     pub is_client_specific: bool,
-    /// What it was made from, which decides how long it is valid.
+    /// The inputs that determine how long the draft is valid.
     pub dependencies: DraftDependencies,
 }
 
 /// A record with the additional records that belong to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordBundle {
-    /// The record asked for.
+    /// The requested record.
     pub answer: DnsRecord,
     /// Records for the additional section that are sent along with it.
     pub additional: Vec<DnsRecord>,
-    /// A host name whose addresses have still to be found: by recursors if it is outside our zone, else in another state.
+    /// A host name that still needs resolving: through recursors if it is outside the zone, otherwise against another
+    /// state.
     pub external_name: Option<DomainName>,
 }
 
 /// The section that the records of a set belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageSection {
-    /// They answer the question.
+    /// The answer section.
     Answer,
-    /// They name the servers of the zone.
+    /// The authority section, for the zone's name servers.
     Authority,
 }
 
-/// When a draft becomes stale.
+/// The conditions that invalidate a draft.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DraftDependencies {
-    /// When one of these topics has a newer index than this. No topic: never.
+    /// Stale once any of these topics has a newer index. Never stale if empty.
     Topics(Vec<(Topic, Index)>),
-    /// With every change of the state.
+    /// Stale after any state change.
     Everything,
 }
 
 impl DraftDependencies {
-    /// The service that was asked for, if it was one.
+    /// Returns the queried service, for service lookups.
     pub fn service(&self) -> Option<&FoldedName> {
         match self {
             Self::Topics(topics) => match topics.first() {
@@ -136,8 +137,8 @@ impl AnswerDraft {
         Self { sets: vec![units], shuffled: true, ..Self::empty(ResponseCode::NoError, depends) }
     }
 
-    /// Keeps one of the alternative sets, chosen by the random number `chance`: recursors need not be asked about those
-    /// that the client does not get.
+    /// Keeps only the set selected by the random number `chance`, to avoid querying recursors for sets that the client
+    /// does not get.
     pub fn choose_set(&mut self, chance: usize) {
         if !self.sets.is_empty() {
             let chosen = chance % self.sets.len();
@@ -146,7 +147,7 @@ impl AnswerDraft {
         }
     }
 
-    /// The host names in this draft whose addresses have still to be found, each once.
+    /// Returns the deduplicated host names that still need resolving.
     pub fn external_names(&self) -> Vec<DomainName> {
         let units = self.sets.iter().flatten();
         let mut names: Vec<DomainName> = units.filter_map(|unit| unit.external_name.clone()).collect();
@@ -155,8 +156,8 @@ impl AnswerDraft {
         names
     }
 
-    /// Adds the records that were found for `name` wherever it is mentioned, with the TTL of the mention: first
-    /// the aliases, then the addresses that they lead to.
+    /// Adds the resolved records for `name` to each record that refers to it, using that record's TTL. Aliases precede
+    /// addresses.
     pub fn add_external_records(&mut self, name: &DomainName, found: &[DnsRecord]) {
         let aliases = found.iter().filter(|record| matches!(record.data, RecordData::Cname(_)));
         let addresses = found.iter().filter(|record| matches!(record.data, RecordData::A(_) | RecordData::Aaaa(_)));
@@ -177,7 +178,7 @@ impl AnswerDraft {
         }
     }
 
-    /// The address and alias records for a question that led here by an alias from `name`.
+    /// Converts the draft into the address and alias records of the alias target `name`.
     pub fn into_alias_records(self, name: &DomainName, ttl: u32) -> Vec<DnsRecord> {
         use super::record::RecordOwner;
         let units = self.sets.into_iter().next().unwrap_or_default();

@@ -1,18 +1,18 @@
-//! Domain names in wire form: length-prefixed labels and a closing zero, compared without letter case.
+//! Domain names in wire format: length-prefixed labels and a terminating zero, compared case-insensitively.
 
 use std::fmt;
 
-/// Longest name in wire form, the closing zero included (RFC 1035, 2.3.4).
+/// Maximum name length in wire format, including the terminating zero (RFC 1035, 2.3.4).
 pub const NAME_WIRE_BYTES_MAX: usize = 255;
-/// Longest label (RFC 1035, 2.3.4).
+/// Maximum label length (RFC 1035, 2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// A fully qualified domain name; keeps the letter case it was written in.
+/// A case-preserving, fully qualified domain name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DomainName(Box<[u8]>);
 
 impl DomainName {
-    /// The name made of these labels; `None` when one is empty or longer than 63 bytes, or the name is too long.
+    /// Builds a name from labels. Returns `None` if a label is empty or longer than 63 bytes, or the name is too long.
     pub fn from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let mut wire = Vec::with_capacity(64);
         for label in labels {
@@ -26,7 +26,7 @@ impl DomainName {
         (wire.len() <= NAME_WIRE_BYTES_MAX).then(|| Self(wire.into_boxed_slice()))
     }
 
-    /// Reads `a.b.c` with or without a closing dot; a lone dot is the root.
+    /// Parses `a.b.c` with an optional trailing dot. A lone dot is the root.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.strip_suffix('.').unwrap_or(text);
         if text.is_empty() {
@@ -35,7 +35,7 @@ impl DomainName {
         Self::from_labels(text.split('.').map(str::as_bytes))
     }
 
-    /// Takes a name in wire form; `None` unless it is exactly one well-formed name without compression.
+    /// Parses a name in wire format. Returns `None` unless `wire` is exactly one well-formed, uncompressed name.
     pub fn from_wire(wire: &[u8]) -> Option<Self> {
         let mut at = 0;
         while let Some(length) = wire.get(at).copied().map(usize::from) {
@@ -72,11 +72,11 @@ impl DomainName {
 
     /// The name in lower case.
     pub fn to_lowercase(&self) -> Self {
-        // Length bytes are at most 63 and so are never taken for letters.
+        // Length bytes are at most 63, so they are never mistaken for letters.
         Self(self.0.to_ascii_lowercase().into_boxed_slice())
     }
 
-    /// Whether both are the same name, in any letter case.
+    /// Compares two names case-insensitively.
     pub fn eq_ignore_case(&self, other: &DomainName) -> bool {
         self.0.eq_ignore_ascii_case(&other.0)
     }
@@ -97,7 +97,7 @@ impl DomainName {
 }
 
 impl fmt::Display for DomainName {
-    /// Presentation form with a closing dot; what could be mistaken is escaped as in zone files.
+    /// Formats the name with a trailing dot, escaping special characters as in zone files.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.len() == 1 {
             return f.write_str(".");

@@ -1,5 +1,5 @@
-//! Drafts in wire form. Each record is encoded once; what differs from answer to answer (the owner's name, its position
-//! in the message, the serial number) is filled in while an answer is written.
+//! Drafts in wire format. Each record is encoded once; the parts that vary per answer (owner name, message offset and
+//! serial number) are filled in when the answer is written.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,10 @@ pub(super) struct EncodedBundle {
 #[derive(Debug, Clone)]
 pub(super) struct AdditionalRecord {
     pub(super) record: EncodedRecord,
-    /// Whether a client needs it to use the answer: the first record of the target, or of the alias it is.
+    /// Whether the client needs it to use the answer: the first record of the target, or of the name that the target is
+    /// an alias for.
     pub(super) essential: bool,
-    /// Equal for equal records.
+    /// An ID shared by equal records, for deduplication.
     pub(super) identity: usize,
 }
 
@@ -48,9 +49,9 @@ pub(super) struct EncodedRecord {
     pub(super) owner: EncodedOwner,
     /// Everything after the owner: type, class, TTL, length, data.
     pub(super) rest: Box<[u8]>,
-    /// Where in `rest` the name is that the record refers to.
+    /// Offset in `rest` of the record's target name.
     pub(super) target_at: Option<usize>,
-    /// Where in `rest` the serial number goes.
+    /// Offset in `rest` of the serial number.
     pub(super) serial_at: Option<usize>,
 }
 
@@ -62,14 +63,14 @@ pub(super) enum EncodedOwner {
     Name(Box<[u8]>),
 }
 
-/// How far names are compressed.
+/// The level of name compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NameCompression {
-    /// By pointers to the question and to targets. Only for messages short enough for pointers.
+    /// Pointers to the question and to targets. Only for messages within pointer range.
     Pointers,
-    /// By pointers to the question only.
+    /// Pointers to the question only.
     QuestionPointer,
-    /// Not at all.
+    /// No compression.
     Full,
 }
 
@@ -114,7 +115,7 @@ impl EncodedDraft {
         Self::from(&AnswerDraft::empty(code, DraftDependencies::Everything))
     }
 
-    /// Roughly how many bytes of memory it takes.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let fixed = self.answer.iter().chain(&self.authority).chain(&self.additional);
         let units = self.sets.iter().flatten();
@@ -194,10 +195,10 @@ impl EncodedRecord {
 
 /// The class of every record.
 const CLASS_IN: u16 = 1;
-/// Longest text that fits into a record: 255 strings of 255 bytes and their length bytes are below 65,536.
+/// Maximum TXT length: 255 strings of 255 bytes plus their length bytes stay below 65,536.
 const TXT_BYTES_MAX: usize = 255 * 255;
 
-/// Appends the data; returns where in `out` its target and its serial number are.
+/// Appends the record data and returns the offsets in `out` of its target name and serial number.
 fn write_data(data: &RecordData, out: &mut Vec<u8>) -> (Option<usize>, Option<usize>) {
     match data {
         RecordData::A(ip) => out.extend_from_slice(&ip.octets()),

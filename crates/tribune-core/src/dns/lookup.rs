@@ -1,4 +1,4 @@
-//! Looking a subject up in the catalog: what is found becomes the draft of an answer.
+//! Catalog lookups that produce answer drafts.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,16 +18,16 @@ use crate::model::{HealthStatus, Node, ServiceInstance};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
 
-/// How many aliases are followed inside our own zone.
+/// Maximum number of aliases followed inside the zone.
 pub const ALIAS_DEPTH_MAX: usize = 3;
-/// How many instances and nodes are read behind the aliases of one question, all together. Aliases may refer to one
-/// another in thousands of ways, and an answer has room for a handful of addresses.
+/// Maximum total number of instances and nodes read through the aliases of one question. Aliases can refer to each
+/// other in thousands of ways, while an answer holds only a few addresses.
 const ALIAS_RECORDS_MAX: usize = 1024;
-/// How many of them a prepared query behind an alias counts for.
+/// The budget that a prepared query behind an alias consumes.
 const ALIAS_QUERY_RECORDS: usize = 256;
-/// Shortest prefix of a node id that is looked up; one digit would match by accident.
+/// Minimum length of a node ID prefix. A single digit would match by accident.
 const NODE_ID_PREFIX_BYTES_MIN: usize = 2;
-/// Most name servers in an answer.
+/// Maximum number of name servers in an answer.
 const NAME_SERVERS_MAX: usize = 3;
 /// The service whose instances are the servers of the datacenter.
 pub(super) const SERVER_SERVICE: &str = "consul";
@@ -36,7 +36,7 @@ pub(super) const SERVER_SERVICE: &str = "consul";
 #[derive(Clone, Copy)]
 pub(super) struct DnsLookup<'a> {
     pub(super) question: &'a DnsQuestion,
-    /// The domain that was asked, which is also the one that answers use.
+    /// The queried domain, which answers also use.
     pub(super) domain: &'a DomainName,
     pub(super) zone: &'a Zone,
     pub(super) view: View<'a>,
@@ -46,7 +46,7 @@ pub(super) struct DnsLookup<'a> {
     pub(super) budget: Option<&'a AliasBudget>,
 }
 
-/// How many records may still be read behind aliases.
+/// The number of records that may still be read through aliases.
 pub(super) struct AliasBudget(Cell<usize>);
 
 impl Default for AliasBudget {
@@ -56,7 +56,7 @@ impl Default for AliasBudget {
 }
 
 impl AliasBudget {
-    /// Takes so many records from the budget; whether there were as many left.
+    /// Deducts `records` from the budget and returns whether enough remained.
     fn try_spend(&self, records: usize) -> bool {
         let left = self.0.get().checked_sub(records);
         self.0.set(left.unwrap_or_default());
@@ -115,7 +115,7 @@ impl<'a> DnsLookup<'a> {
         self.answer_instances(&healthy, self.zone.service_ttl.ttl_of(name), depends)
     }
 
-    /// What a prepared query finds here.
+    /// Answers a prepared query from the local state.
     fn answer_prepared_query(self, name: &str) -> AnswerDraft {
         let state = self.view.state();
         if !self.may_read(ALIAS_QUERY_RECORDS) {
@@ -124,27 +124,27 @@ impl<'a> DnsLookup<'a> {
         match state.find_prepared_query(name) {
             Ok(Some(found)) if !self.is_always_executed(&found.value) => self.answer_selected(&found.value, None),
             Ok(Some(_)) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
-            // A template whose rendered texts are too long names no service either.
+            // A template whose rendered strings are too long also matches no service.
             Ok(None) | Err(_) => self.nx_domain(DraftDependencies::on_topics(state, [Topic::Queries])),
         }
     }
 
-    /// Whether the subject is a prepared query that has to be executed when nothing is found here: other datacenters are
-    /// asked then, or it is never answered from this view.
+    /// Returns whether the subject is a prepared query that must be executed if it has no local result, because it
+    /// fails over or is never answered from this view.
     pub(super) fn needs_execution(self, subject: &DnsSubject) -> bool {
         let DnsSubject::Query(name) = subject else { return false };
         let found = self.view.state().find_prepared_query(name).ok().flatten();
         found.is_some_and(|found| found.value.service.fails_over() || self.is_always_executed(&found.value))
     }
 
-    /// Whether a query's answer cannot be a draft of this view for all clients: it runs with its own token, or is
-    /// sorted by the client's address.
+    /// Returns whether a query cannot be answered by a shared draft of this view, because it uses its own token or
+    /// sorts by the client's address.
     fn is_always_executed(self, query: &PreparedQueryDefinition) -> bool {
         let has_own_token = !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_));
         has_own_token || query.service.near == NEAR_CLIENT
     }
 
-    /// The instances that this prepared query selects. A time to live of its own counts more than that of its service.
+    /// Answers with the instances that a prepared query selects. The query's TTL overrides the service's.
     pub(super) fn answer_selected(self, query: &PreparedQueryDefinition, client: Option<IpAddr>) -> AnswerDraft {
         let state = self.view.state();
         let mut topics = vec![Topic::Queries, Topic::Service(FoldedName::new(&query.service.service))];
@@ -152,7 +152,7 @@ impl<'a> DnsLookup<'a> {
         let near = NearNode::resolve(self.view, &query.service.near, &origin);
         topics.extend(near.as_ref().map(|_| Topic::Coordinates));
         let depends = DraftDependencies::on_topics(state, topics);
-        // Without a node to be near to, the order is drawn for each client when the answer is rendered.
+        // Without a reference node, the order is shuffled per client when the answer is rendered.
         let instances = select_instances(self.view, &query.service, near.as_ref(), 0);
         if instances.is_empty() {
             return self.nx_domain(depends);
@@ -234,10 +234,10 @@ impl<'a> DnsLookup<'a> {
         AnswerDraft::shuffled(units, depends)
     }
 
-    /// The target of an SRV record and the records that say where it is.
+    /// Returns the target of an SRV record and its address records.
     ///
-    /// An instance with an address of its own gets a target that is made of this address, so that targets do not depend
-    /// on the node; without one the target is the name of its node.
+    /// An instance with its own address gets a target name that encodes the address, so that targets do not depend on
+    /// the node. Otherwise the target is the node's name.
     fn srv_target(
         self,
         instance: &InstanceView<'a>,
@@ -314,7 +314,7 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// An address that is spelled out in the name. A question for the other address family gets it as an additional
+    /// Answers for an address encoded in the name. A question for the other address family gets it as an additional
     /// record.
     fn answer_literal_address(self, ip: IpAddr) -> AnswerDraft {
         let record = address_record(RecordOwner::Question, self.zone.node_ttl, ip);
@@ -358,8 +358,8 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// The address of an instance, for address questions: its own, else that of its node. An instance whose address is
-    /// the very name that was asked for has that of its node.
+    /// Returns the instance's address, falling back to the node's if it has none or if its address is the queried name
+    /// itself.
     fn instance_address(self, instance: &InstanceView<'a>) -> Option<IpOrHost> {
         let (node, service) = (&instance.node.value, &instance.service.value);
         let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|address| address.address.as_str());
@@ -470,7 +470,7 @@ impl<'a> DnsLookup<'a> {
         AnswerDraft { records_max: NAME_SERVERS_MAX, ..AnswerDraft::shuffled(units, depends) }
     }
 
-    /// The name of an address: of the first node that has it, else of the first service.
+    /// Answers a reverse lookup with the first node that has the address, or else the first service.
     pub(super) fn answer_ptr(self, ip: IpAddr) -> Option<AnswerDraft> {
         let name = match self.view.node_at(ip) {
             Some(node) => self.node_name(&node.node().value)?,
@@ -514,7 +514,7 @@ fn txt_records(node: &Node, owner: RecordOwner, ttl: u32) -> impl Iterator<Item 
     })
 }
 
-/// `key=value`, quoted as RFC 1464 says; keys that begin with `rfc1035-` give their value only.
+/// Formats `key=value` with RFC 1464 quoting. Keys that start with `rfc1035-` yield only the value.
 fn metadata_text(key: &str, value: &str) -> String {
     if key.as_bytes().get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"rfc1035-")) {
         return value.to_owned();

@@ -13,38 +13,38 @@ impl RecordType {
     pub const A: Self = Self(1);
     /// Name server.
     pub const NS: Self = Self(2);
-    /// Another name for the same thing.
+    /// Canonical name (alias).
     pub const CNAME: Self = Self(5);
     /// Start of authority.
     pub const SOA: Self = Self(6);
-    /// Name of an address.
+    /// Reverse pointer.
     pub const PTR: Self = Self(12);
     /// Text.
     pub const TXT: Self = Self(16);
     /// IPv6 address.
     pub const AAAA: Self = Self(28);
-    /// Where a service is.
+    /// Service location.
     pub const SRV: Self = Self(33);
-    /// Incremental zone transfer; not offered.
+    /// Incremental zone transfer. Not supported.
     pub const IXFR: Self = Self(251);
-    /// Zone transfer; not offered.
+    /// Zone transfer. Not supported.
     pub const AXFR: Self = Self(252);
-    /// Whatever there is.
+    /// All records.
     pub const ANY: Self = Self(255);
 }
 
 /// A record without its class, which is always IN.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DnsRecord {
-    /// The name it belongs to.
+    /// The owner name.
     pub owner: RecordOwner,
-    /// How long others may cache it, in seconds.
+    /// Time to live in seconds.
     pub ttl: u32,
     /// Its data.
     pub data: RecordData,
 }
 
-/// The name a record belongs to.
+/// The owner name of a record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordOwner {
     /// The name in the question, in the letter case it was sent in.
@@ -60,13 +60,13 @@ pub enum RecordData {
     A(Ipv4Addr),
     /// IPv6 address.
     Aaaa(Ipv6Addr),
-    /// Another name for the owner.
+    /// The canonical name of the owner.
     Cname(DomainName),
     /// Name server of the zone.
     Ns(DomainName),
-    /// Name of an address.
+    /// The name for an address.
     Ptr(DomainName),
-    /// Where an instance of a service is.
+    /// The location of a service instance.
     Srv {
         /// Always 1: instances are chosen by weight only.
         priority: u16,
@@ -74,27 +74,27 @@ pub enum RecordData {
         weight: u16,
         /// Port.
         port: u16,
-        /// Name whose address records are sent along.
+        /// The target name, whose address records are included.
         target: DomainName,
     },
     /// Text of any length; split into strings of 255 bytes on the wire.
     Txt(Box<str>),
-    /// Start of authority; its serial is the time at which it is sent.
+    /// Start of authority. The serial is the time of sending.
     Soa(Box<SoaData>),
 }
 
-/// The fixed part of a start of authority. Times in seconds.
+/// The fixed fields of an SOA record. Times are in seconds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SoaData {
     /// Primary name server.
     pub primary: DomainName,
-    /// Mailbox of whoever is responsible.
+    /// The administrator's mailbox.
     pub mailbox: DomainName,
-    /// How often a secondary looks for changes.
+    /// Refresh interval for secondaries.
     pub refresh: u32,
-    /// How soon it tries again.
+    /// Retry interval after a failed refresh.
     pub retry: u32,
-    /// When it gives up.
+    /// Time after which a secondary discards the zone.
     pub expire: u32,
     /// How long a negative answer may be cached.
     pub minimum: u32,
@@ -128,18 +128,18 @@ impl RecordData {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ResponseCode {
-    /// Answered, perhaps with nothing of the type asked for.
+    /// Success, possibly without records of the requested type.
     NoError = 0,
-    /// The question could not be read.
+    /// The query is malformed.
     FormErr = 1,
-    /// The answer could not be fetched from where it is.
+    /// The answer could not be fetched.
     ServFail = 2,
     /// There is no such name.
     NxDomain = 3,
-    /// We do not support that.
+    /// The operation is not supported.
     NotImp = 4,
-    /// We do not answer this client, or not for this name.
+    /// The server does not serve this client or this name.
     Refused = 5,
-    /// The question uses a version of EDNS that we do not know.
+    /// The query uses an unsupported EDNS version.
     BadVers = 16,
 }

@@ -1,4 +1,4 @@
-//! What a name inside our zone refers to: the grammar of `v1.web.service.dc2.consul` and the like.
+//! The grammar of names inside the zone, such as `v1.web.service.dc2.consul`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,7 +8,7 @@ use super::record::RecordType;
 use crate::ids::FoldedName;
 use crate::state::Topic;
 
-/// What a question is about.
+/// The subject of a question.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsSubject {
     /// The zone itself.
@@ -19,12 +19,12 @@ pub enum DnsSubject {
         name: SmolStr,
         /// Only instances that carry this tag.
         tag: Option<SmolStr>,
-        /// Only instances that speak the service mesh's protocol.
+        /// Only Connect-native instances.
         connect: bool,
     },
     /// A node by name or by a prefix of its id.
     Node(SmolStr),
-    /// An address spelled out in the name.
+    /// An address encoded in the name.
     Address(IpAddr),
     /// A prepared query by id or name.
     Query(SmolStr),
@@ -73,7 +73,7 @@ pub(super) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<Locate
     None
 }
 
-/// `None` when it is no keyword; `Some(None)` when the labels before it do not fit it.
+/// Returns `None` if `keyword` is not a keyword, and `Some(None)` if the preceding labels are invalid for it.
 fn parse_keyword(keyword: &str, before: &[&str]) -> Option<Option<DnsSubject>> {
     Some(match keyword {
         "service" => parse_service(before, false),
@@ -99,7 +99,7 @@ fn parse_service(before: &[&str], connect: bool) -> Option<DnsSubject> {
     Some(DnsSubject::Service { name: (*name).into(), tag, connect })
 }
 
-/// A name may hold dots; in the form of RFC 2782 it has one label.
+/// Parses a query name, which may contain dots except in the single-label RFC 2782 form.
 fn parse_prepared_query(before: &[&str]) -> Option<DnsSubject> {
     if let [name, transport] = before
         && let (Some(name), Some("tcp" | "udp")) =
@@ -128,8 +128,8 @@ fn u128_from_hex(hex: &str) -> Option<u128> {
     u128::from_str_radix(hex, 16).ok()
 }
 
-/// Nothing, `<dc>`, or pairs such as `<dc>.dc`. There is one partition and one namespace, called `default`, and
-/// there are no peers.
+/// Parses an empty suffix, `<dc>`, or pairs such as `<dc>.dc`. The only partition and namespace is `default`, and peers
+/// are not supported.
 fn parse_datacenter(after: &[&str]) -> Option<Option<SmolStr>> {
     match after {
         [] => return Some(None),

@@ -1,4 +1,4 @@
-//! The configuration of the zone that we are authoritative for (`dns_config`, `domain`, `alt_domain`).
+//! The configuration of the authoritative zone (`dns_config`, `domain`, `alt_domain`).
 
 use std::collections::BTreeMap;
 
@@ -6,16 +6,16 @@ use super::domain_name::DomainName;
 use super::record::{DnsRecord, RecordData, RecordOwner, SoaData};
 use crate::ids::{DatacenterName, FoldedName};
 
-/// The zone and how questions about it are answered. TTLs in seconds.
+/// The zone and its answer settings. TTLs are in seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Zone {
     /// The domain, `consul.` unless configured (`domain`).
     pub domain: DomainName,
-    /// A second domain with the same content (`alt_domain`); answers use the one that was asked.
+    /// A second domain with the same content (`alt_domain`). Answers use the queried domain.
     pub alt_domain: Option<DomainName>,
     /// The datacenter whose state the answers come from.
     pub datacenter: DatacenterName,
-    /// The node that answers, if it belongs to that datacenter: the meaning of `_agent` in prepared queries.
+    /// The local node, if it is in that datacenter. Resolves `_agent` in prepared queries.
     pub node: Option<FoldedName>,
     /// Whether instances with warnings are left out (`only_passing`; default no).
     pub only_passing: bool,
@@ -23,32 +23,32 @@ pub struct Zone {
     pub node_ttl: u32,
     /// TTL of service answers (`service_ttl`).
     pub service_ttl: ServiceTtls,
-    /// Timing of the start of authority (`soa`).
+    /// SOA timers (`soa`).
     pub soa: SoaTimes,
     /// Whether the TC bit is set when records were left out (`enable_truncate`; default no: HAProxy discards answers
     /// that carry it).
     pub enable_truncate: bool,
-    /// Most answers over UDP to clients without EDNS (`udp_answer_limit`; default 3, never above 8).
+    /// Maximum number of answers over UDP without EDNS (`udp_answer_limit`; default 3, capped at 8).
     pub udp_answer_limit: usize,
-    /// Most address answers in any reply (`a_record_limit`; default 0: no limit).
+    /// Maximum number of address records in any response (`a_record_limit`; default 0: no limit).
     pub a_record_limit: usize,
     /// Whether node metadata is sent in the additional section (`enable_additional_node_meta_txt`; default yes).
     pub additional_node_meta_txt: bool,
-    /// Whether addresses tagged `wan` come first: in answers about another datacenter, when the operator has them
-    /// translated (`translate_wan_addrs`; default no).
+    /// Whether addresses tagged `wan` take precedence. Set for answers about another datacenter when address
+    /// translation is enabled (`translate_wan_addrs`; default no).
     pub prefers_wan: bool,
-    /// Whether names are written out in full each time (`disable_compression`; default no).
+    /// Whether name compression is disabled (`disable_compression`; default no).
     pub disable_compression: bool,
 }
 
-/// Timing of the start of authority, in seconds.
+/// The SOA timers, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SoaTimes {
-    /// How often a secondary looks for changes (default 3600).
+    /// Refresh interval for secondaries (default 3600).
     pub refresh: u32,
-    /// How soon it tries again (default 600).
+    /// Retry interval after a failed refresh (default 600).
     pub retry: u32,
-    /// When it gives up (default 86400).
+    /// Time after which a secondary discards the zone (default 86400).
     pub expire: u32,
     /// How long negative answers may be cached, and the TTL of the record itself (default 0).
     pub min_ttl: u32,
@@ -69,7 +69,7 @@ pub struct ServiceTtls {
 }
 
 impl ServiceTtls {
-    /// The TTL of answers about `service`, which is compared without letter case.
+    /// Returns the TTL for `service`, ignoring case.
     pub fn ttl_of(&self, service: &str) -> u32 {
         let name = service.to_lowercase();
         let by_prefix = || self.prefixes.iter().find(|(prefix, _)| name.starts_with(prefix.as_str()));

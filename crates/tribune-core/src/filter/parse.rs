@@ -1,4 +1,4 @@
-//! The parser of filter expressions. Errors say where in the text they are.
+//! The parser for filter expressions. Errors include the position in the input.
 //!
 //! ```text
 //! or    = and { "or" and }        and = not { "and" not }
@@ -14,14 +14,14 @@ use smol_str::SmolStr;
 use super::token::{FilterToken, SpannedToken, tokenize};
 use super::{FieldMatch, FieldSelector, FilterExpression, MatchOperator};
 
-/// Longest expression, in bytes: longer than any that a person or program writes, short enough that parsing one cannot
-/// be used for an attack.
+/// Maximum expression length in bytes: above any realistic filter, and low enough that parsing cannot be used for
+/// denial of service.
 pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 
-/// How deeply parentheses and negations may be nested; each level costs a stack frame.
+/// Maximum nesting depth of parentheses and negations. Each level uses a stack frame.
 pub const DEPTH_MAX: usize = 64;
 
-/// What is wrong with the syntax of an expression.
+/// A syntax error in a filter expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterSyntaxError {
     /// It is longer than [`TEXT_BYTES_MAX`].
@@ -30,15 +30,15 @@ pub enum FilterSyntaxError {
     /// It is nested more deeply than [`DEPTH_MAX`].
     #[error("1:{}: parentheses and negations are nested more than {DEPTH_MAX} deep", .at + 1)]
     TooDeep {
-        /// Where, in bytes.
+        /// The byte offset.
         at: usize,
     },
-    /// Something else was expected.
+    /// An unexpected token.
     #[error("1:{} ({at}): expected {expected}", .at + 1)]
     Expected {
-        /// Where, in bytes.
+        /// The byte offset.
         at: usize,
-        /// What should stand there.
+        /// A description of the expected input.
         expected: &'static str,
     },
 }
@@ -63,9 +63,9 @@ struct FilterParser<'a> {
     end: usize,
 }
 
-/// What stands before an operator: a selector or a value.
+/// The operand of an operator: a selector or a value.
 enum Operand {
-    /// With its text in case it is a value, which it cannot be with brackets.
+    /// A selector, with its text if it could also be a bare value (no brackets).
     Selector(FieldSelector, Option<String>),
     Value(String),
 }
@@ -205,7 +205,7 @@ impl<'a> FilterParser<'a> {
         Ok((*word).into())
     }
 
-    /// Whether a sign follows without a blank before it.
+    /// Returns whether `sign` follows without preceding whitespace.
     fn is_adjacent(&self, sign: &str) -> bool {
         let before = self.next.checked_sub(1).map(|at| self.tokens[at].span.end);
         let is_sign = matches!(self.peek(), Some(FilterToken::Sign(found)) if *found == sign);

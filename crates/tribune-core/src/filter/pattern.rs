@@ -1,12 +1,12 @@
-//! The cost of regular expressions in filters. Compiling one costs little for its length but much for its character
-//! classes: each stands for up to a thousand ranges, and takes half a millisecond when case is ignored. So the classes
-//! are counted before anything is compiled.
+//! A cost estimate for regular expressions in filters. Compilation time depends mostly on character classes: each
+//! expands to as many as a thousand ranges and takes half a millisecond when case-insensitive. Classes are therefore
+//! counted before compiling.
 
-/// How many regular expressions and character classes a filter may have: compiling so many takes 30 ms at worst, and
-/// an honest filter has a handful.
+/// Maximum number of regular expressions and character classes in a filter. Compiling this many takes at most 30 ms,
+/// and typical filters have only a few.
 pub(super) const COMPLEXITY_MAX: usize = 64;
 
-/// One for the expression and one for each character class in it: `[…]`, `\w`, `\pL` and their like.
+/// Counts one for the expression plus one per character class, such as `[…]`, `\w` or `\pL`.
 pub(super) fn regex_complexity(text: &str) -> usize {
     let mut classes = 0;
     let mut bytes = text.bytes();

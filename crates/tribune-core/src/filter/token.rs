@@ -1,4 +1,4 @@
-//! The tokenizer of filter expressions: words, numbers, strings and signs, each with its position in the text.
+//! The tokenizer for filter expressions: words, numbers, strings and punctuation, each with its span.
 
 use std::ops::Range;
 
@@ -15,20 +15,20 @@ pub(super) struct SpannedToken<'a> {
     pub(super) span: Range<usize>,
 }
 
-/// The smallest piece of an expression.
+/// A token of a filter expression.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum FilterToken<'a> {
     /// An identifier or keyword.
     Word(&'a str),
     /// A number, as written.
     Number(&'a str),
-    /// What a quoted string stands for.
+    /// The unescaped content of a quoted string.
     Quoted(String),
     /// One of `( ) [ ] . == !=`.
     Sign(&'a str),
 }
 
-/// All tokens of a text, or the position from which on there is no token.
+/// Tokenizes `text`, or returns the offset of the first invalid token.
 pub(super) fn tokenize(text: &str) -> Result<Vec<SpannedToken<'_>>, usize> {
     let mut rest = text;
     let mut tokens = Vec::new();
@@ -56,7 +56,7 @@ fn parse_token<'a>(input: &mut &'a str) -> ParseResult<FilterToken<'a>> {
     .parse_next(input)
 }
 
-/// Whether a text can stand without quotes as part of a selector.
+/// Returns whether `text` can appear unquoted in a selector.
 pub(super) fn is_word(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(is_word_char)
 }
@@ -89,7 +89,7 @@ fn parse_quoted_string(input: &mut &str) -> ParseResult<String> {
     delimited('"', text, '"').parse_next(input)
 }
 
-/// What follows a backslash, as in Go.
+/// Parses the escape sequence after a backslash, as in Go.
 fn parse_escape(input: &mut &str) -> ParseResult<char> {
     any.flat_map(|kind: char| {
         move |input: &mut &str| match kind {

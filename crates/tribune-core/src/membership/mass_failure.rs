@@ -1,8 +1,8 @@
-//! What the mass-failure guard keeps in the catalog. The leader decides when it applies.
+//! The catalog changes made by the mass-failure guard. The leader decides when the guard applies.
 //!
 //! When most members seem to fail at once, the fault may be in the network or at the leader. A failed node is then kept
-//! alive in the catalog if it runs a service that has no healthy instance elsewhere. Its other instances are taken out
-//! by a critical check each, because the liveness check would take out all of them.
+//! alive in the catalog if it runs a service that has no healthy instance elsewhere. Each of its other instances is
+//! taken out of service by its own critical check, because the liveness check would affect all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! What gossip alone may do to the catalog. Every host has the gossip key, so what a member says proves nothing.
+//! Limits on the catalog changes that gossip alone can cause. Every host has the gossip key, so member claims are
+//! untrusted.
 //!
-//! - The leader changes only nodes of agents, and never an external node.
-//! - With access control it never changes the record of a node: address, id, tagged addresses and metadata are written
-//!   with the node's token. A member that differs from the record is not that node, and does not keep it alive.
+//! - The leader changes only agent nodes, never external ones.
+//! - With ACLs enabled it never changes a node record: address, ID, tagged addresses and metadata are written with the
+//!   node's token. A member that differs from the record is not that node and does not keep it alive.
 
 use super::{Liveness, Member, UnknownNodes};
 use crate::model::Node;

@@ -1,4 +1,4 @@
-//! Which instances a prepared query returns, in which order, and which datacenters it fails over to.
+//! Instance selection, ordering and datacenter failover for prepared queries.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,10 +13,10 @@ use crate::model::HealthStatus;
 use crate::split_mix::SplitMix64;
 use crate::state::{InstanceView, View};
 
-/// The node itself is moved to the front when it is among so many of the nearest.
+/// The reference node is moved to the front if it is among this many nearest results.
 const SELF_AMONG: usize = 10;
 
-/// The node to which the nearest instances are returned first.
+/// The reference node for sorting instances by distance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NearNode {
     /// The node.
@@ -25,11 +25,11 @@ pub struct NearNode {
     pub coordinate: Option<Coordinate>,
 }
 
-/// Where the request to execute a query came from.
+/// The origin of a request to execute a query.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueryOrigin {
-    /// The agent at which it entered, if that is a node of the datacenter that executes the query.
+    /// The agent that received it, if that is in the datacenter that executes the query.
     pub node: Option<FoldedName>,
     /// The address of the client.
     pub client: Option<IpAddr>,
@@ -47,16 +47,15 @@ impl NearNode {
         Some(Self { coordinate: view.state().coordinate(node.as_str()).copied(), node })
     }
 
-    /// Whether the distance to this instance is known. When it is not for the first one selected, it is for none, and
-    /// the order is random.
+    /// Returns whether the distance to this instance is known. If it is unknown for the first selected instance, it is
+    /// unknown for all and the order is random.
     pub(crate) fn knows_distance(&self, view: View<'_>, instance: &InstanceView<'_>) -> bool {
         let node = instance.node.value.name.folded();
         node == self.node || (self.coordinate.is_some() && view.state().coordinate(node.as_str()).is_some())
     }
 }
 
-/// The instances that a query returns: in random order, or the nearest first. `chance` is a random number that decides
-/// the order.
+/// Returns the matching instances, nearest first or else shuffled. `chance` seeds the shuffle.
 pub fn select_instances<'a>(
     view: View<'a>,
     query: &ServiceQuery,
@@ -89,8 +88,8 @@ pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> im
     view.instances(&query.service).filter(move |instance| wanted.is_met_by(instance))
 }
 
-/// The datacenters to fail over to: the nearest first, then those that are named. Each once, never this one, and only
-/// those that are `known`, which are sorted by distance.
+/// Returns the failover order: the nearest datacenters, then the named ones. Omits duplicates, the local datacenter and
+/// any not in `known`, which must be sorted by distance.
 pub fn failover_datacenters(
     query: &ServiceQuery,
     own: &DatacenterName,

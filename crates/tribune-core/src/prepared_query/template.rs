@@ -1,4 +1,4 @@
-//! Rendering the templates of prepared queries: replacing `${…}` in their texts.
+//! Interpolation of `${…}` in prepared query templates.
 
 use super::{
     PreparedQueryDefinition, QueryRefusal, QueryTemplateSpec, ServiceQuery, TEMPLATE_NAME_BYTES_MAX, TEXT_BYTES_MAX,
@@ -6,7 +6,7 @@ use super::{
 use crate::model::SmallMap;
 use crate::name_pattern::NamePattern;
 
-/// A compiled template. Rendering it fails only when the texts get too long.
+/// A compiled template. Rendering fails only if a size limit is exceeded.
 #[derive(Debug, Clone)]
 pub struct QueryTemplate {
     regexp: Option<NamePattern>,
@@ -14,7 +14,7 @@ pub struct QueryTemplate {
     remove_empty_tags: bool,
 }
 
-/// A part of a text.
+/// A part of a template string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum TemplatePart<'a> {
     Text(&'a str),
@@ -42,7 +42,7 @@ impl QueryTemplate {
         Ok(Self { regexp, prefix, remove_empty_tags: spec.remove_empty_tags })
     }
 
-    /// The query that results when `name` was used.
+    /// Renders the query for the requested `name`.
     pub fn render(&self, service: &ServiceQuery, name: &str) -> Result<ServiceQuery, QueryRefusal> {
         if name.len() > TEMPLATE_NAME_BYTES_MAX {
             return Err(QueryRefusal::FilledTooLong);
@@ -55,7 +55,7 @@ impl QueryTemplate {
         let mut bytes_left = TEXT_BYTES_MAX;
         let mut fill = |text: &str| -> Result<String, QueryRefusal> {
             let mut filled = String::new();
-            // All texts were parsed once when the template was compiled.
+            // All strings were validated when the template was compiled.
             for part in parse_parts(text).unwrap_or_default() {
                 let part = match part {
                     TemplatePart::Text(text) => text,
@@ -93,7 +93,7 @@ impl QueryTemplate {
     }
 }
 
-/// All texts that may hold variables, with the names of their fields.
+/// Returns all strings that may contain variables, with their field names.
 fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
     let mut texts = vec![("Service.Service".to_owned(), service.service.as_str())];
     let lists = [
@@ -112,7 +112,7 @@ fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
     texts
 }
 
-/// What is wrong with a text.
+/// An error in a template string.
 #[derive(Debug, PartialEq, Eq)]
 enum TemplateError {
     Syntax,
@@ -130,7 +130,7 @@ impl TemplateError {
     }
 }
 
-/// Parses a text. `$${` stands for `${` itself.
+/// Parses a template string. `$${` escapes `${`.
 fn parse_parts(text: &str) -> Result<Vec<TemplatePart<'_>>, TemplateError> {
     let mut parts = Vec::new();
     let mut rest = text;

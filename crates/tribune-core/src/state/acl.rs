@@ -1,4 +1,4 @@
-//! The objects of access control as part of the state, and what a token is granted by them.
+//! The ACL tables of the state and the rules that they grant to a token.
 
 mod explanation;
 mod federation;
@@ -26,57 +26,57 @@ use crate::time::Timestamp;
 pub use explanation::{AccessExplanation, ChangedAccess, RightsChange, RuleRemedy};
 pub use resolution::{TokenReference, TokenRevoked};
 
-/// The table of all objects of access control.
+/// The table of all ACL objects.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AclTable {
     objects: PersistentMap<AclKey, Arc<Versioned<AclObject>>>,
     /// Policies and roles by kind and name.
     names: PersistentMap<(NamedKind, FoldedName), AclId>,
-    /// Tokens by the hash of their secret: how long a look-up takes says nothing about the secrets there are.
+    /// Tokens by the hash of their secret, so that lookup time reveals nothing about stored secrets.
     secrets: PersistentMap<SecretHash, AclId>,
     /// Tokens by the time at which they expire.
     expiring: PersistentSet<(Timestamp, AclId)>,
-    /// When the first token was made; 0 when none was.
+    /// The bootstrap index, or 0 if not bootstrapped.
     pub(super) bootstrapped: Index,
     /// When the secrets of global tokens were replaced by hashes; 0 if a plaintext one may have been stored since.
     pub(super) secrets_hashed: Index,
-    /// When anything last changed.
+    /// The index of the last ACL change.
     pub(super) index: Index,
 }
 
-/// What has a unique name besides its id.
+/// The object kinds that have a unique name in addition to an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NamedKind {
     Policy,
     Role,
 }
 
-/// Where access control is decided: what counts depends on the datacenter.
+/// The context of an access decision. The applicable rules depend on the datacenter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessScope {
-    /// The datacenter that answers.
+    /// The datacenter that serves the request.
     pub datacenter: DatacenterName,
-    /// What holds where no rule does.
+    /// The policy that applies when no rule matches.
     pub default: DefaultPolicy,
 }
 
-/// Rules that a token has, and how it got them.
+/// A set of rules granted to a token, with their origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GrantedRules<'a> {
     /// The role that grants them; `None` when the token itself does.
     pub role: Option<&'a AclRole>,
-    /// What they are the rules of.
+    /// The policy or template that defines them.
     pub source: GrantSource<'a>,
     /// The rules.
     pub rules: Cow<'a, [Rule]>,
 }
 
-/// What rules are granted by.
+/// The source of a set of rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GrantSource<'a> {
     /// A policy.
     Policy(&'a AclPolicy),
-    /// An identity, or a built-in policy with this name filled in.
+    /// An identity or templated policy, with its name variable.
     Template(PolicyTemplate, &'a str),
 }
 
@@ -164,12 +164,12 @@ impl AclTable {
         self.expiring.iter().next().map(|(expires, _)| *expires)
     }
 
-    /// When the first token was made; 0 when none was.
+    /// Returns the bootstrap index, or 0 if not bootstrapped.
     pub fn bootstrapped(&self) -> Index {
         self.bootstrapped
     }
 
-    /// Whether there is a token that somebody could show, besides the anonymous one.
+    /// Returns whether any token other than the anonymous one exists.
     pub fn has_tokens(&self) -> bool {
         self.secrets.values().any(|accessor| *accessor != ANONYMOUS_TOKEN)
     }
@@ -237,7 +237,7 @@ impl AclTable {
         true
     }
 
-    /// What goes with an auth method: its binding rules, and the tokens that were made by it.
+    /// Returns an auth method's binding rules and the tokens that it created.
     fn dependents_of(&self, method: &str) -> Vec<AclKey> {
         let is_method = |name: &SmolStr| name.eq_ignore_ascii_case(method);
         let depends = |object: &&Versioned<AclObject>| match &object.value {
@@ -248,7 +248,7 @@ impl AclTable {
         self.objects().filter(depends).map(|object| object.value.key()).collect()
     }
 
-    /// Why an object cannot be stored, if another one is in its way.
+    /// Returns the reason an object cannot be stored, if it conflicts with another or its auth method is missing.
     fn conflict(&self, object: &AclObject) -> Option<AclRefusal> {
         let holder = |kind, name: &str| self.names.get(&(kind, FoldedName::new(name)));
         match object {
@@ -270,21 +270,22 @@ impl AclTable {
         }
     }
 
-    /// Refuses what was made for an auth method that is gone by now: nobody would remove it with the method, and it would
-    /// count for the next one of that name.
+    /// Rejects an object whose auth method has been deleted. It would escape the cascading delete and then apply to the
+    /// next method with that name.
     fn lacks_method(&self, name: &str) -> Option<AclRefusal> {
         self.auth_method(name).is_none().then(|| AclRefusal::Missing(AclKey::AuthMethod(FoldedName::new(name))))
     }
 }
 
 impl StateChange<'_> {
-    /// Applies a change, or refuses it with a reason; nothing is touched then.
+    /// Applies a change, or rejects it without modifying the state.
     pub(super) fn change_acl(&mut self, change: &AclChange) -> Result<(), AclRefusal> {
         match change {
             AclChange::Put { object, is_new } => {
                 let key = object.key();
                 match (is_new, self.state.acl.object(&key)) {
-                    // The name of an auth method is the user's: whoever writes it means that one, whether it is there or not.
+                    // Auth method names are chosen by the user, so creating one overwrites any existing method of that
+                    // name.
                     (true, Some(_)) if !matches!(object, AclObject::AuthMethod(_)) => {
                         return Err(AclRefusal::AccessorTaken);
                     }
@@ -314,7 +315,7 @@ impl StateChange<'_> {
             }
             AclChange::Copy { put, removed } => {
                 removed.iter().for_each(|key| self.remove_acl_object(key));
-                // What is in the way of a copy was made here while nobody knew of the other: the primary's stays.
+                // A conflicting object was created locally before replication caught up. The primary's object wins.
                 put.iter().for_each(|object| self.put_acl_copy(object));
             }
             AclChange::Admit { primary, admission } => return self.admit_datacenter(primary, admission),
@@ -367,13 +368,13 @@ impl StateChange<'_> {
 }
 
 impl State {
-    /// The objects of access control.
+    /// Returns the ACL table.
     pub fn acl(&self) -> &AclTable {
         &self.acl
     }
 
-    /// What the bearer of a token may do in this datacenter at this time; `None` when there is no such token. Whoever shows
-    /// none has the rights of the anonymous token, which need not be there.
+    /// Resolves a token for this datacenter at `now`, or returns `None` if it is unknown or expired. Callers without a
+    /// token get the rights of the anonymous token, which need not exist.
     pub fn authorize(&self, secret: &TokenSecret, scope: &AccessScope, now: Timestamp) -> Option<TokenAuthority> {
         let token = self.acl.token_by_secret(secret).filter(|token| token.expires.is_none_or(|expires| now < expires));
         let is_anonymous = *secret == TokenSecret::ANONYMOUS;

@@ -18,7 +18,7 @@ pub(super) struct AddressIndex {
 }
 
 impl AddressIndex {
-    /// Follows a change of a node. Which of its instances have an address of their own depends on its address.
+    /// Updates the index for a changed node. The node's address determines which instances have their own address.
     pub(super) fn replace_node(&mut self, old: Option<&NodeRow>, new: &Node) {
         if let Some(old) = old {
             let node = &old.node.value;

@@ -1,8 +1,7 @@
-//! How registrations and deregistrations change the tables.
+//! Applies registrations and deregistrations to the catalog tables.
 //!
-//! A [`StateChange`] applies one command: it edits the tables and records which topics it touched. A registration is
-//! validated completely before the first edit, so a refused one changes nothing. What is the same as before is left
-//! alone, indexes included.
+//! A [`StateChange`] applies one command: it edits the tables and records the touched topics. A registration is fully
+//! validated before the first edit, so a rejected one changes nothing. Unchanged records keep their indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,13 +18,14 @@ use crate::ids::{FoldedName, Index, InstanceId, NodeName};
 use crate::kv::KvKey;
 use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
 
-/// The check that tells whether a node is alive. Written by the leader, according to gossip.
+/// The ID of the node liveness check, which the leader writes based on gossip.
 pub const LIVENESS_CHECK: &str = "serfHealth";
 
 pub(super) struct StateChange<'a> {
     pub(super) state: &'a mut State,
     pub(super) index: Index,
-    /// Who reads on the way: for them, what they may not see is not there. What is in the log is read by nobody.
+    /// The authority for reads within the command; records that it may not see appear absent. Unrestricted when
+    /// applying the log.
     pub(super) reader: &'a Authority,
     pub(super) touched: BTreeSet<Topic>,
     /// The listings of services before the first edit that may have changed them.
@@ -48,7 +48,7 @@ impl<'a> StateChange<'a> {
         }
     }
 
-    /// Writes the index into every touched topic, and returns the topics with all that happened.
+    /// Updates the index of every touched topic and returns the topics and the change events.
     pub(super) fn finish(mut self) -> (Vec<Topic>, Vec<Change>) {
         self.end_invalidated_sessions();
         self.forget_transient_keys();
@@ -94,7 +94,7 @@ impl<'a> StateChange<'a> {
         }
     }
 
-    /// Every reason to refuse a registration is checked here, before anything is changed.
+    /// Runs all checks that can reject a registration, before any edit.
     fn validate_registration(&self, registration: &Registration) -> Result<(), CommandRefusal> {
         self.state.validate_node_name(registration)?;
         let new = registration.service.as_ref().map(|service| service.id.folded());
@@ -161,8 +161,8 @@ impl<'a> StateChange<'a> {
         }
     }
 
-    /// Does what [`Self::put_instance`] and [`Self::put_check`] would for an instance that is new with all its checks, but
-    /// stores it once.
+    /// Fast path for a new instance whose checks are all new. Equivalent to [`Self::put_instance`] followed by
+    /// [`Self::put_check`], but stores the instance once.
     fn add_instance(&mut self, node_key: &FoldedName, service: &ServiceInstance, checks: &[&Check]) {
         let (created, modified) = (self.index, self.index);
         let stored = Versioned { value: service.clone(), created, modified };
@@ -384,7 +384,7 @@ impl<'a> StateChange<'a> {
     }
 }
 
-/// Of several checks with one id only the last counts; writing the others would raise indexes for nothing.
+/// Keeps only the last check for each ID. Writing the others would bump indexes needlessly.
 fn last_of_each_id(checks: &[Check]) -> Vec<&Check> {
     let mut seen = BTreeSet::new();
     let mut last: Vec<&Check> = checks.iter().rev().filter(|check| seen.insert(check.id.folded())).collect();
@@ -405,7 +405,7 @@ impl State {
             && checks.iter().all(|check| is_own(check) && !node.checks.contains_key(&check.id.folded()))
     }
 
-    /// Follows a change of an instance in the index of addresses.
+    /// Updates the address index for a changed instance.
     fn index_address(&mut self, node: &FoldedName, old: Option<&InstanceRow>, new: Option<&ServiceInstance>) {
         let Some(node) = self.nodes.get(node) else { return };
         if let Some(old) = old {

@@ -1,4 +1,4 @@
-//! Gathers what became of what while one command is applied, where the old and the new record are both at hand.
+//! Records change events while a command is applied, when both the old and the new record are available.
 
 use crate::change::{Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
 use crate::ids::InstanceId;
@@ -8,12 +8,12 @@ use crate::session::Session;
 
 use super::tables::{InstanceRow, NodeRow};
 
-/// The changes of one command so far. One that nobody will read costs nothing.
+/// The changes of one command so far. The default recorder is a no-op.
 #[derive(Debug, Default)]
 pub(super) struct ChangeRecorder(Option<Vec<Change>>);
 
 impl ChangeRecorder {
-    /// Keeps what it is told.
+    /// Creates a recorder that collects changes.
     pub(super) fn recording() -> Self {
         Self(Some(Vec::new()))
     }
@@ -43,7 +43,7 @@ impl ChangeRecorder {
         });
     }
 
-    /// A check on this node that has turned `from` one status `to` another.
+    /// Records a check's status transition.
     pub(super) fn record_check(
         &mut self,
         node: &NodeRow,
@@ -66,8 +66,7 @@ impl ChangeRecorder {
         });
     }
 
-    /// An instance that is now on this node. One that moves to another service takes its checks along, which are new to
-    /// that service.
+    /// Records a written instance. If it moved to another service, its checks are recorded as new to that service.
     pub(super) fn record_put_instance(&mut self, node: &NodeRow, old: Option<&InstanceRow>, new: &ServiceInstance) {
         let record = &node.node.value;
         match old {
@@ -85,7 +84,7 @@ impl ChangeRecorder {
         }
     }
 
-    /// A check that is now on this node. One that moves to another instance goes here and comes there.
+    /// Records a written check. A move to another instance is recorded as a removal and an addition.
     pub(super) fn record_put_check(&mut self, node: &NodeRow, old: Option<&Check>, new: &Check) {
         let owner = |check: &Check| check.service_id.as_ref().map(InstanceId::folded);
         let stays = old.is_some_and(|old| owner(old) == owner(new));
@@ -121,7 +120,7 @@ impl ChangeRecorder {
         self.record(|| Change::Session { session: id.clone(), name: name.clone(), node: node.clone(), ended });
     }
 
-    /// Forgets a key that was never visible.
+    /// Discards the changes of a key that was never visible.
     pub(super) fn forget_key(&mut self, key: &KvKey) {
         if let Some(changes) = &mut self.0 {
             changes.retain(|change| change.key() != Some(key));

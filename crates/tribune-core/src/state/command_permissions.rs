@@ -1,5 +1,5 @@
-//! Whether a caller may have a command written. That depends on what the command would replace: who may write one
-//! service may not take the place of another's instance, or remove it, by naming its id.
+//! Authorization of commands. The required permissions depend on the records that a command would replace: write access
+//! to one service must not allow replacing or removing another's instance by its ID.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ use crate::txn::{CatalogOp, KvRead, Transaction, TxnOp, TxnResult};
 type Judgement = Result<(), PermissionDenied>;
 
 impl Command {
-    /// Whether what it needs can only be judged by a state as new as the leader's.
+    /// Returns whether authorizing the command requires a state as current as the leader's.
     pub fn is_judged_by_state(&self) -> bool {
         match self {
             Self::Register(_)
@@ -44,11 +44,11 @@ impl Command {
 }
 
 impl State {
-    /// Refuses a command that the caller may not have written.
+    /// Checks that the caller has the permissions that `command` requires.
     pub fn permit(&self, authority: &Authority, command: &Command) -> Result<(), PermissionDenied> {
         let judge = match authority {
             Authority::Unrestricted | Authority::Anonymous => return Ok(()),
-            // Only who knows the token can judge.
+            // An unresolved token cannot be authorized.
             Authority::Bearer(_) => return Err(authority.denial(Resource::Operator, "", Access::Write)),
             Authority::Token(_) => CommandJudge { state: self, authority },
         };
@@ -77,8 +77,8 @@ impl State {
         }
     }
 
-    /// The refusal of a command that refers to what the caller may not see, or to what is not there: both are told in the
-    /// same words. `None` leaves the outcome to the command itself.
+    /// Rejects a command that refers to a hidden or missing record, with the same error for both. `None` leaves the
+    /// outcome to the command itself.
     pub fn refuse_unseen(&self, authority: &Authority, command: &Command) -> Option<CommandRefusal> {
         if !matches!(authority, Authority::Token(_)) {
             return None;
@@ -106,7 +106,7 @@ impl State {
         }
     }
 
-    /// Every operation of a transaction that the caller may not have done, with its place.
+    /// Returns the denied operations of a transaction with their positions.
     pub fn refused_operations(
         &self,
         authority: &Authority,
@@ -119,7 +119,7 @@ impl State {
     }
 }
 
-/// Judges the parts of commands for one caller.
+/// Authorizes the parts of commands for one caller.
 struct CommandJudge<'a> {
     state: &'a State,
     authority: &'a Authority,
@@ -147,7 +147,7 @@ impl CommandJudge<'_> {
         checks.iter().try_for_each(|check| self.put_check((stored, node.name.as_str()), service.as_ref(), check))
     }
 
-    /// A node takes the place of the one that has its name, and of the one that has its id.
+    /// Writing a node replaces both the node with its name and the node with its ID.
     fn put_node(&self, node: &Node) -> Judgement {
         self.write_node(&node.name)?;
         self.write(Resource::Node, node.name.as_str())?;
@@ -159,11 +159,11 @@ impl CommandJudge<'_> {
 
     fn put_service(&self, on: Option<&NodeRow>, service: &ServiceInstance) -> Judgement {
         self.write(Resource::Service, service.name.as_str())?;
-        // The leader takes a node with this instance for a server's.
+        // The leader treats a node with this instance as a server.
         if let Some(on) = on.filter(|_| service.id.folded().as_str() == SERVER_INSTANCE) {
             self.write(Resource::Node, on.node.value.name.as_str())?;
         }
-        // Whoever looks up the name finds those who write it in other letters, too.
+        // Lookups ignore case, so the existing spelling of the name must be writable too.
         let others = self.state.services.get(&service.name.folded()).and_then(|service| service.name());
         others.map_or(Ok(()), |name| self.write(Resource::Service, name.as_str()))?;
         if let Some(role) =
@@ -177,8 +177,8 @@ impl CommandJudge<'_> {
         }
     }
 
-    /// Refuses to change something of a service on a node. Callers who may not see the service are told the same as if it
-    /// were not there.
+    /// Checks write access to a service on a node. Callers that cannot read the service get the same error as if it did
+    /// not exist.
     fn write_on(&self, on: Option<&NodeRow>, service: &str) -> Judgement {
         let refused = self.write(Resource::Service, service);
         let is_hidden = !self.authority.allows(Resource::Service, service, Access::Read);
@@ -190,7 +190,7 @@ impl CommandJudge<'_> {
         }
     }
 
-    /// A check is judged by whom it will belong to and by whom it belongs to now.
+    /// Checks write access to both the new and the current owner of a check.
     fn put_check(
         &self,
         (on, node): (Option<&NodeRow>, &str),
@@ -204,7 +204,7 @@ impl CommandJudge<'_> {
         });
         match owner {
             Some(Some(service)) => self.write_on(on, service.name.as_str())?,
-            // What cannot be judged is refused like a check of the node, so that nobody learns what is there.
+            // An unknown instance is treated like a node check, so that the error does not reveal what exists.
             None | Some(None) => self.write(Resource::Node, node)?,
         }
         self.replace_check(on, &check.id.folded())
@@ -233,7 +233,7 @@ impl CommandJudge<'_> {
         }
     }
 
-    /// Who may write a node may remove everything on it; the owner of a service only that.
+    /// Node write access allows removing anything on the node; service write access allows removing only that service.
     fn deregister(&self, node: &FoldedName, target: &DeregistrationTarget, name: &str) -> Judgement {
         let on = self.state.nodes.get(node);
         let refused = match self.write(Resource::Node, on.map_or(name, |on| on.node.value.name.as_str())) {
@@ -266,7 +266,7 @@ impl CommandJudge<'_> {
     fn change_session(&self, change: &SessionChange) -> Judgement {
         match change {
             SessionChange::Create(session) => {
-                // The node may be written in other letters than it has.
+                // The request may spell the node name in a different case.
                 let node = self.state.nodes.get(&session.node.folded());
                 node.map_or(Ok(()), |node| self.write(Resource::Session, node.node.value.name.as_str()))?;
                 self.write(Resource::Session, session.node.as_str())
@@ -282,7 +282,8 @@ impl CommandJudge<'_> {
         }
     }
 
-    /// The id of a query without a name is its secret. A template counts by its prefix, which may be empty.
+    /// Checks the `query` rule. An unnamed query is protected only by its secret ID. A template is checked by its
+    /// prefix, which may be empty.
     fn write_query(&self, query: &PreparedQueryDefinition) -> Judgement {
         if query.is_unnamed() {
             return Ok(());
@@ -290,7 +291,7 @@ impl CommandJudge<'_> {
         self.write(Resource::Query, &query.name)
     }
 
-    /// A query without a name needs no query rule, so it takes the right to write the session that it is bound to.
+    /// An unnamed query needs no `query` rule, so it requires write access to the session that it is bound to.
     fn bind_query(&self, query: &PreparedQueryDefinition) -> Judgement {
         if !query.is_unnamed() {
             return Ok(());
@@ -336,8 +337,8 @@ impl CommandJudge<'_> {
     }
 }
 
-/// Whether a session of the caller may depend on a check of this node. That the node is alive is known to whoever may
-/// have sessions on it.
+/// Returns whether the caller's session may depend on a check of this node. Any caller that may create sessions on a
+/// node may use its liveness check.
 fn may_depend_on(caller: &Authority, on: &NodeRow, check: &FoldedName) -> bool {
     let Some(found) = on.checks.get(check) else { return false };
     match found.value.service_id.as_ref().and_then(|id| on.instances.get(&id.folded())) {
@@ -353,8 +354,8 @@ fn is_unchanged(node: &Node, stored: &Node) -> bool {
 }
 
 impl Transaction {
-    /// The operations without the reads of what the caller may not see, and the place that each had: whether a hidden
-    /// key exists shows neither in the results nor in an error.
+    /// Removes the reads that the caller is not allowed and returns the remaining operations with their original
+    /// positions. Neither results nor errors then reveal whether a hidden key exists.
     pub fn readable_part(self, authority: &Authority) -> (Self, Vec<usize>) {
         let is_readable = |key: &KvKey| authority.may_read_key(key);
         let kept = self.0.into_iter().enumerate().filter(|(_, operation)| match operation {
@@ -388,7 +389,8 @@ impl TxnResult {
     }
 }
 
-/// Leaves out of a slice what the caller may not see: nodes with all that is on them, instances with their checks.
+/// Removes the records that the caller may not see from a slice: nodes with their contents, and instances with their
+/// checks.
 pub(super) fn retain_visible(records: &mut Vec<SnapshotRecord>, authority: &Authority) {
     if !matches!(authority, Authority::Token(_)) {
         return;

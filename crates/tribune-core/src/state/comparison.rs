@@ -1,4 +1,4 @@
-//! What became of what when a whole state was replaced by another one.
+//! Computes the change events for replacing one state with another.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::change::{Change, RecordChange, SessionEnd};
 use crate::model::{Check, Versioned};
 
 impl State {
-    /// The changes that make this state of `old`. Parts that both share cost nothing.
+    /// Returns the changes from `old` to this state. Structurally shared parts are skipped.
     pub fn changes_since(&self, old: &State) -> Vec<Change> {
         let mut recorder = ChangeRecorder::recording();
         for node in old.nodes.diff(&self.nodes) {
@@ -50,7 +50,7 @@ impl State {
     }
 }
 
-/// The instances and checks of a node, instances first: they take their checks along.
+/// Compares a node's instances, then its checks, because removing an instance implies its checks.
 fn compare_contents(recorder: &mut ChangeRecorder, old: &NodeRow, new: &NodeRow) {
     for instance in old.instances.diff(&new.instances) {
         match instance {

@@ -1,7 +1,7 @@
-//! Degradations: registrations that only make the health of what a node already runs worse.
+//! Degradations: registrations that only worsen the health of a node's existing services.
 //!
-//! An agent may write these with its own token when the token of a registration no longer works. That grants nothing
-//! new: a token that may write a node may already remove everything on it.
+//! An agent may write these with its own token when a registration's token no longer works. That grants nothing new: a
+//! token with node write access can already remove everything on the node.
 
 use super::NodeView;
 use super::catalog::StateChange;
@@ -11,7 +11,7 @@ use crate::command::{CommandRefusal, Registration};
 use crate::model::{Check, HealthStatus};
 
 impl Registration {
-    /// Whether this writes nothing but checks that do not pass, as a degradation must.
+    /// Returns whether this writes only non-passing checks, as a degradation must.
     pub fn has_only_failing_checks(&self) -> bool {
         let is_failing = |check: &Check| check.status != HealthStatus::Passing;
         self.skip_node_update && self.service.is_none() && !self.checks.is_empty() && self.checks.iter().all(is_failing)

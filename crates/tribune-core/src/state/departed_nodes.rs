@@ -1,4 +1,4 @@
-//! The last addresses of agents that have left the catalog. Without them, anybody with the gossip key could have the
+//! The last addresses of agents that have left the catalog. Without them, anyone with the gossip key could make the
 //! leader register such a name at another address.
 
 use serde::{Deserialize, Serialize};
@@ -11,8 +11,8 @@ use crate::feature_level::FeatureLevel;
 use crate::ids::{FoldedName, Index};
 use crate::membership::is_agent_record;
 
-/// Most departed nodes that are remembered; the one that left first is forgotten. Only nodes that were registered with
-/// `node:write` count, so gossip alone cannot push others out.
+/// Maximum number of departed nodes retained; the oldest is evicted first. Only nodes registered with `node:write`
+/// count, so gossip alone cannot evict others.
 const DEPARTED_NODES_MAX: usize = 8192;
 
 /// The tombstone of an agent's node.
@@ -33,8 +33,8 @@ impl State {
 }
 
 impl StateChange<'_> {
-    /// Remembers the address of a node that is removed. The tombstone stays when the name is registered again, because
-    /// that may have been done on the word of gossip.
+    /// Records the address of a removed node. The tombstone survives re-registration of the name, because that may have
+    /// been based on gossip alone.
     pub(super) fn remember_departure(&mut self, key: &FoldedName, row: &NodeRow) {
         let node = &row.node.value;
         if self.state.feature_level < FeatureLevel::DEPARTED_NODES || !is_agent_record(node) {

@@ -32,7 +32,7 @@ impl InstanceCounts {
         tally
     }
 
-    /// How many there are in all.
+    /// Returns the total number of instances.
     pub fn total(&self) -> u32 {
         self.passing + self.warning + self.critical
     }
@@ -48,8 +48,8 @@ pub struct InstanceCountChanges {
 }
 
 impl State {
-    /// What has changed since `after`; everything for zero. `None` when that is no longer known, and the caller must
-    /// start over from zero.
+    /// Returns the changes since `after`, or all counts if it is zero. Returns `None` if the tombstones no longer reach
+    /// back that far, in which case the caller must restart from zero.
     pub fn instance_counts_after(&self, after: Index, authority: &Authority) -> Option<InstanceCountChanges> {
         if after > Index(0) && after < self.topics.service_tombstones.floor {
             return None;

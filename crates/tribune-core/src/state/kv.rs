@@ -1,8 +1,8 @@
-//! The key/value store: its table, and how commands change it.
+//! The key/value table and the commands that modify it.
 //!
-//! A removed key leaves a tombstone with its last index, so that neither its own index nor that of any prefix ever
-//! decreases. Beyond a limit the older half of the tombstones is merged into one floor, which is the least index of
-//! every absent key and of every prefix.
+//! A deleted key leaves a tombstone with its last index, so that neither its own index nor that of any prefix ever
+//! decreases. Beyond a limit, the older half of the tombstones is merged into a floor, which is the minimum index of
+//! every absent key and every prefix.
 
 mod prefix_trie;
 
@@ -67,7 +67,7 @@ impl KvTable {
 }
 
 impl StateChange<'_> {
-    /// Applies a change, or refuses it with a reason; nothing is touched then.
+    /// Applies a change, or rejects it without modifying the state.
     pub(super) fn change_keys(&mut self, change: &KvChange) -> Result<(), CommandRefusal> {
         match change {
             KvChange::Put(put) => self.put_key(put).map_err(|why| CommandRefusal::Kv { key: put.key.clone(), why }),
@@ -112,7 +112,7 @@ impl StateChange<'_> {
         Ok(())
     }
 
-    /// The lock index of a key when `session` acquires it, if it may.
+    /// Returns the key's lock index after `session` acquires it, or the reason that it cannot.
     fn lock_index_for(
         &self,
         key: &KvKey,

@@ -1,4 +1,4 @@
-//! Prepared queries as part of the state, and how one is found by a name.
+//! The prepared query table and lookup by ID, name or template prefix.
 
 use std::sync::Arc;
 
@@ -15,19 +15,19 @@ use crate::session::SessionId;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PreparedQueryTable {
     by_id: PersistentMap<FoldedName, Arc<Versioned<PreparedQueryDefinition>>>,
-    /// Names of queries that are no templates.
+    /// Names of non-template queries.
     names: PersistentMap<FoldedName, FoldedName>,
     /// Names of templates, of which one may be empty.
     templates: PersistentMap<FoldedName, FoldedName>,
-    /// Queries by the session they end with.
+    /// Queries by their bound session.
     by_session: PersistentSet<(SessionId, FoldedName)>,
     /// When any of them last changed.
     pub(super) index: Index,
 }
 
 impl PreparedQueryTable {
-    /// Adds a query to the tables. Its template is compiled only when it is rendered: servers of different versions may
-    /// judge it differently, but must hold the same state.
+    /// Adds a query to the tables. Its template is not compiled until it is rendered, because servers of different
+    /// versions may validate it differently but must have the same state.
     pub(super) fn insert_query(&mut self, stored: Versioned<PreparedQueryDefinition>) {
         let key = FoldedName::new(&stored.value.id);
         self.remove_query(&key);
@@ -69,7 +69,7 @@ impl PreparedQueryTable {
 }
 
 impl StateChange<'_> {
-    /// Writes a query. `is_new` says whether it is created or must exist already.
+    /// Writes a query. `is_new` specifies whether it is created or must already exist.
     pub(super) fn put_query(&mut self, query: &PreparedQueryDefinition, is_new: bool) -> Result<(), QueryRefusal> {
         let key = FoldedName::new(&query.id);
         let queries = &self.state.queries;
@@ -107,7 +107,7 @@ impl StateChange<'_> {
         }
     }
 
-    /// Removes the queries that end with a session.
+    /// Removes the queries bound to a session.
     pub(super) fn end_bound_queries(&mut self, session: &SessionId) {
         for key in self.state.queries.bound_to(session) {
             self.remove_query(key.as_str());
@@ -126,7 +126,7 @@ impl State {
         self.queries.by_id.get(&FoldedName::new(id)).map(Arc::as_ref)
     }
 
-    /// Returns the ids of the queries that end with a session.
+    /// Returns the IDs of the queries bound to a session.
     pub fn queries_bound_to(&self, session: &SessionId) -> Vec<FoldedName> {
         self.queries.bound_to(session)
     }

@@ -1,4 +1,4 @@
-//! What a command would do, found out before it enters the log: one that changes nothing need not.
+//! Dry runs of commands, so that no-op commands need not enter the log.
 
 use super::State;
 use super::change_recorder::ChangeRecorder;
@@ -15,8 +15,8 @@ impl State {
         txn::refuse_oversized_results(effect.outcome)
     }
 
-    /// Whether the command certainly changes something, for a small part of what [`State::preview`] costs. Most writes do;
-    /// `false` says nothing.
+    /// Returns `true` if the command definitely changes the state, at a fraction of the cost of [`State::preview`].
+    /// Most writes do. `false` is inconclusive.
     pub fn is_certain_change(&self, command: &Command) -> bool {
         match command {
             Command::Register(registration) => self.is_new_registration(registration),
@@ -31,7 +31,7 @@ impl State {
         }
     }
 
-    /// Whether a registration brings a new instance or check, or another one, and nothing could have it refused.
+    /// Returns whether a registration adds or changes an instance or check and cannot be rejected.
     fn is_new_registration(&self, registration: &Registration) -> bool {
         let Registration { node, skip_node_update, service, checks } = registration;
         let Some(held) = self.nodes.get(&node.name.folded()) else { return false };

@@ -1,8 +1,8 @@
-//! Sessions: how they are created and invalidated, what happens to their locks, and their leases.
+//! Session creation and invalidation, with the resulting lock and lease changes.
 //!
-//! A session ends with the same command that invalidates it: when its node is removed, or one of its checks is removed
-//! or turns critical. Its keys are released or deleted, and nobody can lock them until the lock delay has passed. Time
-//! is not measured here: the leader follows [`State::leases`] and proposes to end what has expired.
+//! A session ends in the same command that invalidates it: when its node is removed, or one of its checks is removed or
+//! turns critical. Its keys are released or deleted and cannot be locked until the lock delay has passed. This module
+//! runs no timers: the leader follows [`State::leases`] and proposes the expirations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,9 @@ pub(super) struct SessionTable {
     bindings: PersistentSet<(FoldedName, FoldedName, SessionId)>,
     /// Which keys each session holds.
     held_keys: PersistentSet<(SessionId, KvKey)>,
-    /// What the leader measures: sessions with a TTL, and lock delays.
+    /// The leases that the leader times: session TTLs and lock delays.
     pub(super) leases: PersistentMap<Lease, LeaseSpan>,
-    /// The term of the leader that measures them.
+    /// The term of the leader that runs the lease timers.
     pub(super) lease_term: u64,
     /// When the list of sessions last changed.
     pub(super) index: Index,
@@ -49,7 +49,7 @@ pub(super) struct NodeSessions {
 }
 
 impl SessionTable {
-    /// Whether nobody may lock the key yet, because its lock delay has not passed.
+    /// Returns whether the key's lock delay is still in effect.
     pub(super) fn is_delayed(&self, key: &KvKey) -> bool {
         self.leases.contains_key(&Lease::LockDelay(key.clone()))
     }
@@ -151,7 +151,7 @@ impl SessionTable {
 }
 
 impl StateChange<'_> {
-    /// Applies a change, or refuses it with a reason; nothing is touched then.
+    /// Applies a change, or rejects it without modifying the state.
     pub(super) fn change_session(&mut self, change: &SessionChange) -> Result<(), CommandRefusal> {
         match change {
             SessionChange::Create(session) => self.create_session(session).map_err(CommandRefusal::Session),
@@ -254,8 +254,8 @@ impl StateChange<'_> {
         }
     }
 
-    /// Ends the sessions whose node is gone, or a check of theirs is gone or critical. Called after each change of the
-    /// catalog, for the nodes that it touched.
+    /// Ends the sessions whose node was removed or whose checks were removed or turned critical. Called after each
+    /// catalog change, for the touched nodes.
     pub(super) fn end_invalidated_sessions(&mut self) {
         let nodes: Vec<FoldedName> = self
             .touched
@@ -311,12 +311,12 @@ impl<'a> View<'a> {
 }
 
 impl State {
-    /// The leases that the leader measures.
+    /// Returns the leases that the leader times.
     pub fn leases(&self) -> impl Iterator<Item = (&Lease, &LeaseSpan)> {
         self.sessions.leases.iter()
     }
 
-    /// The term of the leader that measures the leases.
+    /// Returns the term of the leader that runs the lease timers.
     pub fn lease_term(&self) -> u64 {
         self.sessions.lease_term
     }

@@ -1,5 +1,5 @@
-//! Estimates how large an answer will be before it is rendered: small ones are rendered at once, large ones where they
-//! delay nobody.
+//! Response size estimates, so that small responses can be rendered inline and large ones where they do not delay other
+//! requests.
 
 use super::State;
 use super::topic::Topic;
@@ -8,12 +8,12 @@ use crate::authority::Authority;
 use crate::model::{Check, Node, ServiceInstance, SmallMap, Versioned};
 use crate::session::Session;
 
-/// The size of a record without its longer texts: names, numbers, and the JSON around them.
+/// The size of a record without its long strings: names, numbers and JSON syntax.
 const RECORD_BYTES: usize = 256;
 
 impl State {
-    /// Roughly how many bytes the answer to a topic takes, for whoever may see everything. Counting stops at `enough`, so
-    /// that the estimate itself is cheap however much there is.
+    /// Estimates the size in bytes of the unfiltered response for a topic. Counting stops at `enough`, which keeps the
+    /// estimate cheap.
     pub fn estimated_bytes(&self, topic: &Topic, enough: usize) -> usize {
         let view = self.view(&Authority::Unrestricted);
         match topic {
@@ -62,7 +62,7 @@ fn sum_until(sizes: impl Iterator<Item = usize>, enough: usize) -> usize {
     total
 }
 
-/// The size of what is on a node.
+/// Returns the size of a node's instances and checks.
 fn bytes_on_node(node: &NodeView<'_>, enough: usize) -> usize {
     let instances = node.instances().map(|instance| instance_bytes(instance.service));
     sum_until(instances.chain(node.checks().map(|check| check_bytes(check.check))), enough)

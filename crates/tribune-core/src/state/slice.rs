@@ -1,4 +1,4 @@
-//! A slice: the part of a state that the answer to one topic needs, for client agents and other datacenters.
+//! Slices: the subset of a state needed to serve one topic, for client agents and other datacenters.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,16 +22,15 @@ const ALIKE_MAX: usize = 2;
 const CLIENT_PLACEHOLDER: &str = "_client";
 
 impl View<'_> {
-    /// The records from which [`State::from_records`] builds a small state that answers questions about `topic` as this
-    /// one does, with the index that the caller may know. It holds nothing about other topics, and nothing that the caller may not see.
+    /// Returns the records from which [`State::from_records`] builds a minimal state that serves `topic` like this one,
+    /// with the index visible to the caller. It contains no other topics and nothing that the caller may not see.
     ///
-    /// A node may be named by a prefix of its id: when no node has that name, the nodes whose ids start with it are
-    /// included.
+    /// A node may be named by an ID prefix: if no node has the name, the nodes whose IDs start with it are included.
     pub fn slice(self, topic: &Topic) -> Vec<SnapshotRecord> {
         let mut records = self.state().whole_slice(topic);
         retain_visible(&mut records, self.authority());
         if matches!(topic, Topic::Service(_)) && !records.iter().any(|it| matches!(it, SnapshotRecord::Instance(_))) {
-            // Where a hidden service runs is as hidden.
+            // Also hide the nodes that a hidden service runs on.
             records.retain(|it| !matches!(it, SnapshotRecord::Node(_) | SnapshotRecord::Check(_)));
         }
         if matches!(topic, Topic::Node(key) if self.node(key.as_str()).is_none()) {
@@ -117,7 +116,7 @@ impl State {
                 }
             }
             Topic::Checks | Topic::Catalog => records.extend(self.nodes.values().flat_map(|entry| entry.records())),
-            // Not part of the catalog: only servers of this datacenter answer questions about these.
+            // Not part of the catalog: only this datacenter's servers serve these topics.
             Topic::Autopilot
             | Topic::Key(_)
             | Topic::Prefix(_)
@@ -151,7 +150,7 @@ impl State {
         records.append(&mut instance_checks);
     }
 
-    /// The first nodes whose ids start with a text.
+    /// Returns the first nodes whose IDs start with `prefix`.
     pub(super) fn nodes_by_id_prefix<'a>(&'a self, prefix: &'a FoldedName) -> impl Iterator<Item = &'a NodeRow> {
         let alike = self.node_ids.range(prefix.clone()..);
         let alike = alike.take_while(|(id, _)| id.as_str().starts_with(prefix.as_str())).take(ALIKE_MAX);

@@ -1,5 +1,5 @@
-//! A state as a sequence of records, and back: the content of snapshots and slices. The order of records matters: a
-//! header, then each node followed by what is on it, then the topics.
+//! Conversion between a state and the record sequence used in snapshots and slices. Order matters: a header, then each
+//! node followed by its instances and checks, then the topics.
 
 use std::sync::Arc;
 
@@ -22,23 +22,23 @@ use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::session::{Session, SessionId};
 
-/// One record of a snapshot. What is large is behind a pointer: a record is moved many times while it is decoded.
+/// One record of a snapshot. Large payloads are boxed because a record is moved many times during decoding.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SnapshotRecord {
     /// Always first.
     Header {
         /// The log position of the state.
         index: Index,
-        /// The least index of absent nodes.
+        /// The minimum index of absent nodes.
         node_floor: Index,
-        /// The least index of absent services.
+        /// The minimum index of absent services.
         service_floor: Index,
     },
-    /// What a server must understand to go on from here; left out where that is what all do.
+    /// The feature level required to continue from this state. Omitted for the first level.
     FeatureLevel(FeatureLevel),
-    /// What the last restore left behind; left out where there was none.
+    /// The mark of the last restore. Omitted if there was none.
     Restored(RestoreMark),
-    /// Starts a node; what follows is on it.
+    /// Starts a node. The following instances and checks belong to it.
     Node(Box<Versioned<Node>>),
     /// An instance on the last node.
     Instance(Box<Versioned<ServiceInstance>>),
@@ -52,28 +52,28 @@ pub enum SnapshotRecord {
     Query(Box<Versioned<PreparedQueryDefinition>>),
     /// When a topic last changed.
     Topic(Topic, Index),
-    /// The header of keys and sessions; left out while there never were any.
+    /// The header for keys and sessions. Omitted if there have never been any.
     Leasing {
-        /// The least index of absent keys.
+        /// The minimum index of absent keys.
         key_floor: Index,
-        /// The least index of absent sessions.
+        /// The minimum index of absent sessions.
         session_floor: Index,
-        /// The least index of nodes without sessions.
+        /// The minimum index of nodes without sessions.
         node_floor: Index,
-        /// The term of the leader that measures the leases.
+        /// The term of the leader that runs the lease timers.
         term: u64,
     },
     /// A key.
     Kv(Versioned<KvEntry>),
     /// A session.
     Session(Box<Versioned<Session>>),
-    /// A key that nobody may lock yet.
+    /// An active lock delay.
     LockDelay(KvKey, LeaseSpan),
-    /// An object of access control.
+    /// An ACL object.
     Acl(Box<Versioned<AclObject>>),
-    /// When the first token was made.
+    /// The ACL bootstrap index.
     AclBootstrapped(Index),
-    /// Another datacenter that is cut off.
+    /// An unreachable remote datacenter.
     CutLink(DatacenterName),
     /// When the secrets of global tokens were replaced by hashes.
     AclSecretsHashed(Index),
@@ -81,26 +81,27 @@ pub enum SnapshotRecord {
     DepartedNode(FoldedName, DepartedNode),
 }
 
-/// What a restore leaves behind in the state, so that clients and agents of the restored datacenter find their way.
+/// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMark {
-    /// The index at which the state was replaced; 0 if it never was. What was not modified since is as it was saved.
+    /// The index at which the state was replaced, or 0 if it never was. Records not modified since are as they were in
+    /// the snapshot.
     pub at: Index,
-    /// How far indexes are ahead of log positions. They go on above those of the saved state: a client may still hold
-    /// one, and no number may mean two things.
+    /// The offset of indexes from log positions. Indexes continue above those of the snapshot, because a client may
+    /// still hold one and an index must never be reused.
     pub index_shift: u64,
-    /// When it was, in seconds since 1970 by the clock of the server that was asked.
+    /// The time of the restore in Unix seconds, by the clock of the server that received the request.
     pub seconds: u64,
 }
 
-/// Why records do not form a state.
+/// An invalid record sequence.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The first record is not a header, or a second one follows.
-    #[error("a snapshot holds exactly one header, as its first record")]
+    #[error("snapshot must contain exactly one header, as its first record")]
     Header,
     /// An instance or a check came before any node.
-    #[error("a record stands outside of any node")]
+    #[error("instance or check record does not follow a node record")]
     OutsideNode,
     /// A check belongs to an instance that is not in the snapshot.
     #[error("check {0} belongs to an instance that is not in the snapshot")]
@@ -108,10 +109,9 @@ pub enum SnapshotError {
 }
 
 impl SnapshotRecord {
-    /// The record for a state that replaces another one at `index` of its log (a restore). Everything counts as changed
-    /// at `index`, and nothing is newer: so no index that a client has seen decreases, not even of what is absent
-    /// afterwards, and the same records give the same state on every server. What no record holds is left to
-    /// [`State::take_over_from`].
+    /// Rebases the record for a restore at log `index`. Everything counts as changed at `index` and nothing is newer,
+    /// so no index that a client has seen decreases, even for absent records, and every server builds the same state.
+    /// [`State::take_over_from`] handles the fields that no record holds.
     #[must_use]
     pub fn rebased_to(self, index: Index) -> Self {
         match self {
@@ -146,17 +146,18 @@ fn clamp_indexes<T>(stored: Versioned<T>, index: Index) -> Versioned<T> {
     Versioned { value, created: created.min(index), modified: modified.min(index) }
 }
 
-/// For what has no topic record while it exists: blocking queries wait for its own index.
+/// Sets the modify index of a record that has no topic record while it exists, so that blocking queries wait on its own
+/// index.
 fn mark_modified<T>(stored: Versioned<T>, index: Index) -> Versioned<T> {
     Versioned { created: stored.created.min(index), modified: index, value: stored.value }
 }
 
 impl State {
-    /// Replaces `old` at `index` of its log (a restore). This state was built from records that were
-    /// [rebased](SnapshotRecord::rebased_to) to that index. The current leader goes on measuring the leases, whatever term the
-    /// snapshot has, and no index of keys and sessions decreases, even if the snapshot has none.
+    /// Completes a restore that replaces `old` at log `index`. This state must have been built from records
+    /// [rebased](SnapshotRecord::rebased_to) to that index. The current leader keeps running the lease timers
+    /// regardless of the snapshot's term, and no key or session index decreases, even if the snapshot has none.
     ///
-    /// `mark` is `None` where servers take part that know no [`RestoreMark`].
+    /// `mark` is `None` if some servers do not support [`RestoreMark`].
     pub fn take_over_from(&mut self, old: &Self, index: Index, mark: Option<RestoreMark>) {
         self.feature_level = self.feature_level.max(old.feature_level);
         self.restored = mark.unwrap_or(old.restored);
@@ -196,8 +197,8 @@ impl State {
             .chain(self.topic_records())
     }
 
-    /// The same without tombstones and floors: versions may differ in how many they keep, and only indexes depend on
-    /// them.
+    /// Returns the records without tombstones and floors. Versions may retain different numbers of them, and only
+    /// indexes depend on them.
     pub fn records_without_tombstones(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
         let floor = Index::default();
         self.records().filter_map(move |record| match record {

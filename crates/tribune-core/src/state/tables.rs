@@ -14,7 +14,7 @@ use crate::model::{Check, Node, ServiceInstance, Versioned};
 /// The persistent ordered map behind every table.
 pub(super) type PersistentMap<K, V> = imbl::OrdMap<K, V>;
 
-/// The persistent ordered set beside it.
+/// The corresponding persistent ordered set.
 pub(super) type PersistentSet<T> = imbl::OrdSet<T>;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -92,12 +92,12 @@ pub(super) struct ServiceRow {
 }
 
 impl ServiceRow {
-    /// The name as its first instance writes it; others may differ in letter case.
+    /// Returns the name as spelled by the first instance. Others may differ in case.
     pub(super) fn name(&self) -> Option<&ServiceName> {
         self.instances.get_min().map(|(_, instance)| &instance.service.value.name)
     }
 
-    /// The names that its instances write, which differ in letter case at most. Equal ones in a row come once.
+    /// Returns the instances' spellings of the name, which differ at most in case, without consecutive duplicates.
     pub(super) fn names(&self) -> impl Iterator<Item = &ServiceName> {
         let mut last = None;
         let names = self.instances.values().map(|instance| &instance.service.value.name);
@@ -156,7 +156,7 @@ impl ServiceRow {
     }
 }
 
-/// An instance may carry a tag twice, and counts once.
+/// Deduplicates tags, so that an instance counts once per tag.
 fn distinct_tags(tags: &[SmolStr]) -> Vec<&SmolStr> {
     let mut distinct: Vec<_> = tags.iter().collect();
     distinct.sort_unstable();

@@ -1,8 +1,8 @@
 //! The topics that a blocking query can wait for, and the index at which each last changed.
 //!
-//! The index of a topic increases exactly when the answer to it changes, and never decreases: a removed service or node
-//! leaves a tombstone with its last index, up to `TOMBSTONES_MAX` and `TOMBSTONE_BYTES_MAX`; beyond that the oldest are
-//! merged into one floor, the least index of everything absent.
+//! A topic's index increases exactly when its data changes and never decreases: a removed service or node leaves a
+//! tombstone with its last index. Beyond `TOMBSTONES_MAX` or `TOMBSTONE_BYTES_MAX`, the oldest tombstones are merged
+//! into a floor, the minimum index of all absent records.
 
 use std::borrow::Borrow;
 
@@ -15,16 +15,16 @@ use crate::ids::{FoldedName, Index};
 use crate::kv::KvKey;
 use crate::session::SessionId;
 
-/// How many tombstones there are of each kind: of nodes, services, keys, sessions, and nodes without sessions.
+/// Maximum number of tombstones per kind: nodes, services, keys, sessions, and nodes without sessions.
 pub(super) const TOMBSTONES_MAX: usize = 8192;
 
-/// Bytes of their names, of each kind: with both limits all tombstones together take about 10 MB.
+/// Maximum total size of tombstone names per kind, in bytes. With both limits, all tombstones take about 10 MB.
 pub(super) const TOMBSTONE_BYTES_MAX: usize = 1 << 20;
 
-/// A question whose answer can be waited for.
+/// A part of the state that can be watched for changes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Topic {
-    /// Anything in the catalog at all.
+    /// The whole catalog.
     Catalog,
     /// All node records.
     Nodes,
@@ -42,11 +42,11 @@ pub enum Topic {
     Coordinates,
     /// All prepared queries.
     Queries,
-    /// All objects of access control.
+    /// All ACL objects.
     Acl,
     /// One key.
     Key(KvKey),
-    /// All keys that start with this text. Never touched itself: it changes with each of its keys.
+    /// All keys with this prefix. Never touched directly: it changes with each of its keys.
     Prefix(SmolStr),
     /// All sessions.
     Sessions,
@@ -54,7 +54,7 @@ pub enum Topic {
     Session(SessionId),
     /// The sessions of one node.
     NodeSessions(FoldedName),
-    /// The leases that the leader measures.
+    /// The leases that the leader times.
     Leases,
 }
 
@@ -80,7 +80,7 @@ pub(super) struct TopicIndexes {
 /// The last indexes of removed records.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Tombstones<K: Ord = FoldedName> {
-    /// The least index of everything absent.
+    /// The minimum index of all absent records.
     pub(super) floor: Index,
     pub(super) indexes: PersistentMap<K, Index>,
     /// Bytes of their names.
@@ -106,7 +106,7 @@ impl<K: Clone + Ord + Borrow<str>> Tombstones<K> {
         }
     }
 
-    /// Removes the tombstone of what exists again: it has an index of its own.
+    /// Removes the tombstone of a recreated record, which has its own index.
     pub(super) fn forget(&mut self, key: &K) {
         if self.indexes.contains_key(key) {
             self.indexes.remove(key);
@@ -118,7 +118,7 @@ impl<K: Clone + Ord + Borrow<str>> Tombstones<K> {
         self.indexes.get(key).copied().unwrap_or_default().max(self.floor)
     }
 
-    /// The topics of what was removed, with their indexes.
+    /// Returns the topics of the removed records, with their indexes.
     pub(super) fn topics(&self, topic: fn(K) -> Topic) -> impl Iterator<Item = (Topic, Index)> {
         self.indexes.iter().map(move |(key, index)| (topic(key.clone()), *index))
     }
@@ -159,7 +159,7 @@ impl State {
         }
     }
 
-    /// When the answer to `topic` last changed; zero when it never had one.
+    /// Returns the index at which `topic` last changed, or zero if it never has.
     pub fn index_of(&self, topic: &Topic) -> Index {
         match topic {
             Topic::Catalog => self.topics.catalog,

@@ -1,5 +1,5 @@
-//! Transactions: the operations are applied in order, each sees the effects of those before it. When one is refused,
-//! the state is rolled back.
+//! Applies transactions. Operations run in order and each sees the effects of earlier ones. If one is rejected, the
+//! state is rolled back.
 
 use super::catalog::StateChange;
 use super::change_recorder::ChangeRecorder;
@@ -17,8 +17,7 @@ use crate::txn::{
 type OperationResult = Result<Vec<TxnResult>, TxnRefusal>;
 
 impl State {
-    /// Applies all operations or none. Each is tried even when an earlier one was refused, so that the caller learns
-    /// all reasons.
+    /// Applies all operations or none. Continues after a rejected operation so that the caller gets all errors.
     pub(super) fn apply_transaction(
         &mut self,
         index: Index,
@@ -49,15 +48,15 @@ impl State {
         CommandEffect { outcome, touched, changes }
     }
 
-    /// The outcome of a read-only transaction. What the reader may not see is not there.
+    /// Runs a read-only transaction. Records that the reader may not see appear absent.
     pub fn read_transaction(&self, transaction: &Transaction, reader: &Authority) -> CommandOutcome {
         let effect = self.clone().apply_transaction(self.index, transaction, reader, ChangeRecorder::default());
         refuse_oversized_results(effect.outcome)
     }
 }
 
-/// Refuses a transaction whose results are too large. One that is in the log already is applied all the same: the state
-/// must not depend on the limits of a version.
+/// Rejects a transaction whose results are too large. One that is already in the log is applied regardless, because the
+/// state must not depend on a version's limits.
 pub(super) fn refuse_oversized_results(outcome: CommandOutcome) -> CommandOutcome {
     match &outcome {
         CommandOutcome::Transacted { results, .. } if results.last() == Some(&TxnResult::LeftOut) => {
@@ -185,8 +184,8 @@ impl StateChange<'_> {
         self.state.keys.entries.get(key).map(|entry| (**entry).clone())
     }
 
-    /// Applies an operation on a record of the catalog: `by_key` and `by_record` tell which one it is about,
-    /// `registration` how it is written.
+    /// Applies an operation on a catalog record. `by_key` and `by_record` identify the record, and `registration`
+    /// builds the write.
     fn apply_to_record<K, T>(
         &mut self,
         op: &CatalogOp<K, T>,
@@ -206,7 +205,7 @@ impl StateChange<'_> {
             CatalogOp::DeleteAt(key, index) => (by_key(key), None, Some(*index)),
         };
         if let Some(wanted) = wanted {
-            // What is written at index 0 must not exist.
+            // A write at index 0 requires that the record does not exist.
             let absent = record.map(|_| Index(0));
             if self.stored_item(&item).map(|(modified, _)| modified).or(absent) != Some(wanted) {
                 return Err(TxnRefusal::Stale { item, deletes: record.is_none() });
@@ -223,7 +222,7 @@ impl StateChange<'_> {
         Ok(record.and_then(|_| self.stored_item(&item)).map(|(_, result)| result).into_iter().collect())
     }
 
-    /// Registers something on a node, which must be there.
+    /// Returns an empty registration on an existing node.
     fn registration_on(&self, node: &NodeName) -> Result<Registration, TxnRefusal> {
         let on = self.state.nodes.get(&node.folded()).ok_or_else(|| TxnRefusal::NoNode(node.clone()))?;
         Ok(Registration { skip_node_update: true, ..Registration::new(on.node.value.clone()) })
@@ -283,7 +282,7 @@ fn wrap_refusal(refusal: CommandRefusal) -> TxnRefusal {
     TxnRefusal::Refused(Box::new(refusal))
 }
 
-/// The client knows the value it has written, so the result is without it.
+/// Strips the value from a result, because the client already knows it.
 fn without_value(entry: &Versioned<KvEntry>) -> TxnResult {
     let mut entry = entry.clone();
     entry.value.value = KvValue::default();

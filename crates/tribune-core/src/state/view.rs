@@ -18,11 +18,11 @@ use crate::model::{Check, HealthStatus, Node, ServiceInstance, Versioned};
 pub struct View<'a> {
     state: &'a State,
     authority: &'a Authority,
-    /// Where it is noted that something was left out.
+    /// A flag that is set when ACLs filter a result.
     omission: Option<&'a AtomicBool>,
 }
 
-/// A node and what is on it.
+/// A node with its instances and checks.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeView<'a> {
     view: View<'a>,
@@ -66,14 +66,14 @@ impl State {
 }
 
 impl<'a> View<'a> {
-    /// The same view, which notes there whether it left out something that the caller may not see. Whoever asks for a name
-    /// that they may not read is told so even if there is nothing of that name.
+    /// Returns a view that sets `omission` when ACLs filter a result. Looking up an unreadable name sets it even if the
+    /// name does not exist.
     #[must_use]
     pub fn noting_omissions(self, omission: &'a AtomicBool) -> Self {
         Self { omission: Some(omission), ..self }
     }
 
-    /// Passes on whether the caller may see something, and notes when not.
+    /// Returns `is_visible`, recording an omission if it is false.
     pub fn shows(self, is_visible: bool) -> bool {
         if let Some(omission) = self.omission.filter(|_| !is_visible) {
             omission.store(true, Ordering::Relaxed);
@@ -89,7 +89,7 @@ impl<'a> View<'a> {
         self.shows(self.authority.may_read_service(service))
     }
 
-    /// Notes that the caller may not read the name they ask for, which nothing has.
+    /// Records an omission if the caller may not read a name that does not exist.
     fn note_absent(self, resource: Resource, name: &str) {
         self.shows(self.authority.allows(resource, name, Access::Read));
     }
@@ -99,7 +99,7 @@ impl<'a> View<'a> {
         self.state
     }
 
-    /// Who looks.
+    /// Returns the caller's authority.
     pub fn authority(&self) -> &'a Authority {
         self.authority
     }
@@ -196,7 +196,7 @@ impl<'a> NodeView<'a> {
         &self.entry.node.value.name
     }
 
-    /// What runs on it, ordered by instance id.
+    /// Returns the node's instances, ordered by ID.
     pub fn instances(&self) -> impl Iterator<Item = InstanceView<'a>> + use<'a> {
         let (view, entry) = (self.view, self.entry);
         let instances = entry.instances.values().map(|instance| InstanceView::new(entry, instance));

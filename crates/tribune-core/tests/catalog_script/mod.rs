@@ -1,7 +1,7 @@
 //! The steps of catalog transcripts.
 //!
 //! `register node=n addr=a [id=u] [skip] [service=s instance=i port=p tags=a,b] [check=id:status[:instance]]…`,
-//! `deregister node=n [instance=i | check=c]`, and the questions `nodes`, `node n`, `services`, `instances s`,
+//! `deregister node=n [instance=i | check=c]`, and the queries `nodes`, `node n`, `services`, `instances s`,
 //! `checks`, `index <topic> [name]`, `restore` (through records and back).
 
 use std::fmt::Write as _;

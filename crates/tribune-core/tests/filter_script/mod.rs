@@ -1,5 +1,5 @@
-//! Steps of the filter transcripts: `<expression>` names the things it holds for, `print <expression>` shows how it
-//! was understood.
+//! The steps of filter transcripts: `<expression>` lists the matching records, and `print <expression>` shows how it
+//! was parsed.
 
 use smol_str::SmolStr;
 use tribune_core::filter::{Filter, FilterExpression, FilterField, FilterFieldType, FilterValue, Filterable};

@@ -1,4 +1,4 @@
-//! Writes filter expressions as texts that are read back as the same expressions.
+//! Formats filter expressions as strings that parse back to the same expressions.
 
 use std::fmt;
 

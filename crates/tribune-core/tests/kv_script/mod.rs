@@ -3,8 +3,8 @@
 //! `node n [check=id:status]…`, `check n id status`, `remove n [check=id]`; `put key value [flags=n] [cas=n]
 //! [acquire=s] [release=s]`, `delete key [cas=n]`, `delete-tree prefix`; `session s node=n [ttl=n] [delay=n]
 //! [delete] [checks=a,b]`, `destroy s`, `keep term`, `expire term s…`, `end-delay key since`; `txn op; op; …` with
-//! the same words and `get key`, `get-or-empty key`, `get-tree prefix`, `check-index key n`, `check-session key
-//! s`, `check-not-exists key`, `get-node n`; the questions `key k`, `keys prefix`, `sessions`, `leases`, `index
+//! the same operations and `get key`, `get-or-empty key`, `get-tree prefix`, `check-index key n`, `check-session key
+//! s`, `check-not-exists key`, `get-node n`; the queries `key k`, `keys prefix`, `sessions`, `leases`, `index
 //! <topic> [name]`, and `restore` (through records and back). A session is named by a digit.
 
 use std::time::Duration;

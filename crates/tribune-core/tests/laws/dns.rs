@@ -1,4 +1,4 @@
-//! What holds for every answer, whatever the catalog and whoever asks.
+//! Property tests of DNS answers over random catalogs and clients.
 
 use proptest::prelude::*;
 use tribune_core::dns::{

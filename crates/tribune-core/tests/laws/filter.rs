@@ -1,4 +1,4 @@
-//! Laws of the filter language.
+//! Property tests of the filter language.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! Somebody who knows a state by its changes alone.
+//! A model that reconstructs a state from its change events alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Laws of keys, sessions and transactions, tried on random logs in which nodes and checks come and go under them.
+//! Property tests of keys, sessions and transactions, on random logs that also add and remove nodes and checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

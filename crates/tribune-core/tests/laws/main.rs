@@ -1,4 +1,4 @@
-//! Laws that hold for random logs, keys, filters and questions.
+//! Property tests over random logs, keys, filters and DNS questions.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "../filter_text/mod.rs"]

@@ -1,4 +1,4 @@
-//! Laws of checks and of reconciliation, tried on random histories.
+//! Property tests of checks and reconciliation over random histories.
 
 use std::time::Duration;
 

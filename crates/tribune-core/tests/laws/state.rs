@@ -1,4 +1,4 @@
-//! Laws of the state machine, tried on random logs over a few names, so that commands meet each other often.
+//! Property tests of the state machine, on random logs over a few names so that commands often interact.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! The steps of reconcile transcripts, all about the node `n`.
+//! The steps of reconcile transcripts, all for the node `n`.
 //!
-//! `mine [meta=x] [service=s[:tag][:override]]… [check=c:status:output[:service][:held]]…` says what the node holds;
-//! `remote` with the same words puts into the catalog; `diff` shows what is to be done, `sync` does it.
+//! `mine [meta=x] [service=s[:tag][:override]]… [check=c:status:output[:service][:held]]…` sets the agent's local
+//! state; `remote` with the same arguments writes to the catalog; `diff` prints the plan, and `sync` applies it.
 
 use tribune_core::reconcile::{DesiredCheck, DesiredNode, ReconcilePlan, reconcile_node};
 use tribune_core::{

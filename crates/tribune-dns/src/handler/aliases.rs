@@ -12,18 +12,18 @@ use tribune_core::{CallError, ReadConsistency};
 use super::{DeferredOutcome, DeferredQuery, DnsHandler};
 use crate::config::Config;
 
-/// How long an answer waits for the names in it to be resolved, so that it comes in time without them.
+/// Timeout for resolving a draft's names, short enough that the answer can still be sent in time without them.
 const RESOLVE_NAMES_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the unresolved names of a draft that are in the zone, and the others too if recursors may be asked.
+/// Returns a draft's unresolved names that are in the zone, plus the others if recursion is allowed.
 pub(super) fn resolvable_names(draft: &AnswerDraft, zone: &Zone, recurses: bool) -> Vec<DomainName> {
     let mut names = draft.external_names();
     names.retain(|name| recurses || zone.contains(name));
     names
 }
 
-/// Whether a question of this type fails if `name` cannot be resolved. Stub resolvers read an alias without an address
-/// as "no address", and nobody else can resolve a name in the zone.
+/// Returns whether a query of this type must fail if `name` cannot be resolved. Stub resolvers treat an alias without
+/// an address as "no address", and no other server can resolve a name in the zone.
 pub(super) fn is_required(name: &DomainName, kind: RecordType, zone: &Zone) -> bool {
     (kind == RecordType::A || kind == RecordType::AAAA) && zone.contains(name)
 }
@@ -88,7 +88,7 @@ impl DnsHandler {
             DnsResolution::Answer(draft) => Ok(Some(draft)),
             DnsResolution::AskDatacenter { datacenter, subject, .. } => {
                 match self.ask_datacenter(deferred, question, &datacenter, &subject).await {
-                    // There is no such datacenter.
+                    // The datacenter is unknown.
                     Err(CallError::Refused(_)) => Ok(None),
                     result => result,
                 }

@@ -1,4 +1,4 @@
-//! Packets of every kind, without sockets.
+//! Handler tests with valid and malformed packets, without sockets.
 
 use std::net::{IpAddr, Ipv4Addr};
 

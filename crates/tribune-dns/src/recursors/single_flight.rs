@@ -1,12 +1,12 @@
-//! Ends forwarding loops between recursors.
+//! Single-flight forwarding, which breaks loops between recursors.
 //!
-//! Other forwarders drop or rewrite any marker that a packet could carry, so a loop is recognized by its effect: a question
-//! returns while it is still being forwarded. Three rules follow from that.
+//! Other forwarders drop or rewrite any marker that a packet could carry, so a loop is detected by its effect: a query
+//! comes back while it is still being forwarded. Three rules follow from that.
 //!
-//! - Identical packets share one flight. A packet that returns waits for its own answer, and nothing more is sent.
-//! - When a shared flight fails, the failure is cached (RFC 9520), so that late copies cannot start the loop again.
-//! - A forwarder that changes the packet on every lap reaches a limit on the flights of one client for one question: on
-//!   those in progress if laps are fast, and on overlapping ones that fail if they are slow.
+//! - Identical packets share one flight. A looped packet waits for its own answer, and nothing more is sent.
+//! - When a shared flight fails, the failure is cached (RFC 9520), so that late copies cannot restart the loop.
+//! - A forwarder that changes the packet on every lap hits a limit on one client's flights for one question: on
+//!   concurrent flights if laps are fast, and on overlapping failures if they are slow.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -32,10 +32,10 @@ const FAILURE_TTL: Duration = Duration::from_secs(10);
 /// How long the failures of a packet are counted after the last one.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
 
-/// Most failures that are remembered. Beyond that, arbitrary ones are forgotten.
+/// Maximum number of retained failures. Beyond that, arbitrary ones are evicted.
 const FAILURES_MAX: usize = 4096;
 
-/// Most flights of one client for one question. Their packets differ in EDNS options, such as cookies.
+/// Maximum number of flights per client and question. Their packets differ in EDNS options, such as cookies.
 const VARIANTS_MAX: usize = 64;
 
 /// After this many failures in a row of such flights, each while another was in progress, the failure is cached.

@@ -1,4 +1,4 @@
-//! A DNS server on loopback over a made-up catalog, and a client that speaks to it through hickory.
+//! A DNS server on loopback with a synthetic catalog, and a hickory-based client.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! Attacks on the address, role and life of a living member, by every kind of message.
+//! Attacks on the address, role and status of a live member, using every message type.
 
 use super::*;
 use crate::GossipMember;

@@ -1,4 +1,4 @@
-//! Packets and frames that are decrypted, and the many that are refused.
+//! Tests for the decryption and rejection of packets and frames.
 
 use super::*;
 

@@ -1,8 +1,8 @@
-//! Who becomes a member: the one filter before the protocol, which by itself adds every member that it is told of.
+//! Admission control: the only filter in front of foca, which would otherwise add every member it hears about.
 //!
-//! All members named in packets and exchanges pass here. A generation that no honest node can have reached is refused,
-//! and so are new members when the pool is full. Naming members in packets costs the sender nothing, so only few are
-//! admitted in this way until more than their address is known. What contradicts a known member is held back until
+//! All members named in packets and exchanges pass through it. It rejects generations that no honest node can have
+//! reached, and new members when the pool is full. Naming members in packets is cheap for the sender, so only a limited
+//! number are admitted that way until their facts are known. Changes that contradict a known member are deferred until
 //! that member has been probed (see `disputes.rs`).
 
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use crate::member_list::{MemberEntry, MemberList};
 use crate::version::GossipVersion;
 use crate::wire::MEMBERS_MAX;
 
-/// Most members from packets of which only the address is known. Facts are fetched by the hundred several times a
-/// second, so a wave of joins stays below; when it does not, a push-pull that follows soon brings the others.
+/// Maximum number of members learned from packets for which only the address is known. Facts are fetched by the hundred
+/// several times a second, so a burst of joins normally stays below this; otherwise a catch-up push-pull adds the rest.
 const WITHOUT_FACTS_MAX: usize = 1024;
 
 /// Decides which members are passed to the protocol.
@@ -33,11 +33,11 @@ pub(super) struct MemberFilter<'a> {
     suspects: &'a BTreeMap<MemberKey, Suspicion>,
     horizon: GossipVersion,
     allowed_networks: &'a AllowedNetworks,
-    /// How many new members are still admitted.
+    /// Maximum number of new members to admit.
     room_left: usize,
     pub(super) admitted: usize,
     pub(super) refused: usize,
-    /// Changes that were held back.
+    /// Changes deferred until their member has been probed.
     pub(super) disputed: Vec<Member<GossipPeer>>,
 }
 
@@ -65,8 +65,8 @@ impl MemberFilter<'_> {
         admitted
     }
 
-    /// Whether a change gives a member another address, or declares it gone although nothing here suggests that. A member
-    /// that is listed as failed keeps its address too, because its failure may have been forged.
+    /// Returns whether a change moves a member to another address, or declares it gone without local evidence. The
+    /// address of a failed member is protected too, because the failure may have been forged.
     fn contradicts(&self, known: &MemberEntry, change: &Member<GossipPeer>) -> bool {
         let peer = *change.id();
         let is_unexpected_departure = || {
@@ -85,7 +85,7 @@ impl MemberFilter<'_> {
 
 impl GossipEngine {
     fn member_filter(&self, now: Instant) -> MemberFilter<'_> {
-        // The protocol also remembers members that the member list has removed.
+        // foca also tracks members that the member list has removed.
         let known = self.foca.iter_membership_state().len().max(self.member_list.len());
         MemberFilter {
             own: self.own_peer().key,
@@ -101,7 +101,7 @@ impl GossipEngine {
         }
     }
 
-    /// The filter for the members named in a packet.
+    /// Returns the filter for members named in a packet.
     pub(super) fn packet_filter(&self, now: Instant) -> MemberFilter<'_> {
         let filter = self.member_filter(now);
         MemberFilter { room_left: filter.room_left.min(WITHOUT_FACTS_MAX.saturating_sub(self.without_facts)), ..filter }
@@ -122,7 +122,7 @@ impl GossipEngine {
         self.dispute_states(disputed, now);
     }
 
-    /// Passes a change of a known member to the protocol after this node has checked it.
+    /// Passes a change to a known member to foca after this node has verified it.
     pub(super) fn apply_confirmed_change(&mut self, change: Member<GossipPeer>, now: Instant) {
         if change.id().generation <= self.horizon.at(now) {
             self.pass_to_protocol(vec![change], true, now);
@@ -131,7 +131,7 @@ impl GossipEngine {
 
     fn pass_to_protocol(&mut self, changes: Vec<Member<GossipPeer>>, spread: bool, now: Instant) {
         if let Err(error) = self.foca.apply_many(changes.into_iter(), spread, &mut self.runtime) {
-            debug!(%error, "changes not applied");
+            debug!(%error, "failed to apply membership changes");
         }
         self.drain_protocol(now);
     }
@@ -145,7 +145,7 @@ impl GossipEngine {
         self.report_refused_members(refused, now);
     }
 
-    /// Counts refused members and logs them.
+    /// Counts and logs rejected members.
     fn report_refused_members(&mut self, refused: usize, now: Instant) {
         if refused == 0 {
             return;
@@ -157,12 +157,13 @@ impl GossipEngine {
                 refused,
                 members,
                 more,
-                "refused members that cannot exist: too many at once, or with a generation in the future; if the pool is not encrypted, anybody can send them (`encrypt`)"
+                "rejected implausible members: too many at once, or with a future generation; anyone can inject \
+                 members into an unencrypted pool (see `encrypt`)"
             );
         }
     }
 
-    /// Recounts the members of which only the address is known.
+    /// Recounts the members for which only the address is known.
     pub(super) fn recount_without_facts(&mut self) {
         if self.without_facts > WITHOUT_FACTS_MAX / 2 {
             let broadcasts = self.broadcasts.lock();

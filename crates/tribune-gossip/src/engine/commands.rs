@@ -1,4 +1,4 @@
-//! The commands of the handles: join, leave, force-leave, set tags, fire an event.
+//! Handlers for commands from the pool handles: join, leave, force-leave, set tags and fire an event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::pool::EngineCommand;
 use crate::timer_queue::TimedTask;
 use crate::wire::{GossipBroadcast, GossipRequest, encode_message};
 
-/// Rounds of gossip in which this node is seen as leaving before it leaves.
+/// Number of gossip rounds for which this node is marked as leaving before it leaves.
 const LEAVING_ROUNDS: u32 = 5;
 
-/// Rounds of gossip in which the leave itself is broadcast.
+/// Number of gossip rounds in which the leave itself is broadcast.
 const LEAVE_BROADCASTS: u32 = 3;
 
-/// Members that are told over a stream.
+/// Number of members notified directly over a stream.
 const DIRECT_LEAVE_NOTICES: usize = 3;
 
 impl GossipEngine {
@@ -86,7 +86,7 @@ impl GossipEngine {
         drop(broadcasts);
         for (peer, active) in &found {
             if *active {
-                info!(member = %name, address = %peer.address, "it is alive and stays a member; stop it, or let it leave");
+                info!(member = %name, address = %peer.address, "ignoring force-leave of a live member; stop the agent or have it leave");
                 continue;
             }
             let mut broadcasts = self.broadcasts.lock();
@@ -113,7 +113,7 @@ impl GossipEngine {
             metrics::counter!("serf.member.left", "network" => self.shared.network).increment(1);
         }
         if prune {
-            // The protocol remembers this generation for a while, so that no old broadcast revives it.
+            // foca retains this generation for a while, so that stale broadcasts cannot revive it.
             self.member_list.remove(peer.key);
         }
         self.dirty = true;
@@ -146,7 +146,7 @@ impl GossipEngine {
         }
     }
 
-    /// Broadcasts the leave, in several rounds because packets get lost; after the last one this node has left.
+    /// Broadcasts the leave over several rounds to tolerate packet loss. The leave is complete after the last round.
     pub(super) fn broadcast_leave(&mut self, remaining: u32, now: Instant) {
         let said = if self.leaving.done {
             self.foca.gossip(&mut self.runtime)
@@ -155,7 +155,7 @@ impl GossipEngine {
             self.foca.leave_cluster(&mut self.runtime)
         };
         if let Err(error) = said {
-            debug!(%error, "leave not broadcast");
+            debug!(%error, "failed to broadcast leave");
         }
         self.drain_protocol(now);
         if remaining > 0 {

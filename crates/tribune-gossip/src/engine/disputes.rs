@@ -1,4 +1,4 @@
-//! Disputes: claims that contradict what is known of a member, which count only after the member has been probed.
+//! Disputes: claims that contradict the known state of a member and take effect only after that member has been probed.
 //!
 //! ```text
 //!  another address ─┐                               ┌─ no answer ─▶ the claim is applied
@@ -6,9 +6,9 @@
 //!  it is gone ──────┘                               └─ answer ────▶ the claim is dropped, its own facts are taken
 //! ```
 //!
-//! Anybody with the gossip key can name any member with a higher generation or version. So these numbers only order
-//! what the member itself may have said. The filter in `admission.rs` and `BroadcastStore::take_facts` send everything
-//! else here, whichever message it arrived in.
+//! Anyone with the gossip key can name any member with a higher generation or version, so these numbers only order
+//! updates that could have come from the member itself. The filter in `admission.rs` and `BroadcastStore::take_facts`
+//! route all other updates here, regardless of message type.
 
 use std::collections::BTreeMap;
 
@@ -21,25 +21,25 @@ use super::exchanges::PendingExchange;
 use crate::member::{GossipPeer, MemberFacts, MemberKey};
 use crate::wire::{GossipAnswer, GossipRequest, MEMBERS_MAX};
 
-/// Most disputes that are settled at a time, which leaves exchanges for sweeps and the probes of suspects.
+/// Maximum number of concurrent disputes. Leaves exchange capacity for sweeps and suspect probes.
 const DISPUTE_PROBES_MAX: usize = 48;
 
-/// Probe intervals until a member that disproved a claim is probed for the next one, so that repeating a claim does not
-/// flood the member with probes.
+/// Number of probe intervals before a member that disproved a claim is probed again, so that repeated claims cannot
+/// flood it with probes.
 const DISPUTE_PAUSE_INTERVALS: u32 = 3;
 
-/// The final probe of a member that holds a name, id or address may take this many times as long as the first: the
-/// member may have been busy, and so may this node.
+/// Timeout multiplier for the final probe of a member that holds a name, id or address. The first probe may have failed
+/// because either side was busy.
 pub(super) const FINAL_PROBE_TIMEOUT_FACTOR: u32 = 3;
 
-/// What others say about one member.
+/// Third-party claims about one member.
 #[derive(Debug, Default)]
 pub(super) struct MemberClaim {
     state: Option<Member<GossipPeer>>,
     facts: Option<MemberFacts>,
 }
 
-/// A claim whose member is being asked.
+/// A claim whose member is being probed.
 pub(super) struct OpenDispute {
     holder: GossipPeer,
     claim: MemberClaim,
@@ -53,11 +53,11 @@ enum DisputeStep {
     FetchFacts,
 }
 
-/// The claims that wait, one for each member.
+/// Pending claims, at most one per member.
 #[derive(Debug, Default)]
 pub(super) struct DisputeQueue {
     waiting: BTreeMap<MemberKey, MemberClaim>,
-    /// Members that are being asked (`None`), or are not asked again before this time.
+    /// Members that are being probed (`None`), or the earliest time at which they may be probed again.
     busy: BTreeMap<MemberKey, Option<Instant>>,
     in_flight: usize,
 }
@@ -103,7 +103,7 @@ impl GossipEngine {
         is_registered(claimant) && !is_registered(entry.peer)
     }
 
-    /// Starts probes for the claims that wait.
+    /// Starts probes for pending claims.
     pub(super) fn start_disputes(&mut self, now: Instant) {
         let DisputeQueue { waiting, busy, in_flight } = &mut self.disputes;
         if waiting.is_empty() && busy.is_empty() {
@@ -137,7 +137,7 @@ impl GossipEngine {
         }
     }
 
-    /// Handles the answer of a member that a claim is about.
+    /// Handles the response from a disputed member.
     pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipAnswer>, now: Instant) {
         let (holder, step) = (dispute.holder, dispute.step);
         self.disputes.in_flight -= 1;
@@ -175,7 +175,7 @@ impl GossipEngine {
         }
     }
 
-    /// Judges a claim again, by what is known now.
+    /// Re-evaluates a claim against the current state.
     fn resubmit_claim(&mut self, claim: MemberClaim, now: Instant) {
         self.merge_facts(claim.facts.into_iter().collect());
         self.apply_changes(claim.state, true, now);
@@ -184,7 +184,7 @@ impl GossipEngine {
     fn reject_claim(&mut self, dispute: &OpenDispute, now: Instant) {
         let holder = dispute.holder;
         self.disputes.busy.insert(holder.key, Some(now + self.timing.probe_interval * DISPUTE_PAUSE_INTERVALS));
-        // Honest members report failures that are none, too.
+        // Honest members also report false failures.
         if dispute.is_about_failure() {
             return;
         }
@@ -193,13 +193,13 @@ impl GossipEngine {
             let claimed = dispute.claim.state.as_ref().map_or(holder.address, |state| state.id().address);
             warn!(
                 member = %self.member_name(holder.key), address = %holder.address, %claimed, more,
-                "ignored a claim to the address or role of a living member; stop the agent that uses its name and id, \
+                "ignored a claim to the address or role of a live member; stop the agent that uses its name and id, \
                  and rotate the gossip key if that agent is not yours"
             );
         }
     }
 
-    /// Takes facts that need no further confirmation, and broadcasts them if they are new.
+    /// Stores facts that need no further confirmation, and broadcasts them if they are new.
     pub(super) fn take_confirmed_facts(&mut self, facts: MemberFacts) {
         if self.broadcasts.lock().take_confirmed_facts(facts.clone()) {
             self.dirty = true;
@@ -209,7 +209,7 @@ impl GossipEngine {
 }
 
 impl OpenDispute {
-    /// Whether the claim only says that the member has failed, which another member has probed for already.
+    /// Returns whether the claim is only a failure report, which another member has already verified by probing.
     fn is_about_failure(&self) -> bool {
         let has_failed =
             |state: &Member<GossipPeer>| state.state() == State::Down && state.id().is_same_agent(self.holder);

@@ -1,5 +1,5 @@
-//! Exchanges with other members: one request over a stream each, and what happens with the answer. They run beside the
-//! loop, in a bounded number, each with a deadline, and report back to it.
+//! Exchanges with other members, each a single request over a stream, and the handling of their responses. Exchanges
+//! run as separate tasks with bounded concurrency and a deadline, and report back to the loop.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,24 +19,24 @@ use crate::timer_queue::TimedTask;
 use crate::transport::MemberAddress;
 use crate::wire::{FACTS_AT_ONCE, GossipAnswer, GossipRequest, PushPullPurpose};
 
-/// Most exchanges at a time.
+/// Maximum number of concurrent exchanges.
 const EXCHANGES_MAX: usize = 128;
 
-/// A push-pull may take this many times as long as a probe over a stream.
+/// Push-pull timeout, as a multiple of the stream probe timeout.
 const PUSH_PULL_TIMEOUT_FACTOR: u32 = 10;
 
-/// Failed members to which this node tries to reconnect at a time: the one that failed last, and random others.
+/// Number of failed members to reconnect to per attempt: the most recently failed one, plus random others.
 const RECONNECTS_AT_ONCE: usize = 2;
 
 /// Seed addresses tried at a time when no other member is left.
 const SEEDS_AT_ONCE: usize = 3;
 
-/// Rounds of gossip between a push-pull and the next one that catches up.
+/// Number of gossip rounds between a push-pull and the catch-up push-pull that follows it.
 const CATCH_UP_ROUNDS: u32 = 10;
 
-/// The purpose of an exchange, and what its answer is needed for.
+/// The purpose of an exchange and the context needed to handle its response.
 pub(super) enum PendingExchange {
-    /// Push-pull with whoever listens at an address, to join it.
+    /// Push-pull to join the agent at an address.
     Join { address: SocketAddr, reply: Option<oneshot::Sender<Result<PushPullOutcome, String>>> },
     /// Push-pull with a known member.
     PushPull { peer: GossipPeer },
@@ -46,11 +46,11 @@ pub(super) enum PendingExchange {
     Sweep { peer: GossipPeer },
     /// Probe of the member that holds the name or id with which another agent wants to join.
     ProbeHolder { holder: GossipPeer, held: Box<PendingPushPull>, last: bool },
-    /// Request to a member whose address, role or life is disputed.
+    /// Request to a member whose address, role or liveness is disputed.
     Dispute(Box<OpenDispute>),
     /// Request for missing facts.
     FetchFacts,
-    /// Facts and events that the other side lacks.
+    /// Push of facts and events that the peer lacks.
     PushFacts,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct CompletedExchange {
 }
 
 impl GossipEngine {
-    /// Starts an exchange. Gives it back when too many are running.
+    /// Starts an exchange. Returns it unstarted if too many are running.
     pub(super) fn start_exchange(
         &mut self,
         exchange: PendingExchange,
@@ -83,7 +83,7 @@ impl GossipEngine {
         None
     }
 
-    /// Handles the answer of a completed exchange.
+    /// Handles the response of a completed exchange.
     pub(super) fn finish_exchange(&mut self, finished: CompletedExchange, now: Instant) {
         let CompletedExchange { exchange, answer, took } = finished;
         match exchange {
@@ -113,13 +113,13 @@ impl GossipEngine {
             }
             PendingExchange::PushFacts => {
                 if let Err(reason) = answer {
-                    debug!(%reason, "missing facts not sent to another member");
+                    debug!(%reason, "failed to push missing facts to member");
                 }
             }
         }
     }
 
-    /// Joins whoever listens at an address.
+    /// Joins the agent at an address.
     pub(super) fn join_address(
         &mut self,
         address: SocketAddr,
@@ -131,7 +131,7 @@ impl GossipEngine {
         let exchange = PendingExchange::Join { address, reply };
         let refused = self.start_exchange(exchange, to, request, self.push_pull_timeout());
         if let Some(PendingExchange::Join { reply: Some(reply), .. }) = refused {
-            let _ = reply.send(Err("too many exchanges are under way; try again".into()));
+            let _ = reply.send(Err("too many gossip exchanges in progress; try again".into()));
         }
     }
 
@@ -147,17 +147,17 @@ impl GossipEngine {
             Ok(PushPullOutcome::Joined) => {
                 self.remember_seed(address);
                 self.plan_catch_up(now);
-                info!(%address, members = self.member_list.active_count(), "joined");
+                info!(%address, members = self.member_list.active_count(), "joined the pool");
             }
             Ok(PushPullOutcome::OwnAddress) => {}
-            Err(reason) => debug!(%address, %reason, "not joined"),
+            Err(reason) => debug!(%address, %reason, "failed to join the pool"),
         }
         if let Some(reply) = reply {
             let _ = reply.send(outcome);
         }
     }
 
-    /// The periodic push-pull with a random member.
+    /// Runs the periodic push-pull with a random member.
     pub(super) fn run_periodic_push_pull(&mut self, now: Instant) {
         self.push_pull_with_random_member(now);
         let pause = self.timing.scaled_push_pull_interval(self.member_list.active_count());
@@ -165,8 +165,8 @@ impl GossipEngine {
         self.timers.schedule(now + pause, TimedTask::PushPull);
     }
 
-    /// A push-pull brought members that were not known: there may be more. Another follows soon, with another member,
-    /// until one brings nobody new; so a wave of joins is known everywhere long before the next interval.
+    /// Schedules an early push-pull with another member, because the last one discovered new members and there may be
+    /// more. This repeats until none are found, so a burst of joins converges well before the next interval.
     pub(super) fn plan_catch_up(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.catching_up, true) {
             let pause = self.timing.gossip_interval * CATCH_UP_ROUNDS;
@@ -186,7 +186,7 @@ impl GossipEngine {
         }
     }
 
-    /// Tries to reconnect to failed members; and, when no other member is left, to seed addresses.
+    /// Tries to reconnect to failed members, and to seed addresses if no other member remains.
     pub(super) fn reconnect_to_failed(&mut self, now: Instant) {
         for peer in self.choose_failed_members() {
             self.push_pull_with(peer, PushPullPurpose::Reconnect, now);
@@ -227,7 +227,7 @@ impl GossipEngine {
         self.timing.stream_timeout * PUSH_PULL_TIMEOUT_FACTOR
     }
 
-    /// Requests missing facts: in turns from the member itself and from a random one.
+    /// Requests missing facts, alternating between the member itself and a random one.
     pub(super) fn fetch_missing_facts(&mut self) {
         if self.fetching {
             return;
@@ -257,6 +257,6 @@ impl GossipEngine {
 fn expect_pong(answer: Result<GossipAnswer, String>) -> Result<GossipPeer, String> {
     match answer? {
         GossipAnswer::Pong { peer } => Ok(peer),
-        _ => Err("the answer is to another question".into()),
+        _ => Err("unexpected response type".into()),
     }
 }

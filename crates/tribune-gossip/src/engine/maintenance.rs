@@ -1,4 +1,4 @@
-//! Periodic maintenance: timeouts, sizes, the state file, the gauges.
+//! Periodic maintenance: reaping, adapting to the pool size, writing the state file and updating gauges.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,23 +14,23 @@ use crate::member::GossipPeer;
 use crate::state_file::{SavedMember, SavedPoolState, StateFile};
 use crate::timer_queue::TimedTask;
 
-/// Seed addresses kept for when no other member is left.
+/// Maximum number of seed addresses retained for when no other member remains.
 const SEEDS_MAX: usize = 64;
 
-/// Members kept in the state file.
+/// Maximum number of members in the state file.
 const SAVED_MAX: usize = 256;
 
 /// Ticks between two rounds of the slower maintenance.
 const TICKS_PER_MAINTENANCE: u64 = 8;
 
-/// Time between two searches for failed members that only the protocol remembers; one found twice is removed.
+/// Time between checks for failed members that only foca still tracks. A member found twice is removed.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Broadcasts about unknown members that are kept for longer than a tick. Anybody can invent some, and they must take
-/// no room from those about members.
+/// Maximum number of unknown members whose broadcasts are retained beyond a tick. Such broadcasts are easy to forge and
+/// must not displace those about real members.
 const UNKNOWN_MEMBERS_MAX: usize = 1024;
 
-/// Seed addresses tried at the start.
+/// Number of seed addresses tried at startup.
 const SEEDS_AT_START: usize = 3;
 
 impl GossipEngine {
@@ -68,7 +68,7 @@ impl GossipEngine {
         if self.ticks.is_multiple_of(TICKS_PER_MAINTENANCE) {
             self.run_maintenance(now);
         } else if self.state_file.as_ref().is_some_and(StateFile::has_no_members) {
-            // A node that is killed seconds after its first join must find the members again.
+            // A node that is killed seconds after its first join must still be able to rejoin.
             self.write_state();
         }
         self.timers.schedule(now + self.tick_pause(), TimedTask::Tick);
@@ -86,11 +86,11 @@ impl GossipEngine {
     /// Adapts the protocol to the number of members.
     pub(super) fn adapt_to_pool_size(&mut self) {
         if let Err(error) = self.foca.set_config(protocol_config(&self.timing, self.member_list.active_count())) {
-            warn!(%error, "the protocol does not take its settings");
+            warn!(%error, "failed to update SWIM protocol settings");
         }
     }
 
-    /// Removes members that are gone for too long, or whose name a living member has.
+    /// Removes members that have been gone too long, or whose name a live member now uses.
     fn reap_members(&mut self, now: Instant) {
         let broadcasts = self.broadcasts.lock();
         let overdue = self.member_list.expired_peers(now, &broadcasts, self.reconnect_timeout, self.left_timeout);
@@ -100,14 +100,14 @@ impl GossipEngine {
             // This node is in the list too, once it has left.
             if peer.key != self.own_peer().key {
                 if let Some(more) = self.throttles.forgotten.admit((), now) {
-                    info!(member = %self.member_name(peer.key), address = %peer.address, more, "member is forgotten");
+                    info!(member = %self.member_name(peer.key), address = %peer.address, more, "member reaped");
                 }
                 self.remove_member(peer);
             }
         }
     }
 
-    /// Removes everything about a member.
+    /// Removes all state of a member.
     pub(super) fn remove_member(&mut self, peer: GossipPeer) {
         self.member_list.remove(peer.key);
         self.broadcasts.lock().forget_member(peer.key);
@@ -116,7 +116,7 @@ impl GossipEngine {
         self.dirty = true;
     }
 
-    /// The protocol remembers failed members for ever; those that the member list has removed are removed from it too.
+    /// Removes from foca the failed members that the member list has dropped. foca would retain them forever.
     fn remove_orphans(&mut self, now: Instant) {
         if now.duration_since(self.orphans_checked) < ORPHAN_CHECK_INTERVAL {
             return;
@@ -134,7 +134,8 @@ impl GossipEngine {
         self.forget_unknown_members();
     }
 
-    /// Removes broadcasts about unknown members. They are kept for a while, because they may come before the member.
+    /// Removes broadcasts about unknown members. They are retained for a while because they can arrive before the
+    /// member.
     fn forget_unknown_members(&self) {
         let known: BTreeSet<_> = self.foca.iter_membership_state().map(|member| member.id().key).collect();
         self.broadcasts.lock().retain_members(|key| known.contains(&key) || self.member_list.get(key).is_some());
@@ -150,7 +151,7 @@ impl GossipEngine {
         metrics::histogram!("serf.queue.Intent", "network" => network).record(self.foca.updates_backlog() as f64);
     }
 
-    /// Keeps an address at which a member answered.
+    /// Records an address at which a member responded.
     pub(super) fn remember_seed(&mut self, address: SocketAddr) {
         if self.seeds.len() < SEEDS_MAX {
             self.seeds.insert(address);
@@ -170,7 +171,7 @@ impl GossipEngine {
         }
     }
 
-    /// Writes the state file a last time.
+    /// Writes the state file one last time.
     pub(super) async fn save_state(&mut self) {
         while self.file_writes.join_next().await.is_some() {}
         self.write_state();

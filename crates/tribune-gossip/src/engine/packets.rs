@@ -1,4 +1,4 @@
-//! Packets on their way to the protocol: who sent them, which members they name, and which of those are admitted.
+//! Inbound packet handling: checks the sender and filters the members that a packet names before passing it to foca.
 
 use std::borrow::Cow;
 
@@ -12,11 +12,11 @@ use super::admission::MemberFilter;
 use crate::member::GossipPeer;
 use crate::version::GossipVersion;
 
-/// Packets handled in one go before timers are looked at again.
+/// Maximum number of packets handled in a batch before timers are checked again.
 const PACKETS_AT_ONCE: usize = 64;
 
 impl GossipEngine {
-    /// Handles a packet, and those that wait behind it.
+    /// Handles a packet and any queued behind it.
     pub(super) fn handle_packets(&mut self, first: Vec<u8>, now: Instant) {
         self.handle_packet(&first, now);
         for _ in 1..PACKETS_AT_ONCE {
@@ -36,7 +36,7 @@ impl GossipEngine {
                 && let Some(more) = self.duplicate_throttle.admit((), now)
             {
                 let (here, there) = (self.own_peer().address, header.src.address);
-                warn!(%here, %there, more, "another agent runs with this agent's node name and node id");
+                warn!(%here, %there, more, "another agent is using this agent's node name and node id");
             }
             return;
         }
@@ -54,7 +54,7 @@ impl GossipEngine {
         }
         let declared_failed = header.message == Message::TurnUndead && header.dst == self.own_peer();
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
-            debug!(%error, from = %header.src.address, "packet not taken");
+            debug!(%error, from = %header.src.address, "failed to handle packet");
         }
         self.drain_protocol(now);
         if let Some(generation) = own_generation {
@@ -69,8 +69,8 @@ impl GossipEngine {
         metrics::counter!("memberlist.msg.unreadable", "network" => self.shared.network).increment(1);
     }
 
-    /// The packet without the members that are not admitted; `None` if its sender is one of them. Almost always it
-    /// stays as it is.
+    /// Returns the packet with rejected members removed, or `None` if the sender is rejected. The packet is almost
+    /// always unchanged.
     fn filter_packet<'a>(
         &mut self,
         packet: &'a [u8],
@@ -97,7 +97,7 @@ impl GossipEngine {
             }
             let peer = member.id();
             if peer.key == own.key && peer.generation > own.generation {
-                // The protocol would only deny it; a refutation needs a generation above the one that is named.
+                // foca would only deny it, but a refutation needs a generation above the one named.
                 own_generation = own_generation.max(Some(peer.generation));
                 continue;
             }
@@ -116,10 +116,10 @@ impl GossipEngine {
     }
 }
 
-/// A packet without the members that were not admitted.
+/// A packet with rejected members removed.
 struct FilteredPacket<'a> {
     packet: Cow<'a, [u8]>,
-    /// The packet named this later generation of this node.
+    /// A later generation of this node that the packet named.
     own_generation: Option<GossipVersion>,
 }
 
@@ -127,7 +127,7 @@ fn next_member(rest: &mut &[u8]) -> Option<Member<GossipPeer>> {
     PostcardCodec.decode_member(rest).ok()
 }
 
-/// The header of a packet (sender, receiver, kind of message) and the bytes behind it.
+/// Decodes a packet's header (sender, receiver, message type) and returns it with the remaining bytes.
 pub(super) fn decode_header(packet: &[u8]) -> Option<(Header<GossipPeer>, &[u8])> {
     let mut rest = packet;
     let header = PostcardCodec.decode_header(&mut rest).ok()?;

@@ -1,4 +1,4 @@
-//! Push-pull, the exchange of the full state: the side that begins it, and how both sides merge the other's state.
+//! Push-pull, the full state exchange: the initiating side, and the state merge that both sides perform.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +13,16 @@ use crate::wire::{
     GossipAnswer, GossipRequest, MEMBERS_MAX, PeerRecord, PeerState, PushPullAnswer, PushPullPurpose, PushPullRequest,
 };
 
-/// Changes from one push-pull that are broadcast. Each is compared with the whole queue, so thousands would hold up the
-/// loop; the others spread by further push-pulls.
+/// Maximum number of changes from one push-pull to broadcast. Each is compared with the whole queue, so thousands would
+/// stall the loop. Later push-pulls propagate the rest.
 const BROADCAST_CHANGES_MAX: usize = 1024;
 
-/// Changes merged from a request. For each, the protocol goes through all its members; an uninvited request must not
-/// keep the loop busy with that. The rest comes with a push-pull that this node begins.
+/// Maximum number of changes merged from an inbound request. foca scans all members for each change, and an unsolicited
+/// request must not monopolize the loop. The rest arrive in a push-pull that this node initiates.
 pub(crate) const CHANGES_PER_REQUEST_MAX: usize = 2048;
 
 impl GossipEngine {
-    /// All members known, without this node.
+    /// Returns the records of all known members except this node.
     pub(super) fn member_records(&self, now: Instant) -> Vec<PeerRecord> {
         let broadcasts = self.broadcasts.lock();
         let own = self.own_peer().key;
@@ -37,7 +37,7 @@ impl GossipEngine {
                     let leaving = broadcasts.facts(peer.key).is_some_and(|facts| facts.leaving);
                     let entry = entry.filter(|entry| !entry.active)?;
                     let left = entry.status(leaving) == MemberStatus::Left;
-                    // Rounded up: an age that shrinks on its way from member to member would never reach the timeout.
+                    // Round up, because an age that shrinks with each hop would never reach the timeout.
                     let seconds = now.duration_since(entry.since).as_secs() + 1;
                     (if left { PeerState::Left } else { PeerState::Failed }, u32::try_from(seconds).unwrap_or(u32::MAX))
                 }
@@ -61,14 +61,14 @@ impl GossipEngine {
         }
     }
 
-    /// Handles the answer to a push-pull.
+    /// Handles the response to a push-pull.
     pub(super) fn finish_push_pull(
         &mut self,
         answer: Result<GossipAnswer, String>,
         now: Instant,
     ) -> Result<PushPullOutcome, String> {
         let GossipAnswer::Sync(answer) = answer? else {
-            return Err("the answer is to another question".into());
+            return Err("unexpected response type".into());
         };
         if self.leaving.begun {
             return Err("this agent is leaving".into());
@@ -79,7 +79,7 @@ impl GossipEngine {
         self.check_answer(&answer)?;
         let PushPullAnswer { from, facts, records, newer_facts, wanted, lamport, events, events_wanted, keyring } =
             *answer;
-        // Who is just joining has nobody to broadcast to; the others know it already.
+        // A node that is just joining does not rebroadcast, because the other members already have this state.
         let spread = self.member_list.active_count() > 1;
         self.lifeguard.isolation.record_contact(now);
         if let Some(keys) = keyring {
@@ -90,7 +90,7 @@ impl GossipEngine {
         self.merge_facts(newer_facts);
         let mut broadcasts = self.broadcasts.lock();
         match broadcasts.event_log().has_joined() {
-            // After a partition it gets the events that it missed.
+            // After a partition, this node receives the events that it missed.
             true => broadcasts.event_log_mut().witness(lamport),
             false => broadcasts.event_log_mut().record_join(lamport),
         }
@@ -103,18 +103,18 @@ impl GossipEngine {
         Ok(PushPullOutcome::Joined)
     }
 
-    /// Whether this node may be in one pool with the other side.
+    /// Checks that this node may share a pool with the peer.
     fn check_answer(&self, answer: &PushPullAnswer) -> Result<(), String> {
         let broadcasts = self.broadcasts.lock();
         let own = broadcasts.own_facts();
         if answer.facts.key() != answer.from.key || answer.facts.check_size().is_err() {
-            return Err("the answer contradicts itself".into());
+            return Err("inconsistent push-pull response".into());
         }
         let refusal = self.shared.allowed_networks.refusal(answer.from.address.ip());
         refusal.or_else(|| self.shared.incompatibility(own, &answer.facts)).map_or(Ok(()), Err)
     }
 
-    /// Sends the other side what it lacks.
+    /// Sends the facts and events that the peer lacks.
     fn send_missing(&mut self, to: GossipPeer, wanted: &[MemberKey], events_wanted: &[u64]) {
         let broadcasts = self.broadcasts.lock();
         let facts: Vec<MemberFacts> =
@@ -128,7 +128,7 @@ impl GossipEngine {
         self.start_exchange(PendingExchange::PushFacts, to, GossipRequest::Tell { facts, events }, wait);
     }
 
-    /// A member that exchanged its state with this node is alive, and its facts may be new for the others.
+    /// Marks a push-pull peer as alive and broadcasts its facts if they are new.
     pub(super) fn mark_alive(&mut self, peer: GossipPeer, facts: MemberFacts, now: Instant) {
         if self.broadcasts.lock().take_facts(facts.clone()) {
             self.broadcast_facts(&facts);
@@ -136,8 +136,8 @@ impl GossipEngine {
         self.apply_changes([Member::alive(peer)], true, now);
     }
 
-    /// Takes facts about other members. New ones about a known member are broadcast, so that they also reach the member
-    /// itself, which refutes them if they are false.
+    /// Merges facts about other members. New facts about a known member are broadcast so that they also reach that
+    /// member, which refutes them if they are false.
     pub(super) fn merge_facts(&mut self, newer_facts: Vec<MemberFacts>) {
         for facts in newer_facts {
             let mut broadcasts = self.broadcasts.lock();
@@ -150,7 +150,7 @@ impl GossipEngine {
         }
     }
 
-    /// Merges the members that the other side knows, up to a number of changes.
+    /// Merges the peer's member records, applying at most `changes_max` changes.
     pub(super) fn merge_records(&mut self, records: &[PeerRecord], changes_max: usize, spread: bool, now: Instant) {
         let known: BTreeMap<MemberKey, (GossipPeer, u16, State)> = self
             .foca
@@ -175,7 +175,7 @@ impl GossipEngine {
             match (record.life, here) {
                 (PeerState::Alive | PeerState::Suspect, None)
                     if self.member_list.len() + changes.len() >= MEMBERS_MAX => {}
-                // Most are unchanged; the protocol would search for each.
+                // Skip unchanged records, the common case, because foca would search for each one.
                 (PeerState::Alive, Some(known)) if known == (peer, record.incarnation, State::Alive) => {}
                 (PeerState::Failed | PeerState::Left, Some((same, _, State::Down))) if same == peer => {
                     left.extend((record.life == PeerState::Left).then_some(peer));
@@ -187,7 +187,7 @@ impl GossipEngine {
                 }
                 (PeerState::Alive, _) => changes.push(Member::new(peer, record.incarnation, State::Alive)),
                 (PeerState::Suspect, _) => changes.push(Member::new(peer, record.incarnation, State::Suspect)),
-                // Only one side has declared it failed: it is probed before that is believed.
+                // Only one side has declared it failed, so probe it before accepting that.
                 (PeerState::Failed, Some((same, incarnation, State::Alive | State::Suspect))) if same == peer => {
                     let incarnation = incarnation.max(record.incarnation);
                     changes.push(Member::new(peer, incarnation, State::Suspect));
@@ -209,7 +209,7 @@ impl GossipEngine {
             self.suspect_member(peer, incarnation, now);
         }
         for peer in left {
-            // A member that left keeps the time at which it left, however often that is received.
+            // A member that left keeps its original leave time, even if the record is received repeatedly.
             if self.member_status(peer.key) == Some(MemberStatus::Failed) {
                 self.dirty |= self.member_list.force_leave(peer.key, peer.generation, now);
             }
@@ -224,7 +224,7 @@ impl GossipEngine {
         self.member_list.get(key).map(|entry| entry.status(leaving))
     }
 
-    /// Adds a member that was gone before this node knew it. It is kept no longer than by the others.
+    /// Adds a member that departed before this node learned of it. It is retained no longer than on other nodes.
     fn add_departed_member(&mut self, record: PeerRecord, now: Instant) -> Option<Member<GossipPeer>> {
         let away = Duration::from_secs(u64::from(record.seconds));
         let left = record.life == PeerState::Left;

@@ -1,6 +1,6 @@
-//! Refutation: others declare this node failed, or know a later generation of it or later facts about it, be it from
-//! before a restart or because somebody lied. It can always refute, for there is room above every number that a member
-//! accepts (see `version.rs`); what matters is that it learns of it soon.
+//! Refutation of claims about this node: that it has failed, or that it has a later generation or newer facts. Such
+//! claims predate a restart or are forged. Refutation is always possible, because there is headroom above every version
+//! that a member accepts (see `version.rs`), so the goal is to learn of a claim quickly.
 
 use foca::{Member, State};
 use tokio::time::{Duration, Instant};
@@ -11,22 +11,22 @@ use crate::member::{GossipPeer, MemberFacts};
 use crate::version::GossipVersion;
 use crate::wire::{PeerRecord, PeerState, PushPullPurpose};
 
-/// Probe intervals in which being declared failed twice means that a new generation did not help.
+/// Window, in probe intervals, within which a second failure declaration means that a new generation did not help.
 const REPEATED_FAILURE_INTERVALS: u32 = 10;
 
-/// When this node last refuted something.
+/// Timestamps of recent refutations.
 #[derive(Debug, Default)]
 pub(super) struct Refutation {
-    /// A member declared it failed.
+    /// When a member last declared this node failed.
     declared_failed: Option<Instant>,
-    /// It exchanged the state with such a member.
+    /// When this node last started a push-pull with such a member.
     state_requested: Option<Instant>,
-    /// It took a later generation because of a packet.
+    /// When this node last raised its generation because of a packet.
     generation_raised: Option<Instant>,
 }
 
 impl GossipEngine {
-    /// Refutes what the other side of a push-pull knows about this node.
+    /// Refutes a push-pull peer's record of this node.
     pub(super) fn refute_record(&mut self, record: PeerRecord, now: Instant) {
         let own = self.own_peer();
         if record.peer.generation > own.generation {
@@ -41,8 +41,8 @@ impl GossipEngine {
         }
     }
 
-    /// Refutes a packet that names a later generation of this node. Two agents with one identity would refute each
-    /// other without end, so this is done once per probe interval.
+    /// Refutes a packet that names a later generation of this node. Limited to once per probe interval, because two
+    /// agents with the same identity would refute each other forever.
     pub(super) fn refute_generation(&mut self, generation: GossipVersion, now: Instant) {
         if is_over(&mut self.refutation.generation_raised, self.timing.probe_interval, now) {
             self.raise_generation(generation, now);
@@ -50,25 +50,25 @@ impl GossipEngine {
     }
 
     fn raise_generation(&mut self, generation: GossipVersion, now: Instant) {
-        // No honest member accepts such a one, and with its successor this node would be alone.
+        // No honest member accepts this generation, so adopting its successor would isolate this node.
         if generation > self.horizon.at(now) {
             return;
         }
         let renewed = GossipPeer { generation: generation.next(), ..self.own_peer() };
         if let Some(more) = self.throttles.refuted.admit((), now) {
             let generation = renewed.generation.get();
-            info!(generation, more, "the other members know a later generation of this agent; it takes the next one");
+            info!(generation, more, "raising this agent's generation because other members know a later one");
         }
         if let Err(error) = self.foca.change_identity(renewed, &mut self.runtime) {
-            warn!(%error, "this agent cannot take a new generation");
+            warn!(%error, "failed to raise this agent's generation");
         }
         self.member_list.update_peer(renewed);
         self.dirty = true;
         self.drain_protocol(now);
     }
 
-    /// A member has declared this node failed. The protocol has refuted that with the next generation; when the same
-    /// happened just before, that is not enough, and a push-pull tells which generation that member knows.
+    /// Handles a member declaring this node failed. foca has already refuted that with the next generation. A repeat
+    /// shortly afterward means that was not enough, so a push-pull retrieves the generation that the member knows.
     pub(super) fn handle_declared_failed(&mut self, by: GossipPeer, now: Instant) {
         let before = self.refutation.declared_failed.replace(now);
         let insists =
@@ -78,14 +78,14 @@ impl GossipEngine {
         }
     }
 
-    /// Refutes facts about this node that are not from it.
+    /// Refutes facts about this node that it did not publish.
     pub(super) fn refute_facts(&mut self, version: GossipVersion) {
         let facts = MemberFacts::clone(self.broadcasts.lock().own_facts());
         self.update_own_facts(MemberFacts { version: version.max(facts.version).next(), ..facts });
     }
 }
 
-/// Whether a pause is over; if so, the next one begins.
+/// Returns whether `pause` has elapsed since `last`, and restarts it if so.
 fn is_over(last: &mut Option<Instant>, pause: Duration, now: Instant) -> bool {
     let over = last.is_none_or(|at| now.duration_since(at) >= pause);
     if over {

@@ -1,7 +1,7 @@
-//! The answers to requests of other members, and who may join.
+//! Handlers for requests from other members, including join admission.
 //!
-//! An agent that joins with the name or the id of a member is refused if that member is still alive: the member is
-//! probed, and when it does not answer, once more. One that is gone is replaced.
+//! An agent that joins with the name or id of a live member is rejected. Liveness is checked with a probe and one
+//! retry; a member that responds to neither is replaced.
 
 use foca::{Member, State};
 use tokio::sync::oneshot;
@@ -16,11 +16,11 @@ use crate::member::{GossipPeer, MemberFacts, MemberKey};
 use crate::version::GossipVersion;
 use crate::wire::{FACTS_AT_ONCE, GossipAnswer, GossipRequest, PushPullAnswer, PushPullPurpose, PushPullRequest};
 
-/// Most bytes of facts in the answer to a full exchange, which must stay below
-/// [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) or nobody could join; the other side asks for the rest.
+/// Maximum bytes of facts in a push-pull response. The response must stay below
+/// [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) or all joins would fail. The peer fetches the rest.
 const NEWER_FACTS_BYTES_MAX: usize = 6 << 20;
 
-/// A push-pull request that waits for its answer.
+/// A push-pull request awaiting a response.
 pub(super) struct PendingPushPull {
     pub(super) request: Box<PushPullRequest>,
     /// It was encrypted with a key that is no longer the primary one.
@@ -37,7 +37,7 @@ enum JoinDecision {
 }
 
 impl GossipEngine {
-    /// Answers a request of another member.
+    /// Handles a request from another member.
     pub(super) fn handle_request(
         &mut self,
         request: GossipRequest,
@@ -68,9 +68,9 @@ impl GossipEngine {
                 }
                 GossipAnswer::Noted
             }
-            // The handle answers these itself.
+            // The pool handle serves these itself.
             GossipRequest::Challenge | GossipRequest::Keyring { .. } => {
-                GossipAnswer::Refused("not a question for members".into())
+                GossipAnswer::Refused("unexpected request type".into())
             }
         };
         let _ = reply.send(answer);
@@ -78,10 +78,10 @@ impl GossipEngine {
 
     fn answer_probe(&mut self, target: MemberKey, suspected: Option<u16>, now: Instant) -> GossipAnswer {
         if target != self.own_peer().key {
-            return GossipAnswer::Refused("another agent listens here".into());
+            return GossipAnswer::Refused("a different agent is listening at this address".into());
         }
         if let Some(incarnation) = suspected {
-            // Applied as if it had come in a packet: this node refutes it, to all members.
+            // Apply it as if it had arrived in a packet, so that the refutation is broadcast to all members.
             self.apply_changes([Member::new(self.own_peer(), incarnation, State::Suspect)], true, now);
         }
         GossipAnswer::Pong { peer: self.own_peer() }
@@ -95,8 +95,8 @@ impl GossipEngine {
         }
     }
 
-    /// Probes the member that holds a name or an id. The final probe gives it more time: it may have been busy, and so
-    /// may this node.
+    /// Probes the member that holds a name or id. The final probe has a longer timeout, because either side may have
+    /// been busy.
     fn probe_holder(&mut self, holder: GossipPeer, held: PendingPushPull, last: bool, now: Instant) {
         let request = GossipRequest::Ping { target: holder.key, suspected: None };
         let to = self.member_address(holder);
@@ -107,7 +107,7 @@ impl GossipEngine {
         }
     }
 
-    /// Decides about a join after its probe of the holder.
+    /// Accepts or rejects a join based on the result of probing the holder.
     pub(super) fn finish_holder_probe(
         &mut self,
         asked: (GossipPeer, bool),
@@ -129,7 +129,7 @@ impl GossipEngine {
     fn refuse_join(&mut self, held: PendingPushPull, reason: String, now: Instant) {
         if let Some(more) = self.refused_join_throttle.admit((), now) {
             let (from, address) = (&held.request.facts.name, held.request.from.address);
-            warn!(%from, %address, %reason, more, "refused an agent that wanted to join");
+            warn!(%from, %address, %reason, more, "rejected join request");
         }
         metrics::counter!("serf.member.refused", "network" => self.shared.network).increment(1);
         let _ = held.reply.send(GossipAnswer::Refused(reason));
@@ -141,7 +141,7 @@ impl GossipEngine {
             return JoinDecision::Refuse(reason);
         }
         if facts.key() != from.key || facts.check_size().is_err() {
-            return JoinDecision::Refuse("the request contradicts itself".into());
+            return JoinDecision::Refuse("inconsistent push-pull request".into());
         }
         let broadcasts = self.broadcasts.lock();
         if let Some(reason) = self.shared.incompatibility(broadcasts.own_facts(), facts) {
@@ -157,7 +157,7 @@ impl GossipEngine {
         }
         let holders = self.member_list.iter().filter(|entry| entry.active && !entry.peer.is_same_agent(*from));
         let holders = holders.filter(|entry| broadcasts.facts(entry.peer.key).is_some_and(|it| wants(it)));
-        // A member that was here first is not locked out by a namesake that somebody else has brought in.
+        // An established member must not be locked out by a same-named member that joined later through another node.
         let known = self.member_list.get(from.key).filter(|entry| entry.peer.address == from.address);
         let holders = holders.filter(|entry| known.is_none_or(|known| entry.seniority() <= known.seniority()));
         let holders: Vec<GossipPeer> = holders.map(|entry| entry.peer).collect();
@@ -172,11 +172,11 @@ impl GossipEngine {
         let broadcasts = self.broadcasts.lock();
         match broadcasts.facts(holder.key) {
             Some(facts) => conflict_text(facts, holder, request),
-            None => "another living agent has this name or id".into(),
+            None => "another live agent has this name or id".into(),
         }
     }
 
-    /// Accepts a push-pull: merges the other side's state and answers with what it lacks.
+    /// Accepts a push-pull: merges the peer's state and responds with the state that it lacks.
     fn accept_push_pull(&mut self, held: PendingPushPull, now: Instant) {
         let PendingPushPull { request, old_key, reply } = held;
         if request.from == self.own_peer() {
@@ -190,7 +190,7 @@ impl GossipEngine {
         let mut broadcasts = self.broadcasts.lock();
         match broadcasts.event_log().has_joined() {
             true => broadcasts.event_log_mut().witness(request.lamport),
-            // The first contact came from the other side.
+            // The peer initiated the first contact.
             false => broadcasts.event_log_mut().record_join(request.lamport),
         }
         drop(broadcasts);
@@ -201,13 +201,13 @@ impl GossipEngine {
         let _ = reply.send(GossipAnswer::Sync(Box::new(answer)));
     }
 
-    /// Replaces the member that did not answer, and only that one: another member may hold the new agent's name or id too.
+    /// Replaces only the unresponsive member, because another member may also hold the new agent's name or id.
     fn replace_holder(&mut self, holder: GossipPeer, held: PendingPushPull, now: Instant) {
         let newcomer = held.request.from;
         let current = self.member_list.get(holder.key).map(|entry| entry.peer);
         if let Some(gone) = current.filter(|current| current.is_same_agent(holder)) {
             if let Some(more) = self.throttles.lost.admit((), now) {
-                info!(member = %self.member_name(gone.key), old = %gone.address, new = %newcomer.address, more, "another agent takes the place of one that is gone");
+                info!(member = %self.member_name(gone.key), old = %gone.address, new = %newcomer.address, more, "replacing an unresponsive member with a joining agent");
             }
             if gone.key == newcomer.key {
                 self.take_confirmed_facts(held.request.facts.clone());
@@ -220,7 +220,7 @@ impl GossipEngine {
         self.handle_push_pull(held, now);
     }
 
-    /// The answer to a push-pull, after its state was merged.
+    /// Builds the response to a push-pull after its state has been merged.
     fn push_pull_answer(&self, request: &PushPullRequest, old_key: bool, now: Instant) -> PushPullAnswer {
         let theirs: std::collections::BTreeMap<MemberKey, _> =
             request.records.iter().map(|it| (it.peer.key, it)).collect();
@@ -230,7 +230,7 @@ impl GossipEngine {
         let version_there = |key: MemberKey| theirs.get(&key).map_or_else(GossipVersion::default, |it| it.version);
         let others = records.iter().map(|record| record.peer.key).filter(|key| *key != request.from.key);
         let newer = others.filter(|key| broadcasts.facts_version(*key) > version_there(*key));
-        // Facts about the other side itself that differ from its own: it refutes them.
+        // Include facts about the peer that differ from its own, so that it can refute them.
         let of_them = broadcasts.facts(request.from.key).filter(|facts| ***facts != request.facts);
         let mut bytes = 0;
         let newer_facts = of_them.into_iter().chain(newer.filter_map(|key| broadcasts.facts(key)));
@@ -275,19 +275,19 @@ fn is_same_name_or_id(one: &MemberFacts, two: &MemberFacts) -> bool {
     FoldedName::new(&one.name) == FoldedName::new(&two.name) || one.id == two.id
 }
 
-/// Consul's two texts, with both addresses and what to do.
+/// Returns one of Consul's two conflict messages, extended with both addresses and a remedy.
 pub(super) fn conflict_text(holder: &MemberFacts, at: GossipPeer, request: &PushPullRequest) -> String {
     let (name, id, there) = (&holder.name, &holder.id, at.address);
     let (other_name, other_id, here) = (&request.facts.name, &request.facts.id, request.from.address);
     if FoldedName::new(name) == FoldedName::new(other_name) {
         format!(
-            "Node name conflicts: '{name}' is the living agent {id} at {there}; the agent {other_id} at {here} needs \
-             another node_name, or the other has to leave first"
+            "Node name conflicts: '{name}' is the live agent {id} at {there}; the agent {other_id} at {here} needs \
+             another node_name, or the existing agent must leave first"
         )
     } else {
         format!(
-            "Member '{name}' has conflicting node ID '{id}' with this agent's ID: it lives at {there}; give the agent \
-             '{other_name}' at {here} an id of its own (-node-id, or remove the file node-id from its data_dir)"
+            "Member '{name}' has conflicting node ID '{id}' with this agent's ID: it is alive at {there}; give the \
+             agent '{other_name}' at {here} a unique id (-node-id, or remove the node-id file from its data_dir)"
         )
     }
 }

@@ -21,7 +21,7 @@ use crate::member::{GossipPeer, Suspicions};
 use crate::timer_queue::TimedTask;
 use crate::wire::GossipRequest;
 
-/// An isolated node waits this many suspicion timeouts more before it declares the others failed.
+/// Number of additional suspicion timeouts that an isolated node waits before declaring other members failed.
 const ISOLATED_TIMEOUT_FACTOR: u32 = 2;
 
 /// A suspected member.
@@ -43,21 +43,21 @@ impl GossipEngine {
         }
         metrics::counter!("memberlist.msg.suspect", "network" => self.shared.network).increment(1);
         if let Some(more) = self.throttles.suspected.admit((), now) {
-            info!(member = %self.member_name(peer.key), address = %peer.address, more, "member suspected: no answer to a probe");
+            info!(member = %self.member_name(peer.key), address = %peer.address, more, "member suspected: no response to probe");
         }
         self.lifeguard.suspects.insert(peer.key, Suspicion { peer, incarnation, since: now, is_confirmed: false });
         let timeout = self
             .lifeguard
             .awareness
             .scale_suspicion_timeout(self.timing.suspicion_timeout(self.member_list.active_count()));
-        // The final probe is sent so early that it ends with the timeout; but a process that is being restarted, which
-        // refuses connections, has at least half of the timeout.
+        // Send the final probe early enough to finish by the timeout, but give a restarting process, which refuses
+        // connections, at least half of the timeout.
         let final_probe = timeout.saturating_sub(self.timing.stream_timeout).max(timeout / 2);
         self.timers.schedule(now + final_probe, TimedTask::SuspicionTimeout { peer, incarnation });
         self.probe_suspect(peer, incarnation, false);
     }
 
-    /// The suspicion timeout is over: probes the member once more, unless it refuted the suspicion.
+    /// Handles an expired suspicion timeout by probing the member once more, unless it has refuted the suspicion.
     pub(super) fn handle_suspicion_timeout(&mut self, peer: GossipPeer, incarnation: u16, now: Instant) {
         let Some(suspect) = self.lifeguard.suspects.get(&peer.key).copied() else { return };
         if (suspect.peer, suspect.incarnation) != (peer, incarnation) {
@@ -76,7 +76,7 @@ impl GossipEngine {
         }
     }
 
-    /// Whether this node is isolated and so waits longer, for a bounded time.
+    /// Returns whether to extend the suspicion timeout because this node is isolated. The extension is bounded.
     fn waits_while_isolated(&self, suspect: Suspicion, now: Instant) -> bool {
         let timeout = self.timing.suspicion_timeout(self.member_list.active_count()) * (1 + ISOLATED_TIMEOUT_FACTOR);
         self.is_isolated(now) && now.duration_since(suspect.since) < timeout
@@ -96,7 +96,7 @@ impl GossipEngine {
         self.start_exchange(exchange, to, request, self.timing.stream_timeout).is_none()
     }
 
-    /// Handles the outcome of such a probe.
+    /// Handles the outcome of a stream probe of a suspect.
     pub(super) fn finish_suspect_probe(
         &mut self,
         suspect: (GossipPeer, u16, bool),
@@ -111,14 +111,14 @@ impl GossipEngine {
                 // Only a false suspicion counts against this node's health. If dead members did too, losing many at once
                 // would slow down the detection of each.
                 self.lifeguard.awareness.increase_score();
-                // It raised its incarnation above the suspected one before it answered.
+                // The member raised its incarnation above the suspected one before responding.
                 let state = Member::new(answered, incarnation.saturating_add(1), State::Alive);
                 self.apply_changes([state], true, now);
             }
             Ok(_) | Err(_) if last && self.is_suspect(peer, incarnation) => {
-                debug!(address = %peer.address, "no answer over a stream either");
+                debug!(address = %peer.address, "final stream probe failed");
                 self.apply_confirmed_change(Member::new(peer, incarnation, State::Down), now);
-                // Should it still receive this, it learns of it and rejoins with a new generation.
+                // If the member can still receive packets, this notifies it so that it rejoins with a new generation.
                 let _ = self.foca.announce(peer, &mut self.runtime);
                 self.drain_protocol(now);
             }

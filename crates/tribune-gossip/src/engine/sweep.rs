@@ -12,17 +12,17 @@ use super::exchanges::PendingExchange;
 use crate::member::{GossipPeer, MemberStatus};
 use crate::wire::GossipRequest;
 
-/// Most probes of a sweep at a time: a quarter of all exchanges, which leaves room for the probes of suspects.
+/// Maximum number of concurrent sweep probes: a quarter of all exchanges, leaving room for suspect probes.
 const SWEEP_PROBES_MAX: usize = 32;
 
-/// Least time between two sweeps, in probe intervals. A failure counts as recent for as long.
+/// Minimum time between sweeps, in probe intervals. Also the window in which a failure counts as recent.
 const SWEEP_PAUSE_INTERVALS: u32 = 10;
 
 /// A sweep starts when one in this many members is failing, within the bounds below.
 const MEMBERS_PER_FAILING: usize = 20;
-/// One failure is no sign of a common cause.
+/// A single failure does not indicate a common cause.
 const FAILING_MIN: usize = 2;
-/// A server that is cut off raises this many suspicions by itself before it declares the first member failed.
+/// A partitioned server raises this many suspicions on its own before it declares the first member failed.
 const FAILING_MAX: usize = 8;
 
 /// The progress of the current sweep.
@@ -80,7 +80,7 @@ impl GossipEngine {
         }
     }
 
-    /// Suspects a member that did not answer. The suspicion is broadcast, so that the member can refute it if only the
+    /// Suspects a member that did not respond. The suspicion is broadcast so that the member can refute it if only its
     /// link to this node is down.
     pub(super) fn finish_sweep_probe(&mut self, peer: GossipPeer, has_answered: bool, now: Instant) {
         self.sweep.in_flight -= 1;

@@ -1,5 +1,5 @@
-//! Slots for connections. A new connection always gets one: when all are taken, the client with the most connections
-//! loses the oldest of those that have not sent a request yet. So idle connections keep nobody out.
+//! Connection limits with eviction. When all slots are taken, the client with the most connections loses its oldest
+//! connection that has not sent a request yet, so idle connections cannot lock out new ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tribune_core::client_network;
 
-/// Connections served at a time.
+/// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Connections served at a time for one client.
+/// Maximum number of concurrent connections per client.
 const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
-/// All slots. Clones share them.
+/// The slot table, shared between clones.
 #[derive(Clone, Default)]
 pub(super) struct ConnectionSlots(Arc<Mutex<SlotTable>>);
 
@@ -29,22 +29,22 @@ struct SlotTable {
 
 struct SlotConnection {
     client: IpAddr,
-    /// Its request has not arrived completely.
+    /// Whether the request has not been fully received yet.
     awaits_request: bool,
     revoked: CancellationToken,
 }
 
-/// The slot of one connection; free again when this is dropped.
+/// The slot of one connection, released on drop.
 pub(super) struct ConnectionSlot {
     slots: ConnectionSlots,
     number: u64,
-    /// Cancelled when another connection gets the slot.
+    /// Canceled when the connection is evicted.
     pub(super) revoked: CancellationToken,
 }
 
 impl ConnectionSlots {
-    /// A slot for a connection from this address; none if the client has as many as it may have, and all of them are
-    /// being answered.
+    /// Acquires a slot for a connection from this address. Returns `None` if the client is at its limit and all of its
+    /// connections have requests in progress.
     pub(super) fn acquire(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let client = client_network(address);
         let mut table = self.0.lock();
@@ -69,7 +69,7 @@ impl ConnectionSlots {
 }
 
 impl ConnectionSlot {
-    /// The request has arrived.
+    /// Records that the request has been fully received.
     pub(super) fn mark_request_received(&self) {
         if let Some(connection) = self.slots.0.lock().connections.get_mut(&self.number) {
             connection.awaits_request = false;

@@ -5,8 +5,8 @@
 //!  server ◀─ "did you send me this?", over TLS ──────────── member    carries it out only after a yes
 //! ```
 //!
-//! Every host has the gossip key, so a gossip message never changes or reveals a keyring by itself. A member that was
-//! away during a rotation gets the new keys from a server in the same way.
+//! Every host has the gossip key, so a gossip message alone never changes or reveals a keyring. A member that missed a
+//! rotation fetches the new keys from a server in the same way.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use crate::member::GossipMember;
 use crate::pool::{GossipPool, PoolShared};
 use crate::wire::{GossipKeyringOperation, decode_message, encode_message};
 
-/// How often a member asks for newer keys after one hint. One that has just started knows no server yet.
+/// Number of attempts to fetch newer keys after a hint. A member that has just started may not know any server yet.
 const CATCH_UP_ATTEMPTS: usize = 5;
 
-/// Pause before each of these attempts.
+/// Delay before each attempt.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(500);
 
-/// The servers of a datacenter, reached over connections on which they show their certificate.
+/// The servers of a datacenter, reached over connections that verify their certificates.
 #[async_trait]
 pub trait KeyringServers: Debug + Send + Sync + 'static {
     /// Sends a request to the servers among `members`, which pass it to [`GossipPool::answer_keyring_request`]. Returns
@@ -43,13 +43,13 @@ pub(crate) struct SentKeyringOperation {
     pub(crate) operation: GossipKeyringOperation,
 }
 
-/// A request of a member to the servers. It is encrypted like gossip, which shows that the member has a valid key.
+/// A request from a member to the servers. Encrypted like gossip, which proves that the member has a valid key.
 #[derive(Serialize, Deserialize)]
 enum KeyringServerRequest {
-    /// Succeeds on the server that has sent this operation and still waits for its outcome.
+    /// Succeeds only on the server that sent this operation and is still awaiting its outcome.
     Confirm(SentKeyringOperation),
-    /// Returns the keyring if its primary key is none of these. A server that a rotation has not reached yet therefore
-    /// never takes a member back to an older key.
+    /// Returns the keyring if its primary key is not in `known`, so that a server that lags in a rotation never reverts
+    /// a member to an older key.
     NewerKeys { known: Vec<String> },
 }
 
@@ -73,11 +73,11 @@ impl Drop for ConfirmableOperation<'_> {
 }
 
 impl GossipPool {
-    /// Answers, on a server, what a member has sent through [`KeyringServers::request`]. The response may contain keys:
-    /// send it only over TLS.
+    /// Handles, on a server, a request that a member sent through [`KeyringServers::request`]. The response may contain
+    /// keys, so send it only over TLS.
     pub fn answer_keyring_request(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
         let keyring = self.shared.stream_client.crypto.keyring().ok_or("gossip is not encrypted on this server")?;
-        match decode_message(&self.open_proof(sealed)?).ok_or("the request cannot be read")? {
+        match decode_message(&self.open_proof(sealed)?).ok_or("failed to decode the request")? {
             KeyringServerRequest::Confirm(sent) => {
                 let is_sent = self.shared.sent_keyring_operations.lock().contains(&sent);
                 if is_sent { Ok(Vec::new()) } else { Err("this server did not send the operation".to_owned()) }
@@ -105,7 +105,7 @@ impl PoolShared {
         metrics::counter!("serf.keyring.refused", "network" => self.network).increment(1);
         let admitted = self.keyring_throttle.lock().admit((), Instant::now());
         if let Some(more) = admitted {
-            warn!(%reason, more, "refused a keyring operation that no server with a valid certificate confirmed");
+            warn!(%reason, more, "rejected a keyring operation that no server with a valid certificate confirmed");
         }
         Err(format!(
             "no server with a valid certificate confirmed the operation; upgrade all servers, and check that this agent \
@@ -113,14 +113,15 @@ impl PoolShared {
         ))
     }
 
-    /// The keys for a member whose push-pull was encrypted with an old key. Where servers are verified the list is
-    /// empty: a hint to ask them.
+    /// Returns the keys for a member whose push-pull was encrypted with an old key. If servers can be verified, the
+    /// list is empty, which hints that the member should fetch the keys from them.
     pub(crate) fn keys_for_outdated_member(&self) -> Option<Vec<String>> {
         let keyring = self.stream_client.crypto.keyring()?;
         Some(keyring.keys().filter(|_| self.keyring_servers.is_none()).map(str::to_owned).collect())
     }
 
-    /// Another member says that the keys were rotated. Its own keys count only where servers cannot be verified.
+    /// Handles a peer's report that the keys were rotated. The offered keys are trusted only if servers cannot be
+    /// verified.
     pub(crate) async fn catch_up_keyring(&self, offered: &[String]) {
         let Some(servers) = &self.keyring_servers else { return self.adopt_keyring(offered).await };
         let Ok(_only_one) = self.keyring_catch_up.try_lock() else { return };

@@ -1,4 +1,4 @@
-//! Bounded lists: read element by element, up to a bound, without elements that no honest member sends.
+//! Deserialization of lists with a length limit, dropping oversized elements that no honest member sends.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,10 +9,10 @@ use super::PeerRecord;
 use crate::event::UserEvent;
 use crate::member::{MemberFacts, MemberKey};
 
-/// An element of such a list.
+/// An element of a bounded list.
 pub(crate) trait BoundedElement {
-    /// Whether it has a valid size. One that has not is left out, and the list is not refused for it: a member of an
-    /// earlier version may have accepted it, and the rest of its list is valid.
+    /// Returns whether the element's size is valid. An oversized element is dropped without rejecting the list, because
+    /// a member running an earlier version may have accepted it and the rest of its list is valid.
     fn is_small(&self) -> bool {
         true
     }
@@ -35,7 +35,7 @@ impl BoundedElement for UserEvent {
     }
 }
 
-/// Reads a list of at most `MAX` elements; a longer one makes the message unreadable, before anything of it is kept.
+/// Deserializes a list of at most `MAX` elements. A longer list fails the whole message before any of it is stored.
 pub(crate) fn at_most<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -58,7 +58,7 @@ impl<'de, T: Deserialize<'de> + BoundedElement, const MAX: usize> Visitor<'de> f
         if promised > MAX {
             return Err(Error::invalid_length(promised, &self));
         }
-        // Memory is allocated as elements arrive, not as the length claims.
+        // Allocate as elements arrive instead of trusting the declared length.
         let mut list = Vec::new();
         let mut count = 0;
         while let Some(element) = elements.next_element::<T>()? {

@@ -1,4 +1,4 @@
-//! Pools on loopback sockets.
+//! Tests of pools on loopback sockets.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -323,7 +323,7 @@ async fn a_key_is_not_removed_while_a_member_may_write_with_it() {
     eventually("two", || a.alive() == 2).await;
     drop(b.running);
     let refused = a.pool.keyring_remove(KEY_16).await.unwrap_err();
-    assert!(refused.to_string().contains("1/2 members do not say which keys they have"), "{refused}");
+    assert!(refused.to_string().contains("1/2 members did not report their keys"), "{refused}");
     assert_eq!(refused.messages().keys().collect::<Vec<_>>(), ["b"]);
     let listed = a.pool.keyring_list().await.unwrap_err();
     assert!(matches!(&listed, KeyringError::Partial { report, .. } if report.keys.len() == 2), "{listed}");

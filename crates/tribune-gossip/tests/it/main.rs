@@ -1,4 +1,4 @@
-//! Pools together: on loopback sockets, and on a simulated network with paused time.
+//! Multi-member tests, on loopback sockets and on a simulated network with paused time.
 
 mod loopback;
 mod network;

@@ -1,4 +1,4 @@
-//! A simulated network in memory, on tokio's (paused) time: it delays, loses, and is cut in either direction.
+//! An in-memory network on tokio's paused clock that simulates delay, loss and partitions in either direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

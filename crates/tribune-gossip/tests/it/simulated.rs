@@ -1,4 +1,4 @@
-//! Many pools on a network that loses, delays and is cut; hours of it in seconds, on paused time.
+//! Tests of large pools under loss, delay and partitions. Paused time simulates hours in seconds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

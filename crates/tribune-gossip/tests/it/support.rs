@@ -1,4 +1,4 @@
-//! Starting pools for tests, and waiting for what must come.
+//! Test helpers for starting pools and waiting for conditions.
 
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener, UdpSocket};

@@ -1,5 +1,5 @@
-//! How much is sent, and how fast a broadcast spreads, in pools of 50 and 200. Prints its numbers: run it with
-//! `cargo test -p tribune-gossip --test it traffic -- --nocapture`.
+//! Measures traffic volume and broadcast latency in pools of 50 and 200 members. To print the results, run `cargo test
+//! -p tribune-gossip --test it traffic -- --nocapture`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Token checks: finds the token of a request, resolves it, and checks it against what the route needs.
+//! Request authorization: extracts the token, resolves it, and checks it against the route's requirements.
 
 use std::future::ready;
 
@@ -35,7 +35,7 @@ pub(crate) fn authorize_cached(
     Some(access.check(&authority, service.agent_name()).map(|()| authority))
 }
 
-/// Authorizes a request, and asks the leader or a server if its token is not cached. The future does not borrow the
+/// Authorizes a request, querying the leader or a server if its token is not cached. The future does not borrow the
 /// request, whose body is not `Sync`.
 pub(crate) fn authorize_request<'a>(
     service: &'a HttpService,
@@ -58,7 +58,7 @@ pub(crate) fn authorize_request<'a>(
     })
 }
 
-/// Authorizes the caller of a request again after a wait, and returns its current rights.
+/// Reauthorizes the caller after a wait and returns its current permissions.
 pub(crate) async fn authorize_again(
     service: &HttpService,
     authorizer: &dyn Authorizer,

@@ -1,4 +1,4 @@
-//! Collects the body of a request within its route's limits on length and time, and drains rejected bodies.
+//! Collects a request body within its route's size and time limits, and drains rejected bodies.
 
 use std::time::Duration;
 
@@ -11,33 +11,33 @@ use tribune_net::{CollectError, collect_body};
 
 use crate::limits::{CONFIGURED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 
-/// How many bytes of a refused body are still read and dropped, and for how long. Many clients read no answer before they
-/// have sent everything.
+/// Limits on how many bytes of a rejected body are drained, and for how long. Many clients do not read the response
+/// until they have sent the whole request.
 const DRAINED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const TOO_LARGE: u16 = 413;
 
-/// Longest archive of a snapshot in bytes. A state of a million instances packs into less.
+/// Maximum size of a snapshot archive, in bytes. A state with a million instances compresses to less.
 const SNAPSHOT_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Within this time an archive must have arrived; it may come over a slow link.
+/// Timeout for receiving a snapshot archive, which may arrive over a slow link.
 const SNAPSHOT_BODY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long the bodies of a route may be, and how soon they must have arrived.
+/// The maximum size and the receive timeout of a route's request bodies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimit {
     bytes_max: usize,
     timeout: Duration,
-    /// The configuration key that sets the length.
+    /// The configuration key that sets the maximum size.
     setting: Option<&'static str>,
 }
 
 impl BodyLimit {
-    /// For all routes without a limit of their own.
+    /// The limit for routes without their own.
     const STANDARD: Self = Self { bytes_max: REQUEST_BYTES_MAX, timeout: REQUEST_BODY_TIMEOUT, setting: None };
 
-    /// For archives of snapshots. They may come over a slow link.
+    /// The limit for snapshot archives, which may arrive over a slow link.
     const SNAPSHOT: Self = Self { bytes_max: SNAPSHOT_BYTES_MAX, timeout: SNAPSHOT_BODY_TIMEOUT, setting: None };
 
     /// Returns the limit for a request to `path` that entered at an agent with these settings.
@@ -50,7 +50,7 @@ impl BodyLimit {
         }
     }
 
-    /// A length that a configuration key sets, possibly on another node.
+    /// Returns a limit whose size is set by a configuration key, possibly on another node.
     fn configured(bytes_max: usize, setting: &'static str) -> Self {
         Self { bytes_max: bytes_max.min(CONFIGURED_BYTES_MAX), setting: Some(setting), ..Self::STANDARD }
     }
@@ -72,11 +72,11 @@ impl BodyLimit {
     }
 }
 
-/// The request with its whole body in memory.
+/// Buffers the whole request body in memory.
 pub(crate) async fn collect_request(mut request: Request, limit: BodyLimit) -> Result<Request, ApiError> {
     let body = read_body(std::mem::take(request.body_mut()), limit).await?;
     *request.body_mut() = Body::from(body);
-    // Without this axum refuses more than two megabytes, though they are here already.
+    // Otherwise axum rejects bodies over 2 MB, even though they are already buffered.
     DefaultBodyLimit::disable().apply(&mut request);
     Ok(request)
 }
@@ -87,7 +87,7 @@ async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> 
         CollectError::TooLong(bytes) => limit.too_large_error(bytes),
         CollectError::TimedOut => {
             let seconds = limit.timeout.as_secs();
-            let text = format!("Request body did not arrive within {seconds} seconds: send it faster");
+            let text = format!("Request body did not arrive within {seconds} seconds");
             ApiError::new(408, text)
         }
         CollectError::Broken(reason) => ApiError::body_not_received(&reason),
@@ -98,15 +98,15 @@ async fn read_body(mut body: Body, limit: BodyLimit) -> Result<Bytes, ApiError> 
     read
 }
 
-/// Reads and drops the body of a request that is answered without it, for as long as that may take.
+/// Drains the body of a request that is rejected without reading it, up to the drain timeout.
 pub(crate) async fn drain_refused_body(body: &mut Body) {
     if !body.is_end_stream() {
         let _drained = tokio::time::timeout(DRAIN_TIMEOUT, drain_body(body)).await;
     }
 }
 
-/// Reads and drops the rest of a refused body: a client that is still sending when the connection is closed sees a broken
-/// connection instead of the response.
+/// Reads and discards the rest of a rejected body. Otherwise a client that is still sending when the connection closes
+/// sees a connection error instead of the response.
 async fn drain_body(body: &mut Body) {
     let mut left = DRAINED_BYTES_MAX;
     while left > 0

@@ -1,4 +1,4 @@
-//! What is measured of the requests to each route: how long they take, waits included, and how many succeed.
+//! Per-route request metrics: latency, including blocking waits, and success counts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use http::{Method, StatusCode};
 use metrics::{Counter, Histogram, counter, histogram};
 use tribune_api::query_parameters::routed_path;
 
-/// Routes that take everything below them, of those that servers answer for a client agent.
+/// The wildcard routes among those that servers handle for a client agent.
 const ROUTES_WITH_REST: [&str; 24] = [
     "/v1/acl/",
     "/v1/catalog/connect/",
@@ -37,7 +37,7 @@ const ROUTES_WITH_REST: [&str; 24] = [
     "/v1/session/renew/",
 ];
 
-/// Routes of the catalog whose requests Consul counts besides, and what it calls them.
+/// Catalog routes for which Consul also has counters, with the counter names.
 const COUNTED_ROUTES: [(&str, &str); 7] = [
     ("v1_catalog_datacenters", "catalog_datacenters"),
     ("v1_catalog_deregister", "catalog_deregister"),
@@ -48,7 +48,7 @@ const COUNTED_ROUTES: [(&str, &str); 7] = [
     ("v1_catalog_services", "catalog_services"),
 ];
 
-/// The measurements of one method of a route.
+/// The metrics of one method of a route.
 #[derive(Debug)]
 pub(crate) struct RouteMetrics {
     latency: Histogram,
@@ -57,7 +57,7 @@ pub(crate) struct RouteMetrics {
 }
 
 impl RouteMetrics {
-    /// Of a route as axum spells it. Consul ends the name of a route that takes everything below it in a `_`.
+    /// Creates the metrics for a route in axum's syntax. As in Consul, the name of a wildcard route ends in `_`.
     pub(crate) fn new(method: &Method, route: &str) -> Self {
         let (fixed, _) = route.split_once('{').unwrap_or((route, ""));
         let path = fixed.trim_start_matches('/').replace('/', "_");
@@ -77,16 +77,17 @@ impl RouteMetrics {
     }
 }
 
-/// Most methods of routes that are measured on a client agent: there are about a hundred, and paths come from clients.
+/// Maximum number of method and route pairs tracked on a client agent. About a hundred exist, but clients control the
+/// paths.
 const FORWARDED_MAX: usize = 512;
 
-/// What is measured of the requests that a client agent has servers answer, as if it had answered them itself. The metrics
-/// of each route are looked up once.
+/// Metrics of the requests that a client agent forwards to servers, recorded as if it had handled them itself. Each
+/// route's metrics are looked up only once.
 #[derive(Debug, Default)]
 pub struct ForwardedRequestMetrics(ArcSwap<HashMap<Method, HashMap<String, Arc<RouteMetrics>>>>);
 
 impl ForwardedRequestMetrics {
-    /// Records a request. A path that no server knows is whatever a client makes up, and is not recorded.
+    /// Records a request. Unknown paths are not recorded, because clients can send arbitrary ones.
     pub fn record_response(&self, method: &Method, path: &str, status: StatusCode, took: Duration) {
         let path = routed_path(path);
         let with_rest = ROUTES_WITH_REST.iter().find(|route| path.starts_with(**route));

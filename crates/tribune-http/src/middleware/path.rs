@@ -1,16 +1,17 @@
-//! Normalizes paths as Consul's router does: percent-decoded, without empty and dot segments, all printable.
+//! Path normalization as in Consul's router: percent-decodes, removes empty and dot segments, and rejects unprintable
+//! characters.
 
 use std::borrow::Cow;
 
 use tribune_api::ApiError;
 use tribune_api::query_parameters::decode_path_segment;
 
-/// The path of a request, normalized.
+/// The result of normalizing a request path.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NormalizedPath<'a> {
-    /// It was in normal form: find its route.
+    /// The path was already normalized and can be routed.
     Clean(Cow<'a, str>),
-    /// It was not: redirect the client to this path.
+    /// The path was not normalized; the client is redirected to this one.
     Redirect(String),
 }
 
@@ -31,7 +32,7 @@ pub(crate) fn normalize_path(raw: &str) -> Result<NormalizedPath<'_>, ApiError> 
     })
 }
 
-/// Whether there is nothing to decode and nothing to normalize, as in nearly all paths.
+/// Returns whether a path needs no decoding or normalization, which is true of almost all paths.
 fn is_plain(raw: &str) -> bool {
     let mut last = b' ';
     raw.starts_with('/')
@@ -42,12 +43,12 @@ fn is_plain(raw: &str) -> bool {
         })
 }
 
-/// Whether Go calls a character unprintable, as far as it can occur in a path.
+/// Returns whether Go considers a character unprintable, for the characters that can occur in a path.
 fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{ad}' | '\u{2028}' | '\u{2029}' | '\u{feff}') || (c.is_whitespace() && c != ' ')
 }
 
-/// Without empty, `.` and `..` segments; a slash at the end stays.
+/// Removes empty, `.` and `..` segments. Keeps a trailing slash.
 fn clean_segments(path: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in path.split('/') {
@@ -70,7 +71,7 @@ fn clean_segments(path: &str) -> String {
     clean
 }
 
-/// Percent-encodes what is not allowed in a `Location` header.
+/// Percent-encodes the characters that are not allowed in a `Location` header.
 pub(crate) fn encode_path(path: &str) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(path.len());

@@ -1,8 +1,8 @@
-//! What a token must allow before a request reaches its handler, as one table of all routes.
+//! The table of permissions that each route requires before a request reaches its handler.
 //!
-//! Most routes are decided by names: a view shows what the caller may see, a proposal is judged by what it would change
-//! ([`Authority`]). What concerns a whole resource is decided here, and a route that is missing in the table is open to
-//! nobody but who may do everything.
+//! Most routes are authorized by resource name: views filter what the caller may see, and proposals are checked against
+//! what they would change ([`Authority`]). Permissions on a whole resource are checked here. A route that is missing
+//! from the table requires `acl:write`.
 
 use http::Method;
 use tribune_core::Authority;
@@ -10,16 +10,16 @@ use tribune_core::acl::{Access, Resource};
 
 use crate::error::Error;
 
-/// What a route needs.
+/// The permission that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouteAccess {
-    /// Nothing; the token is not even looked at.
+    /// None; the token is not even resolved.
     Open,
-    /// A token that is known, or none. Names decide about the rest.
+    /// A valid token, or no token. Further checks are by resource name.
     ByName,
-    /// This access to a resource without names.
+    /// This access to a resource that has no names.
     Needs(Resource, Access),
-    /// This access to what has the name of this node.
+    /// This access to the resource named after this node.
     OwnNode(Resource, Access),
 }
 
@@ -34,7 +34,7 @@ const AGENT_WRITE: RouteAccess = OwnNode(Agent, Write);
 const OPERATOR_READ: RouteAccess = Needs(Operator, Read);
 const OPERATOR_WRITE: RouteAccess = Needs(Operator, Write);
 
-/// Every route as the router spells it, with the methods that need the same; `*` for all.
+/// All routes in the router's syntax, with the methods that each entry applies to (`*` for all).
 const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/", Open),
     ("*", "/v1/status/leader", Open),
@@ -94,7 +94,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/tribune/services", ByName),
     ("*", "/v1/tribune/nodes", ByName),
     ("*", "/v1/tribune/instances", ByName),
-    // Where clients are is like where nodes are.
+    // Client addresses are as sensitive as node addresses.
     ("*", "/v1/tribune/clients", Needs(Node, Read)),
     ("*", "/v1/tribune/history", ByName),
     ("*", "/v1/tribune/since", ByName),
@@ -123,9 +123,9 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("GET", "/v1/operator/keyring", Needs(Keyring, Read)),
     ("*", "/v1/operator/keyring", Needs(Keyring, Write)),
     ("*", "/v1/operator/{*rest}", OPERATOR_WRITE),
-    // A snapshot holds every secret.
+    // A snapshot contains all secrets.
     ("*", "/v1/snapshot", Needs(Acl, Write)),
-    // The mesh, of which there is nothing to see.
+    // The service mesh, which has no data.
     ("*", "/v1/connect/ca/roots", Open),
     ("*", "/v1/connect/ca/configuration", OPERATOR_WRITE),
     ("*", "/v1/connect/intentions", ByName),
@@ -140,7 +140,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("GET", "/v1/peering/{*rest}", Needs(Resource::Peering, Read)),
     ("*", "/v1/peering/{*rest}", Needs(Resource::Peering, Write)),
     ("*", "/v1/internal/ui/{*rest}", ByName),
-    // Access control.
+    // ACLs.
     ("*", "/v1/internal/acl/authorize", ByName),
     ("*", "/v1/acl/bootstrap", Open),
     ("*", "/v1/acl/replication", Open),
@@ -162,7 +162,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/acl/templated-policies", ACL_READ),
     ("*", "/v1/acl/templated-policy/name/{*name}", ACL_READ),
     ("*", "/v1/acl/templated-policy/preview/{*name}", ACL_READ),
-    // A proof takes the place of a token.
+    // The bearer token in the body replaces an ACL token.
     ("*", "/v1/acl/login", Open),
     ("*", "/v1/acl/logout", ByName),
     ("*", "/v1/acl/auth-methods", ACL_READ),
@@ -180,7 +180,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
 ];
 
 impl RouteAccess {
-    /// What a route needs.
+    /// Returns the permission that a route requires.
     pub(crate) fn of(method: &Method, route: &str) -> Self {
         let row = ROUTES.iter().find(|(methods, listed, _)| {
             *listed == route && (*methods == "*" || methods.split(' ').any(|listed| listed == method.as_str()))
@@ -188,7 +188,7 @@ impl RouteAccess {
         row.map_or(Needs(Acl, Write), |(_, _, access)| *access)
     }
 
-    /// Whether the route needs a permission that its handler does not check.
+    /// Returns whether the route requires a permission that its handler does not check.
     pub(crate) fn needs_permission(self) -> bool {
         matches!(self, Needs(..) | OwnNode(..))
     }

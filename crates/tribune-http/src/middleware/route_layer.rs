@@ -1,6 +1,6 @@
-//! The layer around every handler: authorizes the request, collects its body, runs the handler and records the time.
+//! The layer around every handler: authorizes the request, collects its body, runs the handler and records the latency.
 //!
-//! A client decides how long its body takes, so a request is authorized both before and after the body has arrived.
+//! The client controls how long its body takes to arrive, so a request is authorized both before and after that.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +25,7 @@ use crate::middleware::metrics::RouteMetrics;
 use crate::middleware::route_access::RouteAccess;
 use crate::read::plan_cache::RoutePlan;
 
-/// Puts the layer around these routes.
+/// Wraps these routes in the layer.
 pub(crate) fn guard_routes<S>(routes: Router<S>) -> Router<S>
 where
     S: Clone + Send + Sync + 'static,
@@ -33,16 +33,16 @@ where
     routes.route_layer(layer_fn(|handler| GuardedRoute { handler, profile: Arc::default() }))
 }
 
-/// One method of a route. A service of its own, since every request passes through it: a layer made by axum's `from_fn`
-/// allocates several times per request.
+/// One method of a route. Implemented as a service because every request passes through it, and a layer built with
+/// axum's `from_fn` allocates several times per request.
 #[derive(Clone)]
 struct GuardedRoute {
     handler: Route,
-    /// What is known of the route itself, once there was a request.
+    /// The route's profile, initialized on the first request.
     profile: Arc<OnceLock<RouteProfile>>,
 }
 
-/// What its requests need, and what is measured of them.
+/// A route's required permission and metrics.
 struct RouteProfile {
     access: RouteAccess,
     metrics: Arc<RouteMetrics>,
@@ -109,7 +109,7 @@ impl GuardedRoute {
     fn handle(&mut self, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
         let (profile, begun) = (Arc::clone(&self.profile), Instant::now());
         let record = move |mut response: Response| {
-            // A method that nothing handles is whatever a client makes up.
+            // Clients can send arbitrary methods, so unhandled ones are not recorded.
             if response.status() != StatusCode::METHOD_NOT_ALLOWED
                 && let Some(RouteProfile { access, metrics }) = profile.get()
             {

@@ -1,4 +1,4 @@
-//! Reads and writes of one datacenter on behalf of requests: consistency, blocking queries, cached answers.
+//! Execution of requests against one datacenter: consistency modes, blocking queries and response caching.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -35,36 +35,35 @@ pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
 const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
-/// Makes the JSON of an answer. Without its own type, so that what answers queries is compiled once and not for each of
-/// them.
+/// Renders a response as JSON. Type-erased so that the query path is compiled once instead of once per handler.
 pub(crate) type Renderer = Arc<dyn Fn(View<'_>) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
-/// Configuration of the datacenter's endpoints. What depends on the agent that the client asked is not here, but in the
-/// request's [`tribune_api::OriginAgent`].
+/// Configuration of the datacenter's endpoints. Settings of the agent that the client called are in the request's
+/// [`tribune_api::OriginAgent`] instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatacenterApiConfig {
     /// The datacenter's name.
     pub name: tribune_core::DatacenterName,
-    /// How long blocking queries wait.
+    /// Default and maximum wait time of blocking queries.
     pub waits: WaitLimits,
     /// Seed of the jitter that is added to the waits of blocking queries.
     pub seed: u64,
-    /// Memory for rendered answers, in bytes.
+    /// Memory limit for rendered responses, in bytes.
     pub rendered_bytes_max: u64,
-    /// Shortest time to live of a session.
+    /// Minimum session TTL.
     pub session_ttl_min: Duration,
-    /// Whether listing keys needs the right to list them (`acl.enable_key_list_policy`).
+    /// Whether listing keys requires the `list` permission (`acl.enable_key_list_policy`).
     pub requires_key_list: bool,
     /// The datacenter where policies, roles and global tokens are written (`primary_datacenter`).
     pub primary_datacenter: tribune_core::DatacenterName,
-    /// What client agents do while no server answers (`acl.down_policy`). Shown with expanded tokens.
+    /// Behavior of client agents while no server responds (`acl.down_policy`). Shown with expanded tokens.
     pub acl_down_policy: String,
     /// The server that resolves tokens. Shown with expanded tokens.
     pub acl_resolved_by: String,
 }
 
 impl DatacenterApiConfig {
-    /// The defaults for this datacenter.
+    /// Returns the default configuration for a datacenter.
     pub fn new(name: tribune_core::DatacenterName, seed: u64) -> Self {
         Self {
             primary_datacenter: name.clone(),
@@ -80,12 +79,12 @@ impl DatacenterApiConfig {
     }
 }
 
-/// What the handlers of the datacenter's endpoints share.
+/// State shared by the handlers of the datacenter's endpoints.
 pub(crate) struct DatacenterContext {
     pub(crate) config: DatacenterApiConfig,
     pub(crate) replica: Replica,
     pub(crate) authorizer: Arc<dyn Authorizer>,
-    /// Snapshot archives are written one at a time, fairly between clients, and without delaying large answers.
+    /// Writes snapshot archives one at a time, fairly across clients and without delaying large responses.
     pub(crate) archive_pool: Arc<RenderingPool>,
     /// Large archives are restored one at a time.
     pub(crate) restore_permit: Semaphore,
@@ -95,7 +94,7 @@ pub(crate) struct DatacenterContext {
     pub(crate) summary_cache: SummaryCache,
     pub(crate) jitter: WaitJitter,
     reads: Counter,
-    /// How many blocking queries wait.
+    /// Number of waiting blocking queries.
     waiting: Gauge,
 }
 
@@ -118,25 +117,25 @@ impl DatacenterContext {
         }
     }
 
-    /// The datacenter's name as bodies show it.
+    /// Returns the datacenter's name for response bodies.
     pub(crate) fn name(&self) -> &str {
         self.config.name.as_str()
     }
 
-    /// A state that is as current as the read requires.
+    /// Returns a state that satisfies the read's consistency mode.
     pub(crate) async fn read_state(&self, read_options: &EffectiveReadOptions) -> Result<Arc<State>, Error> {
         self.reads.increment(1);
         Ok(self.replica.read(self.required_consistency(read_options)).await?)
     }
 
-    /// Returns the caller's rights as of `state`. A read may have waited for a leader, or for this server to catch up,
-    /// since the request was authorized.
+    /// Returns the caller's permissions as of `state`. Since the request was authorized, the read may have waited for a
+    /// leader or for this server to catch up.
     pub(crate) async fn current_authority(&self, state: &State, caller: &Authority) -> Result<Authority, Error> {
         Ok(if caller.predates(state) { self.authorizer.renew(caller).await? } else { caller.clone() })
     }
 
-    /// Waits until a topic has an index above `after` or the caller's rights change, but not beyond `until`. The
-    /// resulting state is as current as the read requires by then.
+    /// Waits until a topic's index exceeds `after` or the caller's permissions change, at most until `until`. The
+    /// returned state satisfies the read's consistency mode at that time.
     pub(crate) async fn watch(
         &self,
         topics: &WatchedTopics,
@@ -166,8 +165,8 @@ impl DatacenterContext {
         }
     }
 
-    /// Answers a query: at once, or as a blocking query when its answer has changed. Only callers of the same authority
-    /// share an answer, and what they may see is decided anew when a wait is over.
+    /// Executes a query, either immediately or, for a blocking query, once its response changes. Only callers with the
+    /// same authority share a response, and permissions are reevaluated after each wait.
     pub(crate) async fn answer_query(
         &self,
         query: &mut CacheableQuery,
@@ -180,7 +179,7 @@ impl DatacenterContext {
         self.answer_from(entry, query, read_options, state, &render).await
     }
 
-    /// The same for a query whose cache entry is known.
+    /// Executes a query whose cache entry is already known.
     pub(crate) async fn answer_from(
         &self,
         entry: Arc<ResponseCacheEntry>,
@@ -198,13 +197,13 @@ impl DatacenterContext {
         if known == Index(0) || has_new_data || shared.rights_index > known {
             return Ok(shared);
         }
-        // A client with a higher index than this server's state has not seen this answer.
+        // A client whose index is ahead of this server's state has not seen this response.
         let seen = (known <= state_index).then(|| Arc::clone(&shared.answer.json));
         let _waiting = self.count_waiting();
         Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
     }
 
-    /// The cache entry of a query for a caller, who may ask it.
+    /// Authorizes the caller for a query and returns its cache entry.
     async fn cache_entry(
         &self,
         query: &CacheableQuery,
@@ -212,7 +211,7 @@ impl DatacenterContext {
         authority: Authority,
     ) -> Result<Arc<ResponseCacheEntry>, Error> {
         query.check_caller(&authority)?;
-        // In a box, so that blocking queries take no memory for it while they wait.
+        // Box the lookup so that waiting blocking queries hold no memory for it.
         Ok(Box::pin(self.response_cache.entry(ResponseKey { authority, query: key })).await)
     }
 
@@ -222,8 +221,8 @@ impl DatacenterContext {
         WaitingQuery(self.waiting.clone())
     }
 
-    /// Returns the first answer after `last` whose JSON differs from what the client has `seen`, or the newest at the
-    /// timeout.
+    /// Returns the first response after `last` whose JSON differs from what the client has `seen`, or the latest one at
+    /// the timeout.
     async fn wait_for_change(
         &self,
         mut last: CachedAnswer,
@@ -241,7 +240,7 @@ impl DatacenterContext {
             let has_changed = query.topics.visible_index(state.view(&authority)) > after || authority != caller;
             caller = authority;
             last = self.find_or_render(last.entry, query, read_options, state, &mut caller, render).await?;
-            // An index may rise without a change of this answer: then the client goes on waiting.
+            // The index may advance without changing this response, in which case the client keeps waiting.
             let is_new = seen.as_ref().is_none_or(|seen| !seen.same_as(&last.answer.json));
             if !has_changed || is_new || Instant::now() >= until {
                 return Ok(CachedAnswer { is_cache_hit, ..last });
@@ -249,8 +248,8 @@ impl DatacenterContext {
         }
     }
 
-    /// Returns the answer for `caller` at `state`, or at a newer one if the cache has that already. `caller` is renewed
-    /// if that state has newer ACLs, and `entry` is replaced if it is for other rights.
+    /// Returns the response for `caller` at `state`, or at a newer state if that is already cached. Renews `caller` if
+    /// that state has newer ACLs, and replaces `entry` if it belongs to different permissions.
     async fn find_or_render(
         &self,
         mut entry: Arc<ResponseCacheEntry>,
@@ -267,7 +266,7 @@ impl DatacenterContext {
             if *caller != entry.key().authority {
                 entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
             }
-            // Never 0, which clients take for "not blocking".
+            // Never 0, which clients interpret as a non-blocking query.
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
                 ResponseLookup::Hit(answer) => break (answer, true),
                 ResponseLookup::Miss(rendering) => {
@@ -284,11 +283,12 @@ impl DatacenterContext {
                 }
                 ResponseLookup::Outdated => {
                     let newest = self.replica.state();
-                    // A newer answer is that of a newer state. If there is none, this would never end.
+                    // A newer response implies a newer state. Without one, this loop would never end.
                     if newest.index() <= state.index() {
-                        return Err(
-                            ApiError::server_error("the answer is newer than this server's state: ask again").into()
-                        );
+                        return Err(ApiError::server_error(
+                            "the cached response is newer than this server's state: try again",
+                        )
+                        .into());
                     }
                     state = newest;
                 }
@@ -298,7 +298,7 @@ impl DatacenterContext {
         Ok(CachedAnswer { index: answer.index.max(rights_index), rights_index, entry, answer, is_cache_hit })
     }
 
-    /// The response with a cached answer and the headers of a read.
+    /// Builds the HTTP response from a cached response and the read headers.
     pub(crate) async fn to_response(
         &self,
         shared: &CachedAnswer,
@@ -310,7 +310,7 @@ impl DatacenterContext {
         let mut response = body.into_response();
         let headers = response.headers_mut();
         self.insert_read_headers(headers, shared.index, read_options);
-        // Whoever shows no token is not told that there is something to hide.
+        // Do not reveal to anonymous callers that results were filtered.
         if shared.answer.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
         }
@@ -321,8 +321,8 @@ impl DatacenterContext {
         response
     }
 
-    /// Returns the contact with the leader that a response reports. Only a stale read can lag: any other is as current
-    /// as the leader's state, also at a follower.
+    /// Returns the leader contact that a response reports. Only a stale read can lag: any other is as current as the
+    /// leader's state, even on a follower.
     pub(crate) fn leader_contact(&self, read_options: &EffectiveReadOptions) -> LeaderStatus {
         let status = self.replica.leader_status();
         let may_lag = read_options.consistency == ReadConsistency::Stale || read_options.cached || !status.known_leader;
@@ -351,7 +351,7 @@ impl DatacenterContext {
     }
 }
 
-/// A blocking query that waits. Its client may go away before it is answered.
+/// A guard that counts a waiting blocking query, whose client may disconnect before the response.
 pub(crate) struct WaitingQuery(Gauge);
 
 impl Drop for WaitingQuery {
@@ -360,11 +360,11 @@ impl Drop for WaitingQuery {
     }
 }
 
-/// An answer from the response cache, shared with other clients.
+/// A response from the cache, shared with other clients.
 pub(crate) struct CachedAnswer {
     pub(crate) entry: Arc<ResponseCacheEntry>,
     pub(crate) answer: Arc<RenderedAnswer>,
-    /// The index for this client, which also covers the last change of its rights.
+    /// The index for this client, which also covers the last change to its permissions.
     pub(crate) index: Index,
     rights_index: Index,
     is_cache_hit: bool,

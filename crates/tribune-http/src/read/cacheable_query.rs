@@ -1,6 +1,6 @@
-//! A read query in canonical form: its cache key, made of the route and all parameters that shape the answer, and the
-//! topics that the answer depends on. Two requests with equal keys and equal authority have the same answer at the same
-//! index.
+//! A read query in canonical form: a cache key, built from the route and all parameters that affect the response, and
+//! the topics that the response depends on. Requests with equal keys and equal authority get the same response at the
+//! same index.
 
 use std::fmt::Write;
 
@@ -9,21 +9,21 @@ use tribune_core::{Authority, FoldedName, State, Topic, WatchedTopics};
 
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
 
-/// A query whose answer can be cached.
+/// A query whose response can be cached.
 #[derive(Debug, Clone)]
 pub(crate) struct CacheableQuery {
     pub(crate) key: String,
     pub(crate) topics: WatchedTopics,
-    /// What holds everything that is read for the answer, where that is not the first topic.
+    /// The topic that covers all data read for the response, if that is not the first topic.
     pub(crate) covered_by: Option<Topic>,
-    /// What a caller must be allowed to get any answer at all. Without it they get what they may see.
+    /// A permission required for any response. If `None`, the response is only filtered by the caller's permissions.
     pub(crate) needed: Option<Permission>,
-    /// Whether it takes long to render however short it is, and so is always rendered by the pool.
+    /// Whether rendering is slow regardless of the response size, and so always runs in the pool.
     pub(crate) is_slow: bool,
 }
 
 impl CacheableQuery {
-    /// A query of a route about `subject`, which is empty for lists of everything.
+    /// Creates a query for `route` about `subject`, which is empty for unscoped lists.
     pub(crate) fn new(route: &str, subject: &str, topic: Topic) -> Self {
         let mut key = String::with_capacity(route.len() + subject.len() + 16);
         key.push_str(route);
@@ -32,19 +32,19 @@ impl CacheableQuery {
         query
     }
 
-    /// Refuses callers who lack this.
+    /// Requires callers to have this permission.
     #[must_use]
     pub(crate) fn needing(self, resource: Resource, name: &str, access: Access) -> Self {
         Self { needed: Some(Permission::new(resource, name, access)), ..self }
     }
 
-    /// Refuses callers who would get no answer at all.
+    /// Denies callers that lack the required permission.
     pub(crate) fn check_caller(&self, caller: &Authority) -> Result<(), PermissionDenied> {
         let needed = self.needed.as_ref();
         needed.map_or(Ok(()), |needed| caller.require(needed.resource, &needed.name, needed.access))
     }
 
-    /// Whether the answer at `state` is so large that the pool should render it.
+    /// Returns whether the response at `state` is large enough to be rendered in the pool.
     pub(crate) fn is_large(&self, state: &State) -> bool {
         self.is_slow || is_large(state, self.covered_by.as_ref().unwrap_or(self.topics.subject()))
     }
@@ -70,15 +70,15 @@ impl CacheableQuery {
         caller.allows(resource, name, Access::Read);
     }
 
-    /// Adds a parameter that shapes the answer. Values are prefixed with their length, so that different lists of
-    /// parameters never have the same key.
+    /// Adds a parameter that affects the response. Values are length-prefixed so that different parameter lists never
+    /// produce the same key.
     pub(crate) fn add_parameter(&mut self, name: &str, value: &str) {
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(self.key, "\n{name} {} {value}", value.len());
     }
 }
 
-/// Whether an answer from everything below a topic is so large that the pool should render it.
+/// Returns whether a response with all data under `topic` is large enough to be rendered in the pool.
 pub(crate) fn is_large(state: &State, topic: &Topic) -> bool {
     state.estimated_bytes(topic, RENDERED_INLINE_BYTES_MAX) >= RENDERED_INLINE_BYTES_MAX
 }

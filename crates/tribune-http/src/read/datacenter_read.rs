@@ -1,4 +1,4 @@
-//! A read as handlers use it: extracted from the request, answered through the datacenter's response cache.
+//! The extractor for read requests, which handlers use to respond through the datacenter's response cache.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::read::reading_client::ReadingClient;
 use crate::response::takes_gzip;
 use crate::server_context::ServerContext;
 
-/// Makes the JSON of an answer in the layout that the request asks for.
+/// Renders a response as JSON in the requested layout.
 pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
 
 impl<R: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static> RenderJson for R {}
@@ -33,9 +33,9 @@ impl<R: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'stati
 pub(crate) struct DatacenterRead {
     pub(crate) context: Authorized<ServerContext>,
     pub(crate) query: Query,
-    /// What the request asks for.
+    /// The options in the request.
     pub(crate) requested: ReadOptions,
-    /// What it gets.
+    /// The options in effect.
     pub(crate) options: EffectiveReadOptions,
     takes_gzip: bool,
     client: ReadingClient,
@@ -63,21 +63,22 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
 }
 
 impl DatacenterRead {
-    /// A state that is as current as the request requires.
+    /// Returns a state that satisfies the request's consistency mode.
     pub(crate) async fn read_state(&self) -> Result<Arc<State>, Error> {
         self.dc.read_state(&self.options).await
     }
 
-    /// The same, with the caller's rights as of that state. For handlers that do not use the response cache.
+    /// Returns such a state and the caller's permissions as of it, for handlers that bypass the response cache.
     pub(crate) async fn read_authorized(&self) -> Result<(Arc<State>, Authority), Error> {
         let state = self.read_state().await?;
         let authority = self.dc.current_authority(&state, &self.context.authority).await?;
         Ok((state, authority))
     }
 
-    /// Answers a query.
+    /// Responds to a query.
     ///
-    /// This and its like box what they await: blocking queries wait in it, and it is compiled once and not for each handler.
+    /// This method and its variants box their future, because blocking queries wait in it and so that it is compiled
+    /// once instead of once per handler.
     pub(crate) fn respond(
         &self,
         query: CacheableQuery,
@@ -87,7 +88,7 @@ impl DatacenterRead {
         Box::pin(async move { self.respond_at(self.read_state().await?, query, render).await })
     }
 
-    /// Answers a query, starting with a state that the handler has read already.
+    /// Responds to a query, starting from a state that the handler has already read.
     pub(crate) fn respond_from(
         &self,
         state: Arc<State>,
@@ -103,8 +104,7 @@ impl DatacenterRead {
         Ok(self.dc.to_response(&shared, &self.options, self.takes_gzip).await)
     }
 
-    /// Answers a query for a handler that goes by nothing but the URL, and so need not be asked when the same one comes
-    /// again.
+    /// Responds to a query whose handler depends only on the URL, and so can be skipped when the URL is repeated.
     pub(crate) fn respond_with_plan(
         &self,
         query: CacheableQuery,
@@ -113,7 +113,7 @@ impl DatacenterRead {
         self.respond_with_plan_then(query, render, |_| {})
     }
 
-    /// The same with a response that `finish` has changed.
+    /// Like `respond_with_plan`, but applies `finish` to the response.
     pub(crate) fn respond_with_plan_then(
         &self,
         query: CacheableQuery,
@@ -142,7 +142,8 @@ impl DatacenterRead {
         response.headers_mut().remove(EFFECTIVE_CONSISTENCY);
     }
 
-    /// As [`DatacenterRead::respond`], without the effective consistency, a header of catalog and health reads only.
+    /// Like [`DatacenterRead::respond`], but omits the effective consistency header, which only catalog and health
+    /// reads have.
     pub(crate) async fn respond_without_consistency(
         &self,
         query: CacheableQuery,
@@ -153,7 +154,7 @@ impl DatacenterRead {
         Ok(response)
     }
 
-    /// Answers a query with a response that `respond` makes of the cached bytes.
+    /// Responds to a query with the response that `respond` builds from the cached bytes.
     pub(crate) async fn respond_with(
         &self,
         query: CacheableQuery,
@@ -167,7 +168,8 @@ impl DatacenterRead {
         Ok(response)
     }
 
-    /// The query with what the request says of the layout, the addresses and the peer, which shape each answer.
+    /// Adds the request's layout, address translation and peer, which affect every response, to the query and its
+    /// renderer.
     fn complete(&self, mut query: CacheableQuery, render: impl RenderJson) -> (CacheableQuery, Renderer) {
         let layout = self.query.layout;
         if layout == Layout::Pretty {
@@ -181,7 +183,7 @@ impl DatacenterRead {
             query.add_parameter("peer", "");
         }
         let render = move |view: View<'_>| match of_peer {
-            // No cluster is a peer of this one, so nothing was imported from it.
+            // This cluster has no peers, so there is no imported data.
             true => render(State::default().view(&Authority::Unrestricted), layout),
             false => render(view, layout),
         };

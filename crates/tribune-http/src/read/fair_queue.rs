@@ -1,8 +1,8 @@
-//! A queue that is fair between clients (start-time fair queueing): each client has a queue of its own, and the one
-//! that was served least is next. A client that sends many requests delays only its own.
+//! Start-time fair queueing across clients: each client has its own queue, and the least served client goes next. A
+//! client that sends many requests delays only its own.
 //!
-//! Each piece of work costs the same: it raises its client's start tag by one. A new client starts just before the
-//! virtual time of the whole queue, so it is served next, and is forgotten once the others have been served as often.
+//! Every item has the same cost: it increments its client's start tag. A new client starts just before the queue's
+//! virtual time, so it is served next, and it is removed once the others have been served as often.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 #[derive(Debug)]
 pub(crate) struct FairQueue<K, T> {
     client_queues: BTreeMap<K, ClientQueue<T>>,
-    /// The highest start tag that was served.
+    /// The highest start tag served so far.
     virtual_time: u64,
     arrival_count: u64,
     per_client_max: usize,
@@ -18,19 +18,19 @@ pub(crate) struct FairQueue<K, T> {
 
 #[derive(Debug)]
 struct ClientQueue<T> {
-    /// The client with the lowest one is next.
+    /// The client with the lowest start tag is served next.
     start_tag: u64,
-    /// Waiting work with its number of arrival.
+    /// Queued items with their arrival sequence numbers.
     waiting: VecDeque<(u64, T)>,
 }
 
-/// Work that can wait in the queue; equal when it is the same piece.
+/// An item that can be queued. Equality identifies duplicates.
 pub(crate) trait QueuedWork: PartialEq {
-    /// Whether anybody still waits for it.
+    /// Returns whether a caller is still waiting for this item.
     fn is_wanted(&self) -> bool;
 }
 
-/// The client already has as much work waiting as one client may have.
+/// The client has reached its limit of queued items.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClientQueueFull;
 
@@ -39,7 +39,7 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
         Self { client_queues: BTreeMap::new(), virtual_time: 1, arrival_count: 0, per_client_max }
     }
 
-    /// Adds work at the end of the client's queue, unless it is there already.
+    /// Appends an item to the client's queue unless it is already queued.
     pub(crate) fn push(&mut self, client: K, work: T) -> Result<(), ClientQueueFull> {
         let newcomer = ClientQueue { start_tag: self.virtual_time - 1, waiting: VecDeque::new() };
         let queue = self.client_queues.entry(client).or_insert(newcomer);
@@ -57,7 +57,7 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
         Ok(())
     }
 
-    /// Takes the next piece of work; those that nobody waits for any more are dropped.
+    /// Returns the next item, dropping those that no caller is waiting for.
     pub(crate) fn pop(&mut self) -> Option<T> {
         for queue in self.client_queues.values_mut() {
             while queue.waiting.front().is_some_and(|(_, work)| !work.is_wanted()) {

@@ -1,4 +1,4 @@
-//! The options of a read that take effect: consistency mode, blocking, use of the cache.
+//! The effective options of a read: consistency mode, blocking and cache use.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,28 +13,28 @@ use crate::extract::Authorized;
 use crate::read::rendering_pool::RenderingClient;
 use crate::server_context::ServerContext;
 
-/// The jitter is at most the wait divided by this, so that clients whose waits began together do not all return
-/// together.
+/// The maximum jitter is the wait time divided by this. Jitter keeps clients that started waiting together from all
+/// returning together.
 const JITTER_DIVISOR: u32 = 16;
 
 /// The reads that `discovery_max_stale` applies to.
 const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
 
-/// How a read is executed: its request's options, within what the configuration allows.
+/// The options of a read after applying the configuration to those in the request.
 pub(crate) struct EffectiveReadOptions {
     /// Consistency mode of the read.
     pub(crate) consistency: ReadConsistency,
-    /// How far behind the leader a stale read may be; beyond it the read is a default one.
+    /// Maximum lag behind the leader for a stale read. Beyond it, the read uses the default mode.
     pub(crate) max_stale: Option<Duration>,
     /// Block until something is newer than this index; 0 does not block.
     pub(crate) index: Index,
     /// Block for at most this long.
     pub(crate) wait: Duration,
-    /// Whether the client requested `?cached`, and gets the headers of the cache.
+    /// Whether the client requested `?cached` and so gets the cache headers.
     pub(crate) cached: bool,
     /// The client that sent the request.
     pub(crate) client: RenderingClient,
-    /// What it may see.
+    /// The client's permissions.
     pub(crate) authority: Authority,
 }
 
@@ -78,15 +78,15 @@ impl WaitJitter {
         Self(AtomicU64::new(seed))
     }
 
-    /// `wait` with jitter added.
+    /// Returns `wait` with jitter added.
     pub(crate) fn add_to(&self, wait: Duration) -> Duration {
         let fraction = f64::from((self.next_random() >> 32) as u32) / f64::from(u32::MAX);
         wait + (wait / JITTER_DIVISOR).mul_f64(fraction)
     }
 
-    /// The next random number.
+    /// Returns the next random number.
     pub(crate) fn next_random(&self) -> u64 {
-        // Each step is one atomic addition, so that readers never wait for each other.
+        // Each step is a single atomic addition, so readers never block each other.
         SplitMix64(self.0.fetch_add(SplitMix64::STEP, Ordering::Relaxed)).next_u64()
     }
 }

@@ -1,5 +1,4 @@
-//! What a read amounts to: all that its handler found out of the URL, so that the same request can be answered again
-//! without it.
+//! A parsed read request, cached so that a repeated URL skips its handler.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::read::reading_client::ReadingClient;
 use crate::read::response_cache::ResponseCacheEntry;
 use crate::response::takes_gzip;
 
-/// The plan of a read that does not block. Clones share it.
+/// The plan of a non-blocking read. Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct ReadPlan(Arc<ReadPlanInner>);
 
@@ -28,9 +27,9 @@ struct ReadPlanInner {
     query: CacheableQuery,
     render: Renderer,
     finish: fn(&mut Response),
-    /// Where the answer is, for as long as the response cache keeps it.
+    /// The response's entry, for as long as the response cache retains it.
     entry: Weak<ResponseCacheEntry>,
-    /// Where its requests are counted, if it is about a service.
+    /// The request counters of the service that the read is about, if any.
     asked: OnceLock<Weak<AskedService>>,
     consistency: ReadConsistency,
     max_stale: Option<Duration>,
@@ -38,7 +37,7 @@ struct ReadPlanInner {
 }
 
 impl ReadPlan {
-    /// The plan of a read that was answered so.
+    /// Creates the plan of a read that produced `answer`.
     pub(crate) fn new(
         dc: &Arc<DatacenterContext>,
         options: &EffectiveReadOptions,
@@ -62,12 +61,13 @@ impl ReadPlan {
         }))
     }
 
-    /// On whose authority the read was made. Whoever may see something else needs a plan of their own.
+    /// Returns the authority of the original read. Callers with different permissions need their own plan.
     pub(crate) fn authority(&self) -> &Authority {
         &self.0.authority
     }
 
-    /// The same request by somebody who may see the same; `None` when the response cache has dropped its answer.
+    /// Prepares the same read for a caller with the same permissions. Returns `None` if the response cache has evicted
+    /// the entry.
     pub(crate) fn repeat(
         &self,
         service: &HttpService,
@@ -95,7 +95,8 @@ impl ReadPlan {
 }
 
 impl ReadPlanInner {
-    /// Looked up only now and then: threads that do so for each request get in each other's way.
+    /// Returns the service's request counters. The result is cached because a lookup per request causes contention
+    /// between threads.
     fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
         self.asked.get().and_then(Weak::upgrade).filter(|asked| asked.is_current(now)).or_else(|| {
             let asked = self.dc.replica.asked_service(service, now)?;
@@ -105,7 +106,7 @@ impl ReadPlanInner {
     }
 }
 
-/// A request whose plan was known.
+/// A request with a cached plan.
 pub(crate) struct RepeatedRead {
     plan: ReadPlan,
     entry: Arc<ResponseCacheEntry>,
@@ -115,7 +116,7 @@ pub(crate) struct RepeatedRead {
 }
 
 impl RepeatedRead {
-    /// Answers it as its handler would.
+    /// Responds as the request's handler would.
     pub(crate) async fn respond(self) -> Result<Response, Error> {
         let Self { plan: ReadPlan(plan), entry, options, client, takes_gzip } = self;
         plan.query.check_caller(&options.authority)?;

@@ -1,9 +1,8 @@
-//! The plans of recent reads by their URLs: the next request for the same URL is answered without finding its route,
-//! parsing it and looking its answer up.
+//! A cache of read plans by URL. A repeated request skips routing, parsing and the response cache lookup.
 //!
 //! ```text
 //!   first request ─▶ routes ─▶ handler ─▶ response with its ReadPlan ─▶ PlanCache
-//!   the next one  ─▶ PlanCache ─▶ ReadPlan ─▶ response
+//!   next request  ─▶ PlanCache ─▶ ReadPlan ─▶ response
 //! ```
 
 use std::hash::BuildHasher;
@@ -27,31 +26,31 @@ use crate::middleware::metrics::RouteMetrics;
 use crate::middleware::route_access::RouteAccess;
 use crate::read::plan::ReadPlan;
 
-/// Plans that are kept. Each has its place by a hash of its request, so that a new one replaces at most one other.
+/// Number of cache slots. A hash of the request selects the slot, so a new plan evicts at most one other.
 const PLANS_MAX: usize = 16_384;
 
-/// Longest URL whose plan is kept, in bytes: with the number of plans this bounds their memory.
+/// Maximum length of a cached URL, in bytes. Together with the slot count, this bounds memory use.
 const URL_BYTES_MAX: usize = 512;
 
-/// Headers that may change what a URL amounts to. Requests with one of them are left to the routes.
+/// Headers that can change the meaning of a URL. Requests with one of them bypass this cache.
 const SHAPING_HEADERS: [HeaderName; 2] = [CACHE_CONTROL, HeaderName::from_static(headers::NAMESPACE)];
 
-/// The recent plans. Finding one takes no lock.
+/// A cache of recent plans. Lookups are lock-free.
 #[derive(Default)]
 pub(crate) struct PlanCache {
     hasher: RandomState,
-    /// Made for the first plan: an agent without a datacenter has none.
+    /// Allocated on first use, because an agent without datacenter routes never has a plan.
     places: OnceLock<Box<[ArcSwapOption<CachedPlan>]>>,
 }
 
 struct CachedPlan {
     url: Box<str>,
-    /// The settings of the agent at which the request entered: they decide the consistency and the layout.
+    /// The settings of the agent at which the request entered, which determine the consistency and layout.
     settings: EntrySettings,
     route: RoutePlan,
 }
 
-/// The plan of a read, and what is measured of its route.
+/// A read plan together with its route's metrics.
 #[derive(Clone)]
 pub(crate) struct RoutePlan {
     plan: ReadPlan,
@@ -59,7 +58,7 @@ pub(crate) struct RoutePlan {
 }
 
 impl RoutePlan {
-    /// Adds its route to the plan that a handler has left in its response.
+    /// Attaches the route's metrics to the plan that a handler left in its response.
     pub(crate) fn complete(response: &mut Response, access: RouteAccess, metrics: &Arc<RouteMetrics>) {
         if access == RouteAccess::ByName
             && let Some(plan) = response.extensions_mut().remove()
@@ -70,7 +69,7 @@ impl RoutePlan {
 }
 
 impl PlanCache {
-    /// Keeps the plan that the response to a URL brings, if it does.
+    /// Caches the plan attached to the response for `uri`, if any.
     pub(crate) fn take_from(&self, response: &mut Response, uri: &Uri, settings: EntrySettings) {
         let Some(route) = response.extensions_mut().remove::<RoutePlan>() else { return };
         let url = uri.path_and_query().map_or("", |url| url.as_str());
@@ -81,8 +80,7 @@ impl PlanCache {
         }
     }
 
-    /// The answer to a request whose plan is here, in the making. In a box, so that requests without a plan are no larger
-    /// for it.
+    /// Returns the response future if the request's plan is cached. Boxed to keep the future of other requests small.
     pub(crate) fn answer(&self, service: &HttpService, request: &Request) -> Option<BoxFuture<'static, Response>> {
         let places = self.places.get()?;
         let is_shaped = || SHAPING_HEADERS.iter().any(|name| request.headers().contains_key(name));

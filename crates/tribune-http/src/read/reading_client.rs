@@ -1,4 +1,4 @@
-//! Who sends a read, for people who want to know whether anybody still asks for a service.
+//! Identifies the client of a read, so that operators can see whether a service is still being queried.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use tribune_core::Timestamp;
 use tribune_net::ClientAddress;
 use tribune_raft::{AskedService, ServiceClient};
 
-/// The address of a client and what it calls itself; nothing for the requests of this agent.
+/// A client's address and `User-Agent`; `None` for this agent's own requests.
 pub(crate) struct ReadingClient(Option<(IpAddr, Option<HeaderValue>)>);
 
 impl ReadingClient {
-    /// The client of a request with these parts.
+    /// Identifies the client from a request's extensions and headers.
     pub(crate) fn of(extensions: &Extensions, headers: &HeaderMap) -> Self {
         let address = extensions.get::<ClientAddress>();
         Self(address.map(|client| (client.0, headers.get(USER_AGENT).cloned())))
     }
 
-    /// Has it counted that it asks for a service, which `find` gives for the time of the request.
+    /// Counts a request by this client for the service that `find` returns at the current time.
     pub(crate) fn note_request(
         &self,
         find: impl FnOnce(Timestamp) -> Option<Arc<AskedService>>,

@@ -1,11 +1,11 @@
-//! Renders large answers on a few threads of their own, so that neither the runtime nor other clients wait for them,
-//! behind a queue that is fair between clients.
+//! A thread pool that renders large responses so that they block neither the runtime nor other clients. Tasks are
+//! queued fairly across clients.
 //!
 //! ```text
-//!   RenderingClient ─▶ FairQueue, one queue per client ─▶ thread of low priority ─▶ result ─▶ all who wait
+//!   RenderingClient ─▶ FairQueue, one queue per client ─▶ low-priority thread ─▶ result ─▶ all waiters
 //! ```
 //!
-//! A task that several clients wait for is in the queue of each, so it runs when the first of them is next.
+//! A task that several clients are waiting for is in each of their queues, so it runs at the earliest of their turns.
 
 use std::net::IpAddr;
 use std::num::NonZero;
@@ -20,11 +20,11 @@ use tribune_raft::lower_thread_priority;
 
 use crate::read::fair_queue::{FairQueue, QueuedWork};
 
-/// How many large answers one client may wait for at a time. At ten milliseconds each the last comes after ten seconds,
-/// and hardly any client waits longer.
+/// Maximum number of queued large responses per client. At 10 ms each, the last one completes after 10 seconds, and few
+/// clients wait longer.
 const WAITING_PER_CLIENT_MAX: usize = 1024;
 
-/// The threads and their queue. Dropping the pool ends them.
+/// The worker threads and their queue. Dropping the pool stops the threads.
 pub(crate) struct RenderingPool {
     shared: Arc<RenderingPoolInner>,
     threads_max: usize,
@@ -41,14 +41,14 @@ struct RenderingPoolState {
     is_closed: bool,
 }
 
-/// A client with the pool that renders its large answers.
+/// A client together with the pool that renders its large responses.
 #[derive(Clone)]
 pub(crate) struct RenderingClient {
     address: IpAddr,
     pool: Arc<RenderingPool>,
 }
 
-/// Work that is done once, for all who hold it. It is cancelled when all of them have dropped it.
+/// A task that runs once for all of its holders. It is canceled when all of them have dropped it.
 pub(crate) struct RenderingTask<T> {
     work: Mutex<Option<Box<dyn FnOnce() -> T + Send>>>,
     /// `None` when the work panicked.
@@ -58,7 +58,7 @@ pub(crate) struct RenderingTask<T> {
 /// A task in the queue of one client.
 struct QueuedRenderingTask(Weak<dyn RunnableTask>);
 
-/// A task as the pool sees it, whatever its result.
+/// A task with its result type erased.
 trait RunnableTask: Send + Sync {
     fn is_waiting(&self) -> bool;
     fn run(&self);
@@ -72,7 +72,7 @@ impl<T: Send + Sync> RunnableTask for RenderingTask<T> {
     fn run(&self) {
         let work = self.work.lock().take();
         if let Some(work) = work {
-            // A panic must not end the thread, which others need. Setting fails only when a result is set already.
+            // A panic must not kill the shared thread. `set` fails only if a result is already set.
             let _ = self.result.set(catch_unwind(AssertUnwindSafe(work)).ok());
         }
     }
@@ -91,7 +91,7 @@ impl QueuedWork for QueuedRenderingTask {
 }
 
 impl Default for RenderingPool {
-    /// One core stays free for everything else.
+    /// Leaves one core free for other work.
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self::new(cores.saturating_sub(1).max(1))
@@ -99,7 +99,7 @@ impl Default for RenderingPool {
 }
 
 impl RenderingPool {
-    /// A pool of at most this many threads, which are started when they are first needed.
+    /// Creates a pool with at most `threads_max` threads, which are started on first use.
     pub(crate) fn new(threads_max: usize) -> Self {
         let queue = FairQueue::new(WAITING_PER_CLIENT_MAX);
         let state = Mutex::new(RenderingPoolState { queue, threads: 0, is_closed: false });
@@ -115,13 +115,13 @@ impl RenderingPool {
                 Ok(_) => state.threads += 1,
                 Err(_) if state.threads > 0 => break,
                 Err(error) => {
-                    let text = "no thread could be started for a large answer: try again";
+                    let text = "failed to start a thread to render a large response: try again";
                     return Err(ApiError::new(503, text).with_detail(error));
                 }
             }
         }
         state.queue.push(client, task).map_err(|_| {
-            let text = format!("{WAITING_PER_CLIENT_MAX} large answers are being made for this client already");
+            let text = format!("{WAITING_PER_CLIENT_MAX} large responses are already queued for this client");
             ApiError::new(429, text)
         })?;
         self.shared.changed.notify_one();
@@ -137,7 +137,7 @@ impl Drop for RenderingPool {
 }
 
 impl RenderingPoolInner {
-    /// Runs one task after the other until the pool is dropped.
+    /// Runs tasks until the pool is dropped.
     fn run_tasks(&self) {
         lower_thread_priority();
         let mut state = self.state.lock();
@@ -155,17 +155,17 @@ impl RenderingPoolInner {
 }
 
 impl RenderingClient {
-    /// The client at an address.
+    /// Creates the client for an address.
     pub(crate) fn new(address: IpAddr, pool: Arc<RenderingPool>) -> Self {
         Self { address: client_network(address), pool }
     }
 
-    /// The same client with another pool.
+    /// Returns the same client with another pool.
     pub(crate) fn with_pool(&self, pool: &Arc<RenderingPool>) -> Self {
         Self { address: self.address, pool: Arc::clone(pool) }
     }
 
-    /// A client with a pool of its own.
+    /// Creates a client with its own pool.
     #[cfg(test)]
     pub(crate) fn any() -> Self {
         Self::new(std::net::Ipv4Addr::LOCALHOST.into(), Arc::default())
@@ -179,7 +179,7 @@ impl RenderingClient {
         self.wait_for_task(Arc::new(RenderingTask::new(work))).await
     }
 
-    /// Waits for a task, which other clients may wait for as well, by a place in this client's queue too.
+    /// Adds a task, which other clients may also be waiting for, to this client's queue and waits for its result.
     async fn wait_for_task<T>(&self, task: Arc<RenderingTask<T>>) -> Result<T, ApiError>
     where
         T: Clone + Send + Sync + 'static,
@@ -189,7 +189,7 @@ impl RenderingClient {
             self.pool.push(self.address, QueuedRenderingTask(Arc::downgrade(&work)))?;
         }
         let result = task.result.wait().await;
-        result.clone().ok_or_else(|| ApiError::server_error("the answer could not be made"))
+        result.clone().ok_or_else(|| ApiError::server_error("failed to render the response"))
     }
 }
 
@@ -199,8 +199,8 @@ impl<T> RenderingTask<T> {
     }
 }
 
-/// A value that is computed once for all who wait for it (single-flight): a small one by the first caller, a large one
-/// by the pool when the first of the waiting clients is next.
+/// A single-flight cell. A small value is computed by the first caller, and a large one by the pool at the earliest
+/// turn of any waiting client.
 pub(crate) struct PooledCell<T> {
     value: OnceCell<T>,
     task: Mutex<Weak<RenderingTask<Result<T, ApiError>>>>,
@@ -211,12 +211,12 @@ impl<T: Clone + Send + Sync + 'static> PooledCell<T> {
         Self { value: OnceCell::new(), task: Mutex::new(Weak::new()) }
     }
 
-    /// The value, if it is there.
+    /// Returns the value if it has been computed.
     pub(crate) fn get(&self) -> Option<&T> {
         self.value.get()
     }
 
-    /// The value, computed now unless it is there. After an error the next caller tries again.
+    /// Returns the value, computing it if necessary. After an error the next caller retries.
     pub(crate) async fn get_or_try_init(
         &self,
         client: &RenderingClient,

@@ -1,14 +1,13 @@
-//! The cache of rendered answers: a query is rendered once per index of its topics, and all clients that send it share
-//! the bytes.
+//! The cache of rendered responses. A query is rendered once per index of its topics, and all clients that send it
+//! share the bytes.
 //!
 //! ```text
 //!   ResponseCache ─ query ─▶ entry ─ newest ─▶ Rendering(index) ─ once ─▶ RenderedAnswer(index, RenderedJson)
 //! ```
 //!
-//! Reading takes no lock: the table is concurrent and an entry is swapped as a whole. Rendering is single-flight: of
-//! many requests for a new index one renders, the others wait for its bytes as parked futures. Large answers are
-//! rendered by the [`RenderingPool`](crate::read::rendering_pool::RenderingPool), as soon as one of the waiting clients is
-//! next in its queue.
+//! Reads are lock-free: the table is concurrent and entries are swapped atomically. Rendering is single-flight: one
+//! request for a new index renders while the others wait as parked futures. Large responses are rendered by the
+//! [`RenderingPool`](crate::read::rendering_pool::RenderingPool) at the earliest turn of any waiting client.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -25,22 +24,22 @@ use crate::limits::GZIP_INLINE_BYTES_MAX;
 use crate::read::rendering_pool::{PooledCell, RenderingClient};
 use crate::response::{JsonBody, compress_gzip};
 
-/// Memory of a cache entry besides its key and JSON, roughly.
+/// Approximate memory use of a cache entry, excluding its key and JSON.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
-/// How long an unused answer is kept. Queries that never come again leave soon, without first competing with those that
-/// do.
+/// How long an unused response is retained. Evicts one-off queries early, so that they do not compete with recurring
+/// ones.
 const ENTRY_IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// How many earlier indexes with the same JSON are remembered. A client that asks again is at most a few behind.
+/// Number of earlier indexes with the same JSON to remember. A client that polls again is at most a few indexes behind.
 const EARLIER_INDEXES_MAX: usize = 8;
 
-/// The recent queries with their answers.
+/// Recent queries and their responses.
 pub(crate) struct ResponseCache {
     entries: Cache<ResponseKey, Arc<ResponseCacheEntry>, RandomState>,
 }
 
-/// What is asked, and on whose authority: whoever may see something else never gets the same answer.
+/// A query and its caller's authority. Callers with different permissions never share a response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ResponseKey {
     pub(crate) authority: Authority,
@@ -48,54 +47,54 @@ pub(crate) struct ResponseKey {
     pub(crate) query: String,
 }
 
-/// One query with its newest answer.
+/// One query and its latest response.
 pub(crate) struct ResponseCacheEntry {
     key: ResponseKey,
     newest: ArcSwap<Rendering>,
 }
 
-/// An answer that is rendered or being rendered.
+/// A response that has been or is being rendered.
 pub(crate) struct Rendering {
     index: Index,
     answer: PooledCell<Arc<RenderedAnswer>>,
-    /// The one before, until this one is rendered: JSON that has not changed is taken over from it.
+    /// The previous rendering, retained until this one completes so that unchanged JSON can be reused.
     previous: ArcSwapOption<Rendering>,
 }
 
-/// The answer to a query at one index.
+/// The response to a query at one index.
 pub(crate) struct RenderedAnswer {
     pub(crate) index: Index,
     pub(crate) json: Arc<RenderedJson>,
-    /// Whether something was left out that the caller may not see.
+    /// Whether ACLs filtered out any results.
     pub(crate) is_filtered: bool,
-    /// The last earlier indexes with the same answer; index 0 fills unused places.
+    /// The most recent earlier indexes with the same response. Unused slots are 0.
     earlier_indexes: [Index; EARLIER_INDEXES_MAX],
-    /// Renderings of earlier indexes that were unfinished when this one was done: clients may still get their answers.
+    /// Renderings of earlier indexes that were still running when this one completed. Clients may still receive them.
     late_renderings: Vec<Arc<Rendering>>,
 }
 
-/// JSON as it is rendered, and whether something was left out that the caller may not see.
+/// Rendered JSON, and whether ACLs filtered out any results.
 pub(crate) struct FilteredJson {
     pub(crate) plain: Vec<u8>,
     pub(crate) is_filtered: bool,
 }
 
-/// JSON, and the same compressed once a client asks for gzip.
+/// Rendered JSON, and its compressed form once a client requests gzip.
 pub(crate) struct RenderedJson {
     /// The uncompressed bytes.
     pub(crate) plain: Bytes,
     digest: u64,
-    /// `None` inside when compression is not worth it.
+    /// Contains `None` if compression is not worthwhile.
     gzip: PooledCell<Option<Bytes>>,
 }
 
-/// What a cache entry has for an index.
+/// The result of looking up an index in a cache entry.
 pub(crate) enum ResponseLookup {
-    /// The answer.
+    /// The cached response.
     Hit(Arc<RenderedAnswer>),
-    /// The answer is yet to be rendered, by [`ResponseCache::render_once`].
+    /// The response has yet to be rendered by [`ResponseCache::render_once`].
     Miss(Arc<Rendering>),
-    /// The entry is for a newer state already: look it up again with the newest one.
+    /// The entry is already at a newer state. Retry the lookup with the latest state.
     Outdated,
 }
 
@@ -113,7 +112,7 @@ impl ResponseCache {
         }
     }
 
-    /// The entry of a query.
+    /// Returns the entry for a query, creating it if necessary.
     pub(crate) async fn entry(&self, key: ResponseKey) -> Arc<ResponseCacheEntry> {
         if let Some(entry) = self.entries.get(&key).await {
             return entry;
@@ -121,7 +120,7 @@ impl ResponseCache {
         Box::pin(self.entries.get_with(key.clone(), async { Arc::new(ResponseCacheEntry::new(key)) })).await
     }
 
-    /// Renders the missing answer of an entry, or waits for the request that is rendering it.
+    /// Renders an entry's missing response, or waits for the request that is already rendering it.
     pub(crate) async fn render_once(
         &self,
         entry: &Arc<ResponseCacheEntry>,
@@ -140,7 +139,7 @@ impl ResponseCache {
         Ok(answer)
     }
 
-    /// The JSON of an entry's answer. It is compressed once, for the first client that takes gzip.
+    /// Returns the body of an entry's response. It is compressed once, for the first client that accepts gzip.
     pub(crate) async fn to_body(
         &self,
         entry: &Arc<ResponseCacheEntry>,
@@ -159,7 +158,7 @@ impl ResponseCache {
         }
     }
 
-    /// A client with too many large answers under way gets them uncompressed.
+    /// Compresses a response. A client with too many large responses in progress gets them uncompressed.
     async fn compress(
         &self,
         entry: &Arc<ResponseCacheEntry>,
@@ -176,7 +175,7 @@ impl ResponseCache {
         gzip
     }
 
-    /// Updates the weight of an entry, and marks it as used: while all its clients wait nobody looks it up.
+    /// Updates an entry's weight and marks it as used, because it gets no lookups while all its clients are waiting.
     async fn refresh_weight(&self, entry: &Arc<ResponseCacheEntry>) {
         self.entries.insert(entry.key.clone(), Arc::clone(entry)).await;
     }
@@ -187,12 +186,12 @@ impl ResponseCacheEntry {
         Self { key, newest: ArcSwap::from_pointee(Rendering::new(Index(0), None)) }
     }
 
-    /// The query, and on whose authority it is asked.
+    /// Returns the entry's query and authority.
     pub(crate) fn key(&self) -> &ResponseKey {
         &self.key
     }
 
-    /// The answer at `index`, if it is there.
+    /// Looks up the response at `index`.
     pub(crate) fn lookup(&self, index: Index) -> ResponseLookup {
         let Some(rendering) = self.rendering_at(index) else { return ResponseLookup::Outdated };
         match rendering.answer.get() {
@@ -201,7 +200,7 @@ impl ResponseCacheEntry {
         }
     }
 
-    /// The rendering at `index`; `None` when there is a newer one already.
+    /// Returns the rendering at `index`, or `None` if a newer one exists.
     fn rendering_at(&self, index: Index) -> Option<Arc<Rendering>> {
         loop {
             let newest = self.newest.load_full();
@@ -211,7 +210,7 @@ impl ResponseCacheEntry {
             if newest.index > index {
                 return None;
             }
-            // A failed rendering is skipped, or they would pile up. Two references are the entry's and our own.
+            // Skip a failed rendering so that failures do not pile up. The entry and this function hold two references.
             let is_of_use = newest.answer.get().is_some() || Arc::strong_count(&newest) > 2;
             let last = if is_of_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
             let next = Arc::new(Rendering::new(index, last));
@@ -233,7 +232,7 @@ impl Rendering {
         Self { index, answer: PooledCell::new(), previous: ArcSwapOption::from(previous) }
     }
 
-    /// The newest finished answer, of this rendering or an earlier one, and the unfinished renderings since.
+    /// Returns the latest completed response of this or an earlier rendering, and the incomplete renderings since then.
     fn last_answer(self: Arc<Self>) -> (Option<Arc<RenderedAnswer>>, Vec<Arc<Self>>) {
         let (mut late, mut last) = (Vec::new(), Some(self));
         while let Some(rendering) = last {
@@ -246,7 +245,7 @@ impl Rendering {
         (None, late)
     }
 
-    /// Whether a request may still be rendering it.
+    /// Returns whether a request may still be rendering it.
     fn is_pending(self: &Arc<Self>) -> bool {
         self.answer.get().is_none() && Arc::strong_count(self) > 1
     }
@@ -283,13 +282,13 @@ impl RenderedAnswer {
         Self { index, json: Arc::clone(&before.json), is_filtered, earlier_indexes: earlier, late_renderings: late }
     }
 
-    /// Whether a client that was answered at `index` has the same JSON, as far as is remembered.
+    /// Returns whether a client that got its response at `index` is known to have the same JSON.
     pub(crate) fn was_current_at(&self, index: Index) -> bool {
         let is_late = |rendering: &Arc<Rendering>| rendering.index == index && self.equals_rendering(rendering);
         index > Index(0) && (self.earlier_indexes.contains(&index) || self.late_renderings.iter().any(is_late))
     }
 
-    /// Whether a rendering has the same JSON.
+    /// Returns whether a rendering has the same JSON.
     fn equals_rendering(&self, rendering: &Rendering) -> bool {
         rendering.answer.get().is_some_and(|answer| answer.json.same_as(&self.json))
     }
@@ -301,12 +300,12 @@ fn hash_bytes(bytes: &[u8]) -> u64 {
 
 impl RenderedJson {
     fn new(mut plain: Vec<u8>, digest: u64) -> Arc<Self> {
-        // The spare capacity from rendering would be kept as well.
+        // Otherwise the cache would retain the spare capacity left from rendering.
         plain.shrink_to_fit();
         Arc::new(Self { plain: plain.into(), digest, gzip: PooledCell::new() })
     }
 
-    /// Whether both are equal byte for byte. Their digests are compared first.
+    /// Returns whether both are equal byte for byte. Compares the digests first.
     pub(crate) fn same_as(self: &Arc<Self>, other: &Arc<Self>) -> bool {
         Arc::ptr_eq(self, other) || self.equals_bytes(other.digest, &other.plain)
     }

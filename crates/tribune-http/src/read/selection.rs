@@ -1,4 +1,4 @@
-//! How a request narrows and sorts a list: by tag, node metadata, health, filter expression and distance.
+//! Filtering and sorting of lists by tag, node metadata, health, filter expression and distance.
 
 use tribune_api::ApiError;
 use tribune_api::filter_fields::compile_filter;
@@ -14,17 +14,17 @@ use crate::read::datacenter_read::DatacenterRead;
 /// The entries of a list that a request selects, and their order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ListSelection {
-    /// An instance must have all of these, in any letter case.
+    /// An instance must have all of these tags, compared case-insensitively.
     tags: Vec<String>,
-    /// A node's metadata must hold all of these.
+    /// A node's metadata must contain all of these pairs.
     pub(crate) node_meta: Vec<(String, String)>,
     /// Every check of an instance and of its node must pass.
     passing: bool,
     /// A filter expression.
     filter: Option<String>,
-    /// Sort by distance from this node, by its folded name.
+    /// Case-folded name of the node by whose distance to sort.
     near: Option<FoldedName>,
-    /// Select the proxies in front of a service, and those of its instances that need none.
+    /// Selects a service's proxies and its mesh-native instances.
     in_mesh: bool,
 }
 
@@ -33,13 +33,13 @@ pub(crate) struct ListSelection {
 pub(crate) struct CompiledFilter(Option<Filter>);
 
 impl ListSelection {
-    /// For lists of nodes and checks.
+    /// Creates the basic selection, for lists of nodes and checks.
     pub(crate) fn new(read: &DatacenterRead) -> Self {
         let (node_meta, filter) = (read.requested.node_meta.clone(), read.requested.filter.clone());
         Self { node_meta, filter, ..Self::default() }
     }
 
-    /// For lists that can be sorted by distance.
+    /// Adds `?near`, for lists that can be sorted by distance.
     pub(crate) fn with_near(mut self, read: &DatacenterRead) -> Self {
         self.near = match read.query.get_non_empty("near") {
             Some(NEAR_AGENT) => read.context.origin.node_in(&read.dc.config.name).map(NodeName::folded),
@@ -49,7 +49,7 @@ impl ListSelection {
         self
     }
 
-    /// For lists of instances: each must have every `?tag`, an empty one asks for the empty tag.
+    /// Adds `?tag`, for lists of instances. Each must have every tag; an empty value matches the empty tag.
     pub(crate) fn with_tags(mut self, read: &DatacenterRead) -> Self {
         self.tags = read.query.get_all("tag").map(str::to_lowercase).collect();
         self.tags.sort_unstable();
@@ -57,42 +57,42 @@ impl ListSelection {
         self
     }
 
-    /// For lists of instances with their checks.
+    /// Adds `?passing`, for lists of instances with their checks.
     pub(crate) fn with_passing(mut self, read: &DatacenterRead) -> Result<Self, ApiError> {
         self.passing = read.query.parse_passing()?;
         Ok(self)
     }
 
-    /// For lists of what clients of a service mesh connect to.
+    /// Selects the endpoints that service mesh clients connect to, if `in_mesh`.
     pub(crate) fn with_mesh(mut self, in_mesh: bool) -> Self {
         self.in_mesh = in_mesh;
         self
     }
 
-    /// The selected instances of a service.
+    /// Returns the selected instances of a service.
     pub(crate) fn instances_of<'a>(
         &'a self,
         view: View<'a>,
         name: &'a FoldedName,
     ) -> impl Iterator<Item = InstanceView<'a>> {
         let own = (!self.in_mesh).then(|| view.instances(name.as_str()));
-        // Proxies have services of their own.
+        // Proxies are registered under their own service names.
         let all = self.in_mesh.then(|| view.services().flat_map(move |it| view.instances(it.name().as_str())));
         let in_mesh = all.into_iter().flatten().filter(|it| it.service.value.serves_in_mesh(name));
         own.into_iter().flatten().chain(in_mesh).filter(|instance| self.matches_instance(instance))
     }
 
-    /// What the list of a service's selected instances depends on.
+    /// Returns the topic on which the list of a service's selected instances depends.
     pub(crate) fn topic_of(&self, name: &FoldedName) -> Topic {
         if self.in_mesh { Topic::Catalog } else { Topic::Service(name.clone()) }
     }
 
-    /// Whether it depends on more than the names and tags of services.
+    /// Returns whether the selection depends on more than service names and tags.
     pub(crate) fn selects_instances(&self) -> bool {
         !self.node_meta.is_empty() || self.filter.is_some()
     }
 
-    /// The query of a route about `subject`, narrowed and sorted so.
+    /// Builds the query for `route` about `subject`, with this selection in its cache key.
     pub(crate) fn to_query(&self, route: &str, subject: &str, topic: Topic) -> CacheableQuery {
         let mut query = CacheableQuery::new(route, subject, topic);
         if self.passing {
@@ -117,13 +117,13 @@ impl ListSelection {
         query
     }
 
-    /// Whether a node is selected.
+    /// Returns whether a node is selected.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
         self.node_meta.iter().all(|(key, value)| node.meta.get(key).is_some_and(|held| held == value))
     }
 
-    /// The entries in their order, or the nearest first when that is requested. `node` returns the node of each; those
-    /// without a coordinate come last. When the origin has no coordinate, the order stays.
+    /// Sorts entries nearest first if requested. `node` returns each entry's node; those without a coordinate come
+    /// last. If the origin has no coordinate, the order is unchanged.
     pub(crate) fn sort_nearest_first<T>(
         &self,
         view: View<'_>,
@@ -139,7 +139,7 @@ impl ListSelection {
         things
     }
 
-    /// Whether an instance is selected.
+    /// Returns whether an instance is selected.
     pub(crate) fn matches_instance(&self, instance: &InstanceView<'_>) -> bool {
         let has = |tag: &String| {
             let tags = instance.service.value.tags.iter();
@@ -167,7 +167,7 @@ impl CompiledFilter {
     }
 }
 
-/// Whether a filter may have regular expressions.
+/// Returns whether a filter may contain a regular expression.
 pub(crate) fn has_regex(filter: &str) -> bool {
     filter.contains("matches")
 }

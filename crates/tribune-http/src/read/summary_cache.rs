@@ -1,4 +1,4 @@
-//! Services in one line each, made anew only where something has changed.
+//! A cache of service summaries that recomputes only those of changed services.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -10,22 +10,21 @@ use tribune_core::state::{ServiceView, View};
 use tribune_core::{Authority, Check, FoldedName, HealthStatus, Index, NodeName, Timestamp, Topic, Versioned};
 use tribune_history::History;
 
-/// The summaries of all services, each with the index at which it was made: after a change only those that it concerns are
-/// made anew.
+/// The summaries of all services, each with the index at which it was computed.
 #[derive(Default)]
 pub(crate) struct SummaryCache(ArcSwap<Vec<(Index, Arc<ServiceSummary>)>>);
 
 impl SummaryCache {
-    /// The summaries as the viewer may see them, in the order of the services.
+    /// Returns the summaries that are visible in `view`, in service order.
     pub(crate) fn summarize(&self, view: View<'_>, history: &History) -> Arc<Vec<(Index, Arc<ServiceSummary>)>> {
-        // Whoever has a token may see less than others.
+        // A caller with a token may see less than others, so its summaries are not shared.
         let is_shared = matches!(view.authority(), Authority::Unrestricted | Authority::Anonymous);
         let last = if is_shared { self.0.load_full() } else { Arc::default() };
         let mut known = last.iter().peekable();
         let summaries = view.services().map(|service| {
             let name = service.name();
             let index = view.state().index_of(&Topic::Service(name.folded()));
-            // Both are in the same order.
+            // Both lists have the same order.
             while known.next_if(|(_, old)| FoldedName::new(&old.name) < name.folded()).is_some() {}
             match known.peek() {
                 Some((at, old)) if *at == index && old.name == name.as_str() => (index, old.clone()),
@@ -60,7 +59,7 @@ fn summarize_service(view: View<'_>, service: &ServiceView<'_>, history: &Histor
     summary
 }
 
-/// When the first of these checks that do not pass turned so.
+/// Returns the earliest time at which one of the non-passing checks entered its status.
 pub(crate) fn failing_since<'a>(
     checks: impl Iterator<Item = &'a Versioned<Check>>,
     node: &NodeName,

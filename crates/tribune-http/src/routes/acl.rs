@@ -1,6 +1,6 @@
-//! `/v1/acl/…`: tokens, policies and roles, and what a token may do.
+//! Handlers for `/v1/acl/…`: tokens, policies, roles and authorization checks.
 //!
-//! Who may come here at all stands in the table of routes. What is refused after that may tell what there is.
+//! The route table defines who may call these endpoints. Errors raised after that check may reveal which objects exist.
 
 mod admission;
 mod auth_method;
@@ -52,7 +52,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     routes.route_layer(from_fn(require_access_control))
 }
 
-/// Without access control there is nothing here, whatever is asked for.
+/// Rejects every request if ACLs are disabled.
 async fn require_access_control(request: Request, next: Next) -> Response {
     if !HttpService::of(request.extensions()).has_access_control() {
         return Error::from(ApiError::new(401, ACL_DISABLED)).into_response();
@@ -61,7 +61,7 @@ async fn require_access_control(request: Request, next: Next) -> Response {
 }
 
 impl Authorized<ServerContext> {
-    /// Stores an object, and shows it as it is stored then.
+    /// Stores an object and renders it as stored.
     async fn put_acl_object<R>(
         &self,
         object: AclObject,
@@ -79,7 +79,7 @@ impl Authorized<ServerContext> {
         Ok(render(stored, state.acl(), layout)?.into())
     }
 
-    /// Removes an object. One that is not there is no error, since clients ask again until they are told `true`.
+    /// Deletes an object. A missing object is not an error, because clients retry until they receive `true`.
     async fn remove_acl_object(&self, key: AclKey, layout: Layout) -> Result<JsonBody, Error> {
         self.apply_and_confirm(Command::Acl(Box::new(AclChange::Remove(vec![key]))), layout).await
     }
@@ -90,13 +90,13 @@ fn written_but_unreadable() -> ApiError {
     ApiError::server_error("the write succeeded, but this server cannot read the object back")
 }
 
-/// A query for objects of access control, for those who may read them.
+/// Builds a query for ACL objects that requires `acl:read`.
 fn acl_query(route: &str, subject: &str) -> CacheableQuery {
     CacheableQuery::new(route, subject, Topic::Acl).needing(Resource::Acl, "", Access::Read)
 }
 
-/// Answers with an object; with `missing` when nothing was rendered. That has the headers of a read too, so that clients
-/// can wait for the object.
+/// Responds with an object, or with `missing` if nothing was rendered. The error also carries the read headers so that
+/// clients can block until the object exists.
 async fn respond_if_found(
     read: &DatacenterRead,
     query: CacheableQuery,
@@ -106,7 +106,7 @@ async fn respond_if_found(
     Ok(refuse_if_empty(read.respond_without_consistency(query, render).await?, missing))
 }
 
-/// Replaces the empty body of a read by the error `missing`.
+/// Replaces the empty body of a read with the error `missing`.
 fn refuse_if_empty(response: Response, missing: ApiError) -> Response {
     if !axum::body::HttpBody::is_end_stream(response.body()) {
         return response;
@@ -120,7 +120,7 @@ fn refuse_if_empty(response: Response, missing: ApiError) -> Response {
     refused
 }
 
-/// Where this server decides, and by what.
+/// Returns this server's datacenter and default ACL policy.
 fn access_scope(context: &ServerContext) -> AccessScope {
     let default = context.dc.authorizer.default_policy().unwrap_or_default();
     AccessScope { datacenter: context.dc.config.name.clone(), default }
@@ -130,7 +130,7 @@ fn new_acl_id() -> AclId {
     AclId::from_bytes(Uuid::new_v4().into_bytes())
 }
 
-/// Tokens expire at a time of day.
+/// Returns the wall-clock time, on which token expiration is based.
 fn now() -> Timestamp {
     SystemTime::now().into()
 }

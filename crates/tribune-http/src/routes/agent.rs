@@ -1,4 +1,4 @@
-//! `/v1/agent/…`: this node, its process, its services and checks.
+//! Handlers for `/v1/agent/…`: this node, its process, and its services and checks.
 
 mod checks;
 mod health;
@@ -43,18 +43,18 @@ const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.
 pub struct AgentApiConfig {
     /// This node's name.
     pub name: NodeName,
-    /// Default and longest wait of blocking queries.
+    /// Default and maximum wait time of blocking queries.
     pub waits: WaitLimits,
     /// Seed of the jitter that is added to the waits of blocking queries.
     pub seed: u64,
 }
 
-/// What the handlers below `/v1/agent/` share.
+/// State shared by the `/v1/agent/` handlers.
 pub(crate) struct AgentContext {
     pub(crate) config: AgentApiConfig,
     pub(crate) agent: LocalAgent,
     pub(crate) operations: Arc<dyn AgentOperations>,
-    /// Who may do what; asked again after a wait.
+    /// Resolves tokens; consulted again after a wait.
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) jitter: WaitJitter,
 }
@@ -122,7 +122,7 @@ async fn stream_logs(context: Authorized<AgentContext>, query: Query) -> Result<
     Ok(([(CONTENT_TYPE, TEXT)], Body::from_stream(lines)).into_response())
 }
 
-/// Waits until the caller may no longer read from this agent: their token was removed or changed, or has expired.
+/// Waits until the caller loses read access to this agent because its token was deleted, changed or expired.
 async fn wait_for_lost_access(context: Authorized<AgentContext>) {
     let mut caller = context.authority.clone();
     while caller.allows(Resource::Agent, context.config.name.as_str(), Access::Read) {
@@ -167,21 +167,21 @@ async fn set_token(context: Authorized<AgentContext>, name: PathTail, body: Byte
 }
 
 impl Authorized<AgentContext> {
-    /// The agent as its caller registers things: what is registered is written to the catalog with the same token. One
-    /// that came without is written with the default token of that time, which may be another by then.
+    /// Returns the agent handle for the caller's registrations, which are synced to the catalog with the caller's
+    /// token. Registrations made without a token use the default token at sync time, which may have changed by then.
     fn registrar(&self) -> LocalAgent {
         let token = self.authority.secret().filter(|secret| self.operations.default_token().as_ref() != Some(*secret));
         self.agent.with_token(token.cloned())
     }
 
-    /// What the caller may do with the registrations of this agent.
+    /// Returns the caller's access to this agent's registrations.
     fn registration_access(&self) -> RegistrationAccess {
         RegistrationAccess::new(self.authority.clone(), self.config.name.clone(), self.agent.snapshot())
     }
 }
 
-/// The response with a list of this agent, narrowed by `?filter=`. Compiling a regular expression may take tens of
-/// milliseconds, so it goes through the fair queue of the rendering pool.
+/// Responds with a list from this agent, filtered by `?filter=`. Compiling a regular expression may take tens of
+/// milliseconds, so such filters go through the rendering pool's fair queue.
 async fn respond_filtered(
     client: RenderingClient,
     query: &Query,

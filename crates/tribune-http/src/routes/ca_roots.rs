@@ -1,5 +1,5 @@
-//! The CA roots. With `auto_encrypt` they verify the HTTPS ports of client agents. Without it they hold a placeholder,
-//! because some clients wait for a root.
+//! Handlers for the CA roots. With `auto_encrypt`, the roots verify the HTTPS ports of client agents. Without it, they
+//! contain a placeholder because some clients wait for a root.
 
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -28,7 +28,7 @@ pub type AgentCaWatch = watch::Receiver<Option<AgentCa>>;
 
 /// The error while the CA is unknown.
 pub const AGENT_CA_PENDING: &str =
-    "the auto_encrypt CA is not available yet: it needs a majority of upgraded servers with auto_encrypt.allow_tls";
+    "the auto_encrypt CA is not available yet: it requires a quorum of upgraded servers with auto_encrypt.allow_tls";
 
 /// How long a request waits for the CA of servers that have just started.
 const PENDING_WAIT: std::time::Duration = std::time::Duration::from_secs(3);
@@ -78,7 +78,7 @@ async fn roots_response(query: &Query, ca: &mut Option<AgentCaWatch>) -> Result<
 
 /// Returns the roots and their index, which is the start of the CA's validity and so the same on all servers.
 async fn current_roots(ca: &mut Option<AgentCaWatch>) -> Result<(u64, CaRoots), ApiError> {
-    let failed = |error| ApiError::server_error("the CA root could not be made").with_detail(error);
+    let failed = |error| ApiError::server_error("failed to generate the CA root").with_detail(error);
     let ca = match ca {
         Some(ca) => {
             let _timed_out = timeout_at(Instant::now() + PENDING_WAIT, ca.wait_for(Option::is_some)).await.is_err();

@@ -1,4 +1,4 @@
-//! `/v1/catalog/…`: nodes and services as they are registered, healthy or not.
+//! Handlers for `/v1/catalog/…`: registered nodes and services, regardless of health.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::read::selection::{CompiledFilter, ListSelection};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// Shortest prefix of a node's id that identifies the node.
+/// Minimum length of a node ID prefix that identifies a node.
 const ID_PREFIX_MIN: usize = 2;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
@@ -58,7 +58,7 @@ async fn deregister_entity(
     context.apply_and_confirm(Command::try_from(body)?, query.layout).await
 }
 
-/// The nearest first.
+/// Lists the datacenters, nearest first.
 async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     let known = context.server.datacenter_distances();
     let names = known.iter().map(|(datacenter, _)| datacenter.as_str());
@@ -98,7 +98,7 @@ async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     .await
 }
 
-/// The names and tags of the services that have a selected instance.
+/// Renders the names and tags of the services with at least one selected instance.
 fn selected_services(
     view: View<'_>,
     selection: &ListSelection,
@@ -183,7 +183,7 @@ fn services_on<'a>(
     services.filter(|service| filter.matches(service)).collect()
 }
 
-/// The name of the requested node, which may be given by name or by a prefix of its id.
+/// Resolves a node given by name or ID prefix to its name.
 fn resolve_node_name(view: View<'_>, asked: &str) -> FoldedName {
     let by_id = || view.node_by_id_prefix(asked).filter(|_| asked.len() >= ID_PREFIX_MIN);
     let found = view.node(asked).or_else(by_id);

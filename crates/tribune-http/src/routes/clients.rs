@@ -1,4 +1,4 @@
-//! `/v1/tribune/clients`: who asks for services.
+//! Handler for `/v1/tribune/clients`: the clients that query each service.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -22,7 +22,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/clients", get(list_clients))
 }
 
-/// Each server knows who asks it, so all are asked.
+/// Queries all servers, because each knows only its own clients.
 async fn list_clients(
     context: Authorized<ServerContext>,
     query: Query,

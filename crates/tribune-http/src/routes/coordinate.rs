@@ -1,4 +1,4 @@
-//! `/v1/coordinate/…`: where nodes lie in the network.
+//! Handlers for `/v1/coordinate/…`: the network coordinates of nodes.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `/v1/event/…`: user events, sent to all agents of the datacenter and listed as this one has received them.
+//! Handlers for `/v1/event/…`: fires user events to all agents of the datacenter, and lists those that this agent
+//! received.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,21 +26,21 @@ use crate::http_service::HttpService;
 use crate::read::blocking::INDEX;
 use crate::response::JsonBody;
 
-/// How long a blocking list waits: Consul's ten minutes, whatever is configured for other queries.
+/// Wait time of a blocking list: Consul's ten minutes, regardless of the limits configured for other queries.
 const EVENT_WAIT_LIMITS: WaitLimits = WaitLimits { default: Duration::from_secs(600), max: Duration::from_secs(600) };
 
-/// Sends events and collects those that arrive; the program implements it.
+/// Sends and receives user events. Implemented by the binary.
 #[async_trait]
 pub trait UserEvents: Send + Sync + 'static {
-    /// Sends an event, whose id the caller has chosen, to all agents of the datacenter. Returns the event as it was
-    /// sent. An event that is too large is refused with [`OperationError::Failed`].
+    /// Sends an event with a caller-chosen ID to all agents of the datacenter, and returns it as sent. An oversized
+    /// event is rejected with [`OperationError::Failed`].
     async fn fire_event(&self, event: Event) -> Result<Event, OperationError>;
 
-    /// The events that have arrived.
+    /// Returns the received events.
     fn received_events(&self) -> &ReceivedEvents;
 }
 
-/// The events that this agent has received and that concern it. Clones share them.
+/// The received events that apply to this agent. Clones share the same log.
 #[derive(Debug, Clone, Default)]
 pub struct ReceivedEvents {
     log: watch::Sender<EventLog>,
@@ -47,12 +48,12 @@ pub struct ReceivedEvents {
 }
 
 impl ReceivedEvents {
-    /// Adds an event that has arrived and concerns this agent, unless it is known already.
+    /// Adds a received event that applies to this agent, ignoring duplicates.
     pub fn add_event(&self, event: Event) {
         self.log.send_if_modified(|log| log.push(event));
     }
 
-    /// Answers whoever waits for the next event: the agent is stopping.
+    /// Wakes all blocking queries because the agent is shutting down.
     pub fn close(&self) {
         self.is_closed.send_replace(true);
     }
@@ -101,7 +102,7 @@ async fn list_received_events(
     query: Query,
 ) -> Result<Response, Error> {
     let asked = query.read_options(EVENT_WAIT_LIMITS)?;
-    // Only the name: `node`, `service` and `tag` are for those who send an event, and list requests may carry them.
+    // Filter by name only: list requests may carry `node`, `service` and `tag`, but those apply only to firing.
     let name = query.get_non_empty("name");
     let until = Instant::now() + asked.wait;
     let (received, mut authority) = (events.received_events(), events.authority.clone());
@@ -113,7 +114,7 @@ async fn list_received_events(
                 && authority.allows(Resource::Event, &event.name, Access::Read)
         };
         let events: Vec<_> = log.borrow_and_update().iter().filter(is_wanted).cloned().collect();
-        // Without any event the index is not zero, which clients would take for "not blocking".
+        // The index is nonzero even without events, because clients interpret zero as a non-blocking query.
         let index = events.last().map_or(1, |event| event.index()).max(1);
         if is_over || asked.index != index {
             let shown = events.iter().map(|event| Shown::from(event.as_ref()));

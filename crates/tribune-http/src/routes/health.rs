@@ -1,4 +1,4 @@
-//! `/v1/health/…`: checks, and service instances with their checks.
+//! Handlers for `/v1/health/…`: checks, and service instances with their checks.
 
 use axum::Router;
 use axum::response::Response;

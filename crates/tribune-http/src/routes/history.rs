@@ -1,5 +1,5 @@
-//! `/v1/tribune/history`: what happened, in pages, waited for, or as a stream of events. `/v1/tribune/since`: since when
-//! checks have their status. Each server tells what it has recorded itself.
+//! Handlers for `/v1/tribune/history` (past changes as pages, long polls or server-sent events) and `/v1/tribune/since`
+//! (when each check entered its status). Each server responds from its own history.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -27,13 +27,14 @@ use crate::server_context::ServerContext;
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-/// Least time between two looks of one waiter that found nothing for it: where much happens, thousands may wait for little.
+/// Minimum interval between a waiter's polls that find no matching change. On a busy server, thousands of clients may
+/// be waiting for rare changes.
 const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// A stream without events says so often that it is alive, and where it is.
+/// Interval at which an idle stream sends its cursor as a keep-alive.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Changes that a stream reads at a time.
+/// Number of changes that a stream reads at a time.
 const STREAM_PAGE: usize = 100;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
@@ -42,7 +43,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 
 async fn read_history(context: Authorized<ServerContext>, query: Query, headers: HeaderMap) -> Result<Response, Error> {
     query.refuse_unsupported()?;
-    // A server without data would tell of an empty history.
+    // A server without data would report an empty history.
     context.dc.replica.read(ReadConsistency::Stale).await?;
     let filter = parse_filter(&context, &context.authority, &query)?;
     let after = parse_cursor(query.get_non_empty("after"))?;
@@ -95,7 +96,7 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
     if let Some(prefix) = listed.filter(|_| context.dc.config.requires_key_list)
         && !caller.allows(Resource::Key, prefix, Access::List)
     {
-        // As for /v1/kv: whoever may read keys need not be allowed to list them.
+        // As in /v1/kv, permission to read keys does not imply permission to list them.
         if key.is_some() || kinds.contains(&ChangeKind::Key) {
             caller.require(Resource::Key, prefix, Access::List)?;
         }
@@ -139,7 +140,7 @@ fn to_body(past: &PastChange) -> PastChangeBody {
     }
 }
 
-/// Somebody who goes through the history forwards.
+/// A client that reads the history forward.
 struct HistoryFollower {
     context: Authorized<ServerContext>,
     query: Query,
@@ -151,13 +152,13 @@ struct HistoryFollower {
 }
 
 impl HistoryFollower {
-    /// The next changes, as soon as there are some; an empty page when the time is over. What the caller may see is
-    /// decided anew for each look.
+    /// Returns the next changes as soon as there are any, or an empty page at `until`. Permissions are reevaluated for
+    /// each poll.
     async fn next_page(&mut self, until: Instant) -> Result<Result<HistoryPage, HistoryReadError>, Error> {
         let history = self.context.dc.replica.history().clone();
         let mut waiting = None;
         loop {
-            // Also before the first look: the client of a stream decides when the next page is read.
+            // Renew before the first poll too, because a stream's client controls when the next page is read.
             let caller = self.context.dc.authorizer.renew(&self.filter.authority).await?;
             let not_before = self.filter.not_before;
             self.filter = HistoryFilter { not_before, ..parse_filter(&self.context, &caller, &self.query)? };
@@ -191,7 +192,7 @@ impl HistoryFollower {
     }
 }
 
-/// The response that goes on until its client leaves. Without a position it begins now.
+/// Streams changes until the client disconnects. Without a cursor, the stream starts at the current position.
 fn stream_events(mut follower: HistoryFollower) -> Response {
     let history = follower.context.dc.replica.history();
     follower.after = follower.after.or_else(|| Some(history.end()));
@@ -203,7 +204,7 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
             Ok(Err(HistoryReadError::Gone { oldest })) => {
                 (format!("event: gone\ndata: {{\"Oldest\":\"{oldest}\"}}\n\n"), false)
             }
-            // The client connects again and is told what is wrong.
+            // End the stream. The client gets the error when it reconnects.
             Ok(Err(HistoryReadError::Io(_))) | Err(_) => return None,
         };
         Some((Ok::<_, Infallible>(text), goes_on.then_some(follower)))
@@ -212,7 +213,7 @@ fn stream_events(mut follower: HistoryFollower) -> Response {
     (headers, Body::from_stream(events)).into_response()
 }
 
-/// Events with one change each. The last line tells where the stream is, for clients that come back.
+/// Renders one event per change. The last line carries the stream's cursor, for clients that reconnect.
 fn render_events(page: &HistoryPage) -> String {
     let render = |past: &PastChange| {
         let body = json::to_vec(&to_body(past), Layout::Compact).unwrap_or_default();

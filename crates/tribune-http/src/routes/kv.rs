@@ -1,4 +1,4 @@
-//! `/v1/kv/…`: keys and values.
+//! Handlers for `/v1/kv/…`: the key-value store.
 
 use axum::Router;
 use axum::body::HttpBody;
@@ -50,7 +50,7 @@ async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Respo
     read.respond_with_plan_then(query, render, refuse_empty).await
 }
 
-/// Makes a response without a body a 404. None of them tells its consistency.
+/// Turns an empty response into a 404. Also removes the consistency header, which KV responses do not have.
 fn refuse_empty(response: &mut Response) {
     response.headers_mut().remove(EFFECTIVE_CONSISTENCY);
     if response.body().is_end_stream() {
@@ -59,7 +59,7 @@ fn refuse_empty(response: &mut Response) {
     }
 }
 
-/// The value without JSON around it, with headers that keep a browser from executing it.
+/// Responds with the raw value, and with headers that prevent a browser from executing it.
 async fn get_raw_value(read: DatacenterRead, key: KvKey) -> Result<Response, Error> {
     let query = CacheableQuery::new("/v1/kv/?raw", key.as_str(), Topic::Key(key.clone()));
     let query = query.needing(Resource::Key, key.as_str(), Access::Read);
@@ -81,7 +81,7 @@ async fn get_raw_value(read: DatacenterRead, key: KvKey) -> Result<Response, Err
     .await
 }
 
-/// A query for what is below a prefix.
+/// Builds a query for the keys under a prefix.
 fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuery {
     let query = CacheableQuery::new(route, prefix, Topic::Prefix(prefix.into()));
     match read.dc.config.requires_key_list {
@@ -90,7 +90,7 @@ fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuer
     }
 }
 
-/// All entries under a prefix.
+/// Responds with all entries under a prefix.
 async fn get_subtree(read: DatacenterRead, prefix: String) -> Result<Response, Error> {
     let query = tree_query(&read, "/v1/kv/?recurse", &prefix);
     let render = move |view: View<'_>, layout| {
@@ -103,7 +103,7 @@ async fn get_subtree(read: DatacenterRead, prefix: String) -> Result<Response, E
     read.respond_with_plan_then(query, render, refuse_empty).await
 }
 
-/// The names of all keys under a prefix.
+/// Responds with the names of all keys under a prefix.
 async fn list_key_names(read: DatacenterRead, prefix: String) -> Result<Response, Error> {
     let separator = read.query.get("separator").or_else(|| read.query.get("seperator")).unwrap_or_default();
     let separator = separator.to_owned();
@@ -140,7 +140,7 @@ async fn delete_key(
     apply_change(&context, kv::parse_delete(&key, &query)?, &query).await
 }
 
-/// Responds whether the change was made. A missing session is an error, since a retry cannot help.
+/// Responds with whether the change was applied. A missing session is an error because a retry cannot succeed.
 async fn apply_change(context: &Authorized<ServerContext>, change: KvChange, query: &Query) -> Result<JsonBody, Error> {
     let done = match context.propose(Command::Kv(Box::new(change))).await? {
         CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => true,

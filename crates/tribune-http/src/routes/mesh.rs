@@ -1,6 +1,6 @@
-//! Endpoints of a service mesh, answered as by a Consul that runs none: nothing is configured, only the default of
-//! access control keeps anybody from anybody, and there is a CA root, for which some clients wait, but no certificate
-//! of a service.
+//! Service mesh endpoints, which respond like a Consul without a mesh: there are no configuration entries, only the
+//! default ACL policy decides intention checks, and there are no service certificates. A CA root exists because some
+//! clients wait for one.
 
 use axum::Router;
 use axum::response::Response;
@@ -20,12 +20,12 @@ use crate::routes::agent::AgentContext;
 use crate::routes::ca_roots::{get_agent_roots, get_roots};
 use crate::server_context::ServerContext;
 
-/// Below `/v1/agent/`.
+/// Returns the routes under `/v1/agent/`.
 pub(crate) fn agent_routes() -> Router<Guarded<AgentContext>> {
     Router::new().route("/v1/agent/connect/ca/roots", get(get_agent_roots))
 }
 
-/// What concerns the datacenter.
+/// Returns the datacenter routes.
 pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
     Router::new()
         .route("/v1/connect/ca/roots", get(get_roots))
@@ -44,12 +44,12 @@ async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
     answer_unchanging(&read, json!([])).await
 }
 
-/// Consul has `null` here.
+/// Responds with `null`, as Consul does.
 async fn list_gateway_services(read: DatacenterRead) -> Result<Response, Error> {
     answer_unchanging(&read, Value::Null).await
 }
 
-/// Who waits for a change of this answer gets it when the time is over.
+/// Responds with a constant. A blocking query returns when it times out.
 async fn answer_unchanging(read: &DatacenterRead, answer: Value) -> Result<Response, Error> {
     let query = CacheableQuery::new(&answer.to_string(), "", Topic::Autopilot);
     read.respond(query, move |_, layout| json::to_vec(&answer, layout)).await
@@ -86,7 +86,7 @@ async fn match_intentions(context: Authorized<ServerContext>, query: Query) -> R
     Ok(json::object_to_vec(names.into_iter().map(|name| (name, ())), query.layout)?.into())
 }
 
-/// Without intentions the default of access control says who may connect to whom; without that, everybody may.
+/// With no intentions, the default ACL policy decides whether a connection is allowed. Without ACLs, all are.
 async fn check_intention(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
     let require = |name: &str| {
         let missing = || ApiError::bad_request(format!("required query parameter '{name}' not set"));

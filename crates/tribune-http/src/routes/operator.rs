@@ -1,5 +1,5 @@
-//! `/v1/operator/…`, and what the API needs of the whole server: forwarding requests to other servers, changing the
-//! Raft membership, the autopilot's report, the keyrings of gossip.
+//! Routes for `/v1/operator/…`, and the API's interface to the server: request forwarding, Raft membership changes, the
+//! autopilot report and the gossip keyring.
 
 mod autopilot;
 mod keyring;
@@ -22,23 +22,23 @@ use crate::extract::Guarded;
 use crate::forwarding::ForwardedCall;
 use crate::server_context::ServerContext;
 
-/// Operations of the server behind the API; the program implements them. Methods marked "on the leader" are called
-/// there only: the API forwards requests that need them to the leader.
+/// Operations on the server, implemented by the binary. Methods marked "Leader only" are called only on the leader: the
+/// API forwards requests that need them.
 #[async_trait]
 pub trait ServerOperations: Send + Sync + 'static {
-    /// Whether this server leads its datacenter.
+    /// Returns whether this server is the leader of its datacenter.
     fn is_leader(&self) -> bool;
 
-    /// The CA that signs the HTTPS certificates of client agents; `None` if this node issues none.
+    /// Returns the CA that signs the HTTPS certificates of client agents, or `None` if this node issues none.
     fn agent_ca(&self) -> Option<crate::AgentCaWatch> {
         None
     }
 
-    /// Forwards a request to the leader and returns its response, whatever the status. [`OperationError::Failed`] with
-    /// Consul's text when there is no leader or it cannot be reached.
+    /// Forwards a request to the leader and returns its response, whatever the status. Returns
+    /// [`OperationError::Failed`] with Consul's text if there is no leader or it is unreachable.
     async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError>;
 
-    /// Sends a request to each other server of this datacenter. With the name of each comes its response, whatever the
+    /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
     /// status.
     async fn ask_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
 
@@ -49,56 +49,55 @@ pub trait ServerOperations: Send + Sync + 'static {
         call: ForwardedCall,
     ) -> Result<Response<Bytes>, OperationError>;
 
-    /// All known datacenters with this one, the nearest first. With each the median of the round trips to its servers,
-    /// zero for this one; those of which none was measured come last.
+    /// Returns all known datacenters including this one, nearest first, each with the median round-trip time to its
+    /// servers (zero for this one). Datacenters without a measurement come last.
     fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)>;
 
-    /// Whether another datacenter is known to have no instance of a service that is passing or warning. `false`
-    /// when that is not certain.
+    /// Returns whether another datacenter is known to have no passing or warning instance of a service. Returns `false`
+    /// if that is uncertain.
     fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool;
 
-    /// How the copy of the primary datacenter's access control is doing; `None` where there is nothing to copy: in the
-    /// primary datacenter, and without access control. On the leader.
+    /// Returns the status of ACL replication, or `None` in the primary datacenter or if ACLs are disabled. Leader only.
     fn acl_replication(&self) -> Option<AclReplicationStatus>;
 
-    /// The members of the Raft cluster as this server knows them.
+    /// Returns the Raft membership as known to this server.
     fn raft_membership(&self) -> RaftConfigurationBody;
 
-    /// Removes a server from the Raft cluster, dead or alive. On the leader.
+    /// Removes a server from the Raft cluster, whether or not it is alive. Leader only.
     async fn remove_peer(&self, id: &str) -> Result<(), OperationError>;
 
-    /// Transfers the leadership to the given server, or to the one with the longest log. On the leader.
+    /// Transfers leadership to the given server, or to the one with the longest log. Leader only.
     async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError>;
 
-    /// The last report of [`tribune_core::autopilot::Autopilot`] on the health of the servers; `None` before its first
-    /// round. On the leader.
+    /// Returns the latest server health report of [`tribune_core::autopilot::Autopilot`], or `None` before its first
+    /// round. Leader only.
     fn autopilot_report(&self) -> Option<AutopilotReport>;
 
-    /// Lists or changes the keys of gossip on all members of the LAN pool; there are no others. Returns the result of
-    /// each pool.
+    /// Lists or changes the gossip keys on all members of the LAN pool, the only pool with keys. Returns the result per
+    /// pool.
     async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError>;
 
-    /// The number in the file that allows another first token, if there is such a file. On the leader.
+    /// Returns the index in the ACL bootstrap reset file, if that file exists. Leader only.
     async fn bootstrap_reset(&self) -> Option<Index>;
 
-    /// Removes that file. On the leader.
+    /// Removes the ACL bootstrap reset file. Leader only.
     async fn remove_bootstrap_reset(&self);
 
-    /// The servers of all datacenters with their network coordinates, as this server measures them. Their names are
-    /// without the datacenter.
+    /// Returns the servers of all datacenters with their network coordinates, as measured by this server. Names have no
+    /// datacenter suffix.
     fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)>;
 }
 
-/// What to do with the keys of gossip. Keys are given in base64.
+/// An operation on the gossip keyring. Keys are base64-encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyringCommand {
-    /// List them.
+    /// Lists the keys.
     List,
-    /// Add one that decrypts packets.
+    /// Installs a key for decrypting packets.
     Install(String),
-    /// Make an installed one the primary key, which encrypts packets.
+    /// Makes an installed key the primary key, which encrypts packets.
     Use(String),
-    /// Remove one.
+    /// Removes a key.
     Remove(String),
 }
 

@@ -1,4 +1,4 @@
-//! `/v1/query/…`: storing and executing prepared queries.
+//! Handlers for `/v1/query/…`: storage and execution of prepared queries.
 
 mod execute;
 
@@ -26,7 +26,7 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// Where servers of other datacenters have their own prepared queries executed here (failover).
+/// The route at which servers of other datacenters execute their prepared queries here for failover.
 const REMOTE_EXECUTE_PATH: &str = "/v1/internal/query/execute";
 
 /// Length of a UUID.
@@ -45,7 +45,7 @@ async fn list_queries(read: DatacenterRead) -> Result<Response, Error> {
     let list = move |view: View<'_>, layout| {
         let caller = view.authority();
         let is_manager = caller.allows(Resource::Acl, "", Access::Write);
-        // The id of a query without a name is its secret.
+        // The ID of an unnamed query is a secret.
         let visible = view.state().prepared_queries().filter(|query| match query.value.name.as_str() {
             "" if query.value.template.is_none() => is_manager,
             name => view.shows(caller.allows(Resource::Query, name, Access::Read)),
@@ -58,13 +58,13 @@ async fn list_queries(read: DatacenterRead) -> Result<Response, Error> {
     read.respond(query, list).await
 }
 
-/// Whether the caller sees the tokens of queries. Without access control nobody can say who they are.
+/// Returns whether the caller may see the tokens of queries. Without ACLs no caller is authenticated, so none may.
 fn shows_tokens(caller: &Authority) -> bool {
     !matches!(caller, Authority::Anonymous) && caller.allows(Resource::Acl, "", Access::Write)
 }
 
-/// Whether the token of a query may be shown to the caller at all: it may hold in other datacenters, too. Only callers of
-/// whom the same is true share an answer.
+/// Returns whether query tokens, which may be valid in other datacenters, can be shown to the caller at all. Adds the
+/// result to the cache key, so that only callers with the same result share a response.
 fn shown_tokens(read: &DatacenterRead, query: &mut CacheableQuery) -> bool {
     let are_shown = read.context.may_see_shared_secrets();
     if !are_shown {
@@ -73,7 +73,7 @@ fn shown_tokens(read: &DatacenterRead, query: &mut CacheableQuery) -> bool {
     are_shown
 }
 
-/// Refuses whoever may not read a query. Without a name it is known only to those who have its id.
+/// Requires read access to a query. An unnamed query needs only knowledge of its ID.
 fn require_read(caller: &Authority, query: &PreparedQueryDefinition) -> Result<(), Error> {
     if query.is_unnamed() {
         return Ok(());
@@ -129,7 +129,7 @@ async fn put_query(
     let bound = context.dc.replica.state().queries_bound_to(&session);
     if bound.len() >= SESSION_QUERIES_MAX && !bound.contains(&FoldedName::new(&query.id)) {
         let text =
-            format!("Session \"{session}\" has {SESSION_QUERIES_MAX} prepared queries already: delete one first");
+            format!("Session \"{session}\" already has {SESSION_QUERIES_MAX} prepared queries: delete one first");
         return Err(ApiError::bad_request(text).into());
     }
     context.apply(command).await
@@ -143,7 +143,7 @@ async fn delete_query(PathTail(id): PathTail, read: DatacenterRead) -> Result<()
     read.context.apply(Command::DeleteQuery(id.to_lowercase().into())).await
 }
 
-/// Returns a query by its id, or executes or explains one, by the end of the path.
+/// Returns a query by ID, or executes or explains it, depending on the path suffix.
 async fn get_or_run_query(
     PathTail(path): PathTail,
     read: DatacenterRead,
@@ -197,7 +197,7 @@ async fn explain_query(read: &DatacenterRead, name: &str) -> Result<Response, Er
     Ok(response)
 }
 
-/// The query with this id or name; a template is filled in with the name.
+/// Finds a query by ID or name. A template is rendered with the name.
 fn find_query(state: &tribune_core::State, name: &str) -> Result<Versioned<PreparedQueryDefinition>, Error> {
     let found = state.find_prepared_query(name).map_err(|refusal| ApiError::from(CommandRefusal::Query(refusal)))?;
     found.ok_or_else(query_not_found)
@@ -207,7 +207,7 @@ fn query_not_found() -> Error {
     ApiError::not_found("Query not found").into()
 }
 
-/// The metadata that responses carry in their body.
+/// Returns the metadata that responses include in their body.
 fn query_meta(read: &DatacenterRead) -> QueryMeta {
     let contact = read.dc.leader_contact(&read.options);
     let behind = contact.staleness().as_nanos();

@@ -1,4 +1,4 @@
-//! `/v1/session/…`: sessions, which hold locks on keys.
+//! Handlers for `/v1/session/…`: sessions, which hold locks on keys.
 
 use axum::Router;
 use axum::response::Response;
@@ -50,7 +50,7 @@ async fn destroy_session(context: Authorized<ServerContext>, id: PathTail, query
     context.apply_and_confirm(command, query.layout).await
 }
 
-/// Restarts the TTL of a session. The leader measures it in memory: nothing is written to the log.
+/// Resets a session's TTL. The leader tracks TTLs in memory, so nothing is written to the log.
 async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: Query) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let id = session_id(&id)?;
@@ -65,7 +65,10 @@ async fn renew_session(context: Authorized<ServerContext>, id: PathTail, query: 
             Some(SessionRenewal::Renewed) => {}
             Some(SessionRenewal::TooLate | SessionRenewal::Unknown) => return Err(gone().into()),
             None => {
-                return Err(ApiError::server_error("the leader did not understand the renewal: try again").into());
+                return Err(ApiError::server_error(
+                    "the leader returned an invalid response to the session renewal: try again",
+                )
+                .into());
             }
         }
     }
@@ -93,7 +96,7 @@ async fn list_sessions(read: DatacenterRead) -> Result<Response, Error> {
     read.respond_without_consistency(query, list).await
 }
 
-/// The session that a path names.
+/// Parses the session ID in a path.
 fn session_id(id: &PathTail) -> Result<SessionId, ApiError> {
     SessionId::new(id.require(MISSING_SESSION)?).map_err(|_| ApiError::server_error(BAD_SESSION_ID))
 }

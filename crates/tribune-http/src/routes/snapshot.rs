@@ -1,4 +1,4 @@
-//! `/v1/snapshot`: saves the whole state of the datacenter as one archive, and restores it.
+//! Handlers for `/v1/snapshot`: saves the datacenter's whole state as an archive, and restores it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -26,8 +26,8 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 
 async fn save_snapshot(read: DatacenterRead) -> Result<Response, Error> {
     if !read.context.may_see_shared_secrets() {
-        let text = "Permission denied: a snapshot holds the secrets of tokens for all datacenters, for which a token of \
-                    this datacenter alone is not enough";
+        let text =
+            "Permission denied: a snapshot contains the secrets of global tokens, so a local token is not sufficient";
         return Err(ApiError::new(403, text).into());
     }
     let replica = &read.dc.replica;
@@ -62,13 +62,13 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     if body.is_empty() {
         return Err(ApiError::server_error("failed to decompress snapshot: EOF").into());
     }
-    // One at a time, and only now that it is here: a client that sends slowly delays nobody.
+    // Restore one at a time. The permit is taken after the body has arrived, so that a slow sender delays no one.
     let _permit = context.dc.restore_permit.acquire().await;
-    // Reading a large one takes seconds, during which a thread of the runtime would serve no other request.
+    // Decoding a large archive takes seconds and would block a runtime thread.
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
     let (_, mut records) =
-        read.map_err(|_| ApiError::server_error("the restore was given up: the server is stopping"))??;
-    // The request has waited for other restores, and the leader does not check the token of a restore.
+        read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
+    // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
     let state = context.dc.replica.confirmed_state().await?;
     context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
     if context.dc.config.name != context.dc.config.primary_datacenter {
@@ -78,8 +78,8 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     Ok(())
 }
 
-/// Keeps the global secrets in an archive out of the log of a secondary datacenter. While some servers cannot store hashes, the
-/// secrets are restored as they are, and erased after the upgrade.
+/// Hashes the global secrets in an archive to keep them out of a secondary datacenter's log. While some servers cannot
+/// store hashes, the secrets are restored unchanged and erased after the upgrade.
 fn hash_global_secrets(records: &mut [SnapshotRecord], level: FeatureLevel) {
     for record in records.iter_mut().filter(|_| level >= FeatureLevel::HASHED_SECRETS) {
         if let SnapshotRecord::Acl(object) = record {

@@ -1,4 +1,4 @@
-//! `/v1/status/…`: the leader and the voters.
+//! Handlers for `/v1/status/…`: the leader and the voters.
 
 use axum::Router;
 use axum::routing::get;

@@ -1,5 +1,5 @@
-//! `/v1/tribune/services`, `/v1/tribune/nodes` and `/v1/tribune/instances`: everything in one line each, for people who look
-//! at all of it.
+//! Handlers for `/v1/tribune/services`, `/v1/tribune/nodes` and `/v1/tribune/instances`: one-line summaries for
+//! overviews.
 
 use axum::Router;
 use axum::response::Response;
@@ -43,7 +43,7 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
     .await
 }
 
-/// Instances by a part of their id, or by how their address begins, with or without the port.
+/// Finds instances by a substring of their ID or a prefix of their address, with or without the port.
 async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();

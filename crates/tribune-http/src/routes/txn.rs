@@ -1,4 +1,4 @@
-//! `/v1/txn`: several operations that are applied together or not at all.
+//! Handler for `/v1/txn`: atomic transactions.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -54,16 +54,16 @@ async fn run_transaction(
             if !is_large {
                 return Ok(write()?.into_response());
             }
-            // A committed write must not be answered with 429, however many large answers this client has under way.
+            // A committed write must not get a 429, however many large responses this client has in progress.
             let written = tokio::task::spawn_blocking(write).await;
-            let gone = |_| ApiError::server_error("it was done, but the server is stopping");
+            let gone = |_| ApiError::server_error("the transaction was processed, but the server is shutting down");
             Ok(written.map_err(gone)??.into_response())
         }
     }
 }
 
-/// Returns the operations that the caller may not perform. That can depend on the catalog, so a denial is checked again: on a
-/// confirmed state for a write, and at the requested consistency for a read.
+/// Returns the operations that ACLs deny. That can depend on the catalog, so a denial is rechecked: against a confirmed
+/// state for a write, and at the requested consistency for a read.
 async fn find_denials(
     context: &Authorized<ServerContext>,
     transaction: &Transaction,
@@ -85,13 +85,14 @@ async fn find_denials(
     })
 }
 
-/// The operations that the caller may not have done.
+/// Returns the operations that ACLs deny at `state`.
 fn denied_operations(state: &State, transaction: &Transaction, authority: &Authority) -> Vec<TxnFailure> {
     let refused = state.refused_operations(authority, transaction);
     refused.iter().map(|(at, denied)| TxnFailure::denied(*at, denied)).collect()
 }
 
-/// Why the valid operations of a transaction would fail that is refused in any case, as far as the caller may know.
+/// Returns the failures that the valid operations of an already rejected transaction would have, as far as the caller
+/// may see them.
 fn foresee_failures(state: &State, transaction: Transaction, authority: &Authority) -> Vec<TxnFailure> {
     let denied = denied_operations(state, &transaction, authority);
     if !denied.is_empty() {
@@ -104,7 +105,7 @@ fn foresee_failures(state: &State, transaction: Transaction, authority: &Authori
     }
 }
 
-/// A transaction that only reads is answered from the state, at the requested consistency.
+/// Executes a read-only transaction against the state, at the requested consistency.
 async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Result<Response, Error> {
     let begun = Instant::now();
     let (state, authority) = read.read_authorized().await?;
@@ -128,7 +129,7 @@ async fn read_transaction(read: DatacenterRead, transaction: Transaction) -> Res
     Ok(response)
 }
 
-/// The outcome as the caller may see it. `places` are those that the operations had in the request.
+/// Filters the outcome by the caller's permissions. `places` maps operations to their indexes in the request.
 fn show_outcome(outcome: CommandOutcome, places: &[usize], authority: &Authority) -> CommandOutcome {
     match outcome {
         CommandOutcome::Transacted { changed, mut results } => {

@@ -1,4 +1,4 @@
-//! Endpoints of Consul that are not supported: each answers with an error that says so.
+//! Unsupported Consul endpoints, each of which responds with an explanatory error.
 
 use axum::Router;
 use axum::routing::{MethodFilter, on};
@@ -6,12 +6,12 @@ use tribune_api::ApiError;
 
 use crate::error::Error;
 
-/// Why an endpoint is not supported, which decides its response.
+/// The reason an endpoint is unsupported, which determines its response.
 #[derive(Debug)]
 enum UnsupportedReason {
     /// 501 and the name of the missing feature.
     NotImplemented(&'static str),
-    /// What Consul says with the service mesh switched off.
+    /// Consul's error for a disabled service mesh.
     ConnectDisabled,
 }
 
@@ -20,7 +20,7 @@ const WRITE: MethodFilter = MethodFilter::PUT;
 const POST: MethodFilter = MethodFilter::POST;
 const ALL: MethodFilter = READ.or(WRITE).or(POST).or(MethodFilter::DELETE);
 
-/// Endpoints below `/v1/agent/`.
+/// Returns the unsupported routes under `/v1/agent/`.
 pub(crate) fn agent_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     routes(&[
         ("/v1/agent/connect/ca/leaf/{*service}", READ, UnsupportedReason::ConnectDisabled),
@@ -28,16 +28,16 @@ pub(crate) fn agent_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     ])
 }
 
-/// Endpoints that concern the datacenter.
+/// Returns the unsupported datacenter routes.
 pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     use UnsupportedReason::{ConnectDisabled, NotImplemented};
     routes(&[
-        ("/v1/operator/{*rest}", ALL, NotImplemented("the operator interface")),
+        ("/v1/operator/{*rest}", ALL, NotImplemented("this operator endpoint")),
         ("/v1/config", WRITE, NotImplemented("configuration entries")),
         ("/v1/config/{*rest}", MethodFilter::DELETE, NotImplemented("configuration entries")),
         ("/v1/discovery-chain/{*rest}", READ.or(POST), ConnectDisabled),
         ("/v1/peering/{*rest}", ALL, NotImplemented("cluster peering")),
-        ("/v1/internal/ui/{*rest}", READ, NotImplemented("the interface of the web console")),
+        ("/v1/internal/ui/{*rest}", READ, NotImplemented("Consul's internal web UI API")),
         ("/v1/connect/ca/configuration", READ.or(WRITE), ConnectDisabled),
         ("/v1/connect/intentions", POST, NotImplemented("intentions")),
         ("/v1/connect/intentions/{*rest}", WRITE.or(MethodFilter::DELETE), NotImplemented("intentions")),
@@ -55,7 +55,7 @@ impl UnsupportedReason {
     fn to_api_error(&self) -> ApiError {
         match self {
             Self::NotImplemented(what) => {
-                ApiError::new(501, format!("{what}: not part of this version of Tribune; do not rely on it here"))
+                ApiError::new(501, format!("{what}: not supported by this version of Tribune"))
             }
             Self::ConnectDisabled => ApiError::server_error("Connect must be enabled in order to use this endpoint"),
         }

@@ -1,5 +1,5 @@
-//! Every route with every kind of token: the table says what opens a request, and the cases follow from it. A route or a
-//! method without a row fails the test.
+//! Tests every route with every kind of token. The cases are generated from a table of required permissions, and a
+//! route or method without a row fails the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

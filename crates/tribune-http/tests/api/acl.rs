@@ -1,4 +1,4 @@
-//! `/v1/acl/…`, on a node where everything is denied that no rule allows.
+//! Tests of `/v1/acl/…` on a node with a default-deny policy.
 
 use http::Request;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! What happened, in pages, waited for and as a stream; since when checks have their status.
+//! Tests of the history (pages, long polls and streams) and of the times at which checks entered their status.
 
 use axum::body::Body;
 use bytes::Bytes;

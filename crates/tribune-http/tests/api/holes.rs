@@ -1,5 +1,5 @@
-//! Holes that access control had somewhere once, in Consul or here. Each test is one of them: it fails when the hole is open
-//! again. What takes two datacenters or certificates is tested where those are.
+//! Regression tests for past ACL vulnerabilities in Consul or Tribune, one test each. Those that need two datacenters
+//! or certificates are tested with those features.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -591,7 +591,7 @@ async fn secrets_leave_no_trace() {
     }
     node.replica.read(ReadConsistency::Consistent).await.unwrap();
     let log = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
-    assert!(log.contains("a request was refused"), "the log is read");
+    assert!(log.contains("HTTP request rejected"), "the log is read");
     for secret in [&manager.token, &reader.token] {
         let at = log.find(secret.as_str());
         assert_eq!(at.map(|at| log[at.saturating_sub(200)..at].to_owned()), None);

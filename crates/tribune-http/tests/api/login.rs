@@ -1,4 +1,4 @@
-//! Logins by JSON Web Tokens, and the auth methods and binding rules behind them.
+//! Tests of JWT logins, auth methods and binding rules.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -100,7 +100,7 @@ async fn what_is_no_proof_gives_no_token() {
         ("x", issuer.sign(claims.clone()), "ACL not found"),
         ("", issuer.sign(claims.clone()), "ACL not found"),
         ("j", String::new(), "missing jwt"),
-        ("j", "a.b".to_owned(), "error parsing token: it must have three parts"),
+        ("j", "a.b".to_owned(), "error parsing token: expected three parts"),
         ("j", Issuer::new().sign(claims.clone()), "no known key successfully validated the token signature"),
         ("j", issuer.sign(json!({"aud": "x"})), "error validating claims: aud claim does not match any bound audience"),
         ("j", issuer.sign(claims), "computed \"node\" bind name for bind target is invalid: \"n-al ice\""),

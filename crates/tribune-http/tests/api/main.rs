@@ -1,4 +1,4 @@
-//! The API in process: a replica in memory, an agent, and a service that is asked as clients ask it.
+//! In-process API tests against an in-memory replica, an agent and the HTTP service.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! `/v1/operator/…`, over a server whose fellows are made up.
+//! Tests of `/v1/operator/…` on a server with mocked peers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Requests that entered at another agent: nothing that was made for one origin is reused for another.
+//! Tests of requests that entered at another agent: nothing cached for one origin is reused for another.
 
 use std::sync::Arc;
 use std::time::Duration;

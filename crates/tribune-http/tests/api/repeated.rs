@@ -1,4 +1,4 @@
-//! Reads whose URL was answered before. They take a shorter way (`plan_cache.rs`), on which nothing may differ.
+//! Tests that the fast path for repeated URLs (`plan_cache.rs`) behaves exactly like the slow path.
 
 use http::Request;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Rules that hold for every endpoint.
+//! Tests of the rules that apply to every endpoint.
 
 use std::io::Read;
 

@@ -11,13 +11,13 @@ use super::ProbeResult;
 use crate::snapshot::RegisteredCheck;
 use crate::sync_authorizer::SyncAuthorizer;
 
-/// How long another node is watched before the result is reported again, changed or not.
+/// Maximum time to watch another node before reporting the result, even if unchanged.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait when the catalog cannot be read.
+/// Delay before retrying a failed catalog read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The status and output of an alias: those of the first check with the worst status. Each check is given by its name,
+/// Returns the alias status and output, taken from the first check with the worst status. Each item is a check's name,
 /// status and output.
 pub(crate) fn worst_state<'a>(
     checks: impl Iterator<Item = (&'a str, HealthStatus, &'a str)>,
@@ -38,8 +38,8 @@ pub(crate) fn worst_state<'a>(
     }
 }
 
-/// Waits until the state on the other node differs from that of the alias, and returns it. The alias shows only what
-/// the token of its registration may read once the wait is over.
+/// Waits until the other node's state differs from the alias's, and returns it. The result includes only data that the
+/// registration's token may read when the wait ends.
 pub(super) async fn watch_alias(
     catalog: &dyn Catalog,
     authorizer: &dyn SyncAuthorizer,
@@ -69,18 +69,17 @@ pub(super) async fn watch_alias(
                 known = Some(state.index_of(&topic));
             }
             Err(error) if is_over => {
-                return Ok(ProbeResult::critical(format!("the catalog cannot be read: {}", error.reason())));
+                return Ok(ProbeResult::critical(format!("failed to read the catalog: {}", error.reason())));
             }
             Err(_) => sleep(RETRY_PAUSE).await,
         }
     }
 }
 
-/// The result while the token of the registration is of no use. It may be one again, so it is looked at from time to
-/// time.
+/// Returns a critical result after a delay. The token may become valid again, so it is retried periodically.
 pub(super) async fn wait_for_token(error: &AuthorizeError) -> ProbeResult {
     sleep(RETRY_PAUSE).await;
-    ProbeResult::critical(format!("the token of this check cannot be used: {error}"))
+    ProbeResult::critical(format!("failed to resolve the check's token: {error}"))
 }
 
 fn aliased_state(view: View<'_>, node: &str, service: &str) -> ProbeResult {

@@ -1,4 +1,4 @@
-//! Whom probes trust, and what they show to services that ask for a certificate. Both may be replaced while probes run.
+//! Trusted CAs and the client certificate for probes. Both can be replaced while probes run.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,26 +13,26 @@ use tribune_trust::{ServerVerifier, TrustedCertificates};
 
 use super::tls::ProbeTls;
 
-/// The certificate that this agent shows to the services that it checks.
+/// The client certificate that this agent presents to the services it checks.
 #[derive(Debug, Clone)]
 pub struct ProbeCertificate {
-    /// The certificate and its key; `None` where there is none, and only the name counts.
+    /// The certificate and its key, or `None` if only the name is used.
     pub certificate: Option<Arc<CertifiedKey>>,
-    /// A name that services may bear in their certificates instead of the host of the check: that of this node, where
-    /// they use the certificate of its agent. Empty for none.
+    /// This node's name, accepted in server certificates in place of the check's host, for services that use the
+    /// agent's certificate. Empty to disable.
     pub agent_name: String,
 }
 
-/// The CAs whose certificates probes accept. What cannot be read among them is left out.
+/// The CAs that probes trust. Unparsable certificates are skipped.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedAuthorities {
-    /// Those of the host. Without any, the public ones count that are built into the program.
+    /// The host's CAs. If empty, the public roots built into the binary are used.
     pub of_host: Vec<CertificateDer<'static>>,
-    /// Those that the configuration names.
+    /// The CAs from the configuration.
     pub configured: Vec<CertificateDer<'static>>,
 }
 
-/// Whom probes trust and what they show. Clones share it.
+/// Trusted CAs and the client certificate for probes. Clones share the same state.
 #[derive(Clone)]
 pub struct ProbeCredentials(Arc<ArcSwap<Material>>);
 
@@ -42,17 +42,17 @@ struct Material {
 }
 
 impl ProbeCredentials {
-    /// Trusts these CAs, and shows this certificate.
+    /// Creates credentials that trust these CAs and present this certificate.
     pub fn new(trusted: TrustedAuthorities, certificate: Option<ProbeCertificate>) -> Self {
         Self(Arc::new(ArcSwap::from_pointee(Material::new(trusted, certificate))))
     }
 
-    /// The same from the next handshake on.
+    /// Replaces the CAs and the certificate, effective from the next handshake.
     pub fn replace(&self, trusted: TrustedAuthorities, certificate: Option<ProbeCertificate>) {
         self.0.store(Arc::new(Material::new(trusted, certificate)));
     }
 
-    /// For calls to what is no service under check: the same CAs are trusted, and no certificate is shown.
+    /// Returns a TLS configuration for requests other than probes. It trusts the same CAs but presents no certificate.
     pub fn client_config(&self, any_certificate: bool) -> Result<ClientConfig, String> {
         let mut config = ProbeTls::new(self.clone()).client_config(any_certificate, &[b"h2", b"http/1.1"])?;
         config.client_auth_cert_resolver = Arc::new(Self::default());
@@ -76,7 +76,8 @@ impl Material {
     fn new(trusted: TrustedAuthorities, certificate: Option<ProbeCertificate>) -> Self {
         let mut certificates = TrustedCertificates::from_host(trusted.of_host);
         certificates.add(trusted.configured);
-        let verifier = certificates.into_verifier().unwrap_or_else(|_| unreachable!("a host trusts somebody"));
+        let verifier =
+            certificates.into_verifier().unwrap_or_else(|_| unreachable!("the host trust store is never empty"));
         Self { verifier, certificate }
     }
 }
@@ -140,13 +141,13 @@ impl ResolvesClientCert for ProbeCredentials {
     }
 }
 
-/// Adds what to do where that is not obvious. Of an error with a text of ours the library shows only a general one.
+/// Adds a remedy to non-obvious errors. Uses `General` because rustls displays custom text only for that variant.
 fn explain(refused: CertificateError) -> rustls::Error {
     match refused {
-        // The signature is wrong when a CA of the same name has issued it with another key.
+        // `BadSignature` occurs when the issuer is a CA with the same name but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => rustls::Error::General(
-            "no CA that this agent trusts has issued the certificate (UnknownIssuer): add its CA to the certificates of \
-             this host or to ca_file, and reload the agent"
+            "the certificate was not issued by a trusted CA (UnknownIssuer): add its CA to the host's trust store \
+             or to ca_file, and reload the agent"
                 .to_owned(),
         ),
         other => rustls::Error::InvalidCertificate(other),

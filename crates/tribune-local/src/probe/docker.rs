@@ -1,4 +1,4 @@
-//! Checks that run a program in a container on this host, by the API of the Docker daemon.
+//! Docker checks: run a command in a local container through the Docker daemon's API.
 
 use std::path::Path;
 
@@ -12,18 +12,19 @@ use super::tls::ProbeTls;
 use super::{ProbeResult, error_chain};
 use crate::program::OutputTail;
 
-/// Where the daemon listens.
+/// Path of the Docker daemon's socket.
 pub(crate) const SOCKET: &str = "/var/run/docker.sock";
 
-/// Runs programs in containers.
+/// Runs commands in containers.
 pub(super) struct DockerProbe {
     daemon: Client,
 }
 
-/// Why a check cannot be run as long as nothing changes on this host. It is tried all the same: Docker may come later.
+/// Returns the reason why this host currently cannot run the check. It is still scheduled, because Docker may start
+/// later.
 pub(crate) fn find_obstacle(kind: CheckKind) -> Option<String> {
     let is_missing = kind == CheckKind::Docker && !Path::new(SOCKET).exists();
-    is_missing.then(|| format!("Docker is not running on this host: there is no {SOCKET}"))
+    is_missing.then(|| format!("Docker is not running on this host: {SOCKET} does not exist"))
 }
 
 impl DockerProbe {
@@ -31,7 +32,7 @@ impl DockerProbe {
         Ok(Self { daemon: build_client(client_builder(tls, false, true)?.unix_socket(socket))? })
     }
 
-    /// Runs the program of a check. At a timeout it is left alone: the daemon cannot end it.
+    /// Runs a check's command. On timeout the command keeps running, because the daemon cannot kill it.
     pub(super) async fn probe(&self, definition: &CheckDefinition, bytes_max: usize) -> ProbeResult {
         match self.run_program(definition, bytes_max).await {
             Ok((exit_code, output)) => result_of(exit_code, output),
@@ -47,11 +48,11 @@ impl DockerProbe {
         definition: &CheckDefinition,
         bytes_max: usize,
     ) -> Result<(Option<i32>, String), String> {
-        // With a terminal its output comes as it is, without it in frames.
+        // With a TTY the output is a raw stream; without one it is framed.
         let program = json!({"AttachStdout": true, "AttachStderr": true, "Tty": true, "Cmd": definition.script_args});
         let created = self.call(["containers", &definition.docker_container_id, "exec"], Some(program)).await?;
         let created: Value = created.json().await.map_err(|error| error_chain(&error))?;
-        let id = created["Id"].as_str().ok_or("Docker gave the program no id")?;
+        let id = created["Id"].as_str().ok_or("Docker returned no exec id")?;
         let mut output = self.call(["exec", id, "start"], Some(json!({"Detach": false, "Tty": true}))).await?;
         let mut tail = OutputTail::new(bytes_max);
         while let Some(bytes) = output.chunk().await.map_err(|error| error_chain(&error))? {
@@ -63,7 +64,7 @@ impl DockerProbe {
         Ok((exit_code, tail.into_text().replace("\r\n", "\n")))
     }
 
-    /// Posts a body, or gets a document without one.
+    /// Sends a POST if there is a body, otherwise a GET.
     async fn call(&self, path: [&str; 3], body: Option<Value>) -> Result<Response, String> {
         let mut url = Url::parse("http://docker").map_err(|error| error.to_string())?;
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -79,7 +80,7 @@ impl DockerProbe {
         }
         let status = response.status();
         let refusal: Value = response.json().await.unwrap_or_default();
-        Err(refusal["message"].as_str().map_or_else(|| format!("Docker answered {status}"), str::to_owned))
+        Err(refusal["message"].as_str().map_or_else(|| format!("Docker returned {status}"), str::to_owned))
     }
 }
 

@@ -1,5 +1,5 @@
-//! gRPC checks: one call of `grpc.health.v1.Health/Check`, whose two messages hold one field each and are written
-//! and read by hand.
+//! gRPC checks: one call to `grpc.health.v1.Health/Check`. Both messages have a single field, so they are encoded and
+//! decoded by hand.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
@@ -11,7 +11,7 @@ use super::ProbeResult;
 use super::h2ping::connect_http2;
 use super::tls::ProbeTls;
 
-/// Longest response that is read. The message is two bytes; anything longer is no health response.
+/// Maximum response size. The message is two bytes, so anything over this limit is not a health response.
 const ANSWER_BYTES_MAX: usize = 4096;
 
 /// `SERVING` of `HealthCheckResponse.ServingStatus`.
@@ -53,9 +53,9 @@ async fn call_health_service(requests: SendRequest<Bytes>, origin: String, servi
     body.send_data(encode_request(service), true).map_err(|error| error.to_string())?;
     let (head, mut body) = answer.await.map_err(|error| error.to_string())?.into_parts();
     if head.status != http::StatusCode::OK {
-        return Err(format!("the server answered with HTTP status {}", head.status));
+        return Err(format!("the server returned HTTP status {}", head.status));
     }
-    // A response without a message has its status in the first headers.
+    // A response without a message carries its status in the initial headers.
     check_call_status(&head.headers, false)?;
     let mut data = BytesMut::new();
     while let Some(chunk) = body.data().await {
@@ -63,21 +63,21 @@ async fn call_health_service(requests: SendRequest<Bytes>, origin: String, servi
         body.flow_control().release_capacity(chunk.len()).map_err(|error| error.to_string())?;
         data.put(chunk);
         if data.len() > ANSWER_BYTES_MAX {
-            return Err("the answer is longer than a health answer can be".into());
+            return Err("the response is too large for a health check response".into());
         }
     }
     let trailers = body.trailers().await.map_err(|error| error.to_string())?.unwrap_or_default();
     check_call_status(&trailers, true)?;
-    decode_serving_status(&data).ok_or_else(|| "the answer is not a health answer".into())
+    decode_serving_status(&data).ok_or_else(|| "the response is not a valid health check response".into())
 }
 
-/// Checks the status of the call: 0 is success; a missing one is accepted only where it may still come.
+/// Checks `grpc-status`, where 0 is success. A missing status is an error only if `required`.
 fn check_call_status(headers: &HeaderMap, required: bool) -> Result<(), String> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         Some("0") => Ok(()),
         None if !required => Ok(()),
-        None => Err("the answer has no grpc-status".into()),
+        None => Err("the response has no grpc-status".into()),
         Some(code) => Err(format!("rpc error: code {code}: {}", text("grpc-message").unwrap_or_default())),
     }
 }
@@ -132,7 +132,7 @@ fn serving_name(status: u64) -> &'static str {
         SERVING => "SERVING",
         2 => "NOT_SERVING",
         3 => "SERVICE_UNKNOWN",
-        _ => "not a known one",
+        _ => "unrecognized",
     }
 }
 

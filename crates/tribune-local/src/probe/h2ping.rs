@@ -9,7 +9,7 @@ use tribune_core::CheckDefinition;
 use super::ProbeResult;
 use super::tls::{ProbeTls, host_of};
 
-/// A byte stream, encrypted or not.
+/// A plaintext or TLS byte stream.
 pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
 
@@ -24,7 +24,7 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), String> {
     let tls = definition.h2ping_use_tls.then_some(tls);
     let (_requests, mut connection) = connect_http2(&definition.h2ping, definition, tls).await?;
-    let mut pings = connection.ping_pong().ok_or("the connection sends no pings")?;
+    let mut pings = connection.ping_pong().ok_or("the connection does not support pings")?;
     tokio::select! {
         answer = pings.ping(h2::Ping::opaque()) => answer.map(|_| ()).map_err(|error| error.to_string()),
         ended = &mut connection => match ended {
@@ -34,7 +34,7 @@ async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), S
     }
 }
 
-/// Connects to `host:port` and completes the handshakes. The connection moves only while it is polled.
+/// Connects to `host:port` and completes the handshakes. The connection makes progress only while it is polled.
 pub(super) async fn connect_http2(
     address: &str,
     definition: &CheckDefinition,

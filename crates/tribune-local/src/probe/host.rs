@@ -1,4 +1,4 @@
-//! Checks of this host's resources: processors, memory, disks.
+//! Host resource checks: CPU, memory and disk usage.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tribune_core::check::{HostCheck, HostResource};
 
 use super::ProbeResult;
 
-/// How long the use of the processors is measured: long enough not to depend on a single timer tick.
+/// CPU sampling period, long enough not to depend on a single timer tick.
 const CPU_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) async fn probe(check: &HostCheck) -> ProbeResult {
@@ -19,7 +19,7 @@ pub(super) async fn probe(check: &HostCheck) -> ProbeResult {
     };
     match used {
         Ok(percent) => compare_with_limits(check, &name, percent),
-        Err(reason) => ProbeResult::critical(format!("{name} cannot be measured: {reason}")),
+        Err(reason) => ProbeResult::critical(format!("failed to measure {name}: {reason}")),
     }
 }
 
@@ -46,20 +46,20 @@ fn memory_percent() -> Result<f64, String> {
     system.refresh_memory();
     let (total, available) = (system.total_memory(), system.available_memory());
     if total == 0 {
-        return Err("the system does not say how much there is".into());
+        return Err("the operating system reports no total memory".into());
     }
     Ok(total.saturating_sub(available) as f64 / total as f64 * 100.0)
 }
 
-/// Used space out of what ordinary programs can use at all, as `df` counts it. A file system that hangs holds up
-/// a thread of its own, not this one.
+/// Returns used space as a percentage of the space available to unprivileged processes, as `df` computes it. Runs on a
+/// blocking thread, because a file system can hang.
 async fn disk_percent(path: String) -> Result<f64, String> {
     let asked = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(path.as_str())).await;
     let found = asked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let used = found.blocks().saturating_sub(found.blocks_free());
     let usable = used + found.blocks_available();
     if usable == 0 {
-        return Err("the file system has no space at all".into());
+        return Err("the file system has zero capacity".into());
     }
     Ok(used as f64 / usable as f64 * 100.0)
 }

@@ -1,7 +1,7 @@
 //! HTTP checks: 2xx passes, 429 warns, everything else is critical.
 //!
-//! Each probe makes a connection of its own: a pooled one would pass while the server no longer accepts any.
-//! Redirects are followed on the same host only, so that a check cannot be used to reach others.
+//! Each probe opens a new connection, because a pooled one would pass even if the server had stopped accepting
+//! connections. Only same-host redirects are followed, so that a check cannot be used to reach other hosts.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -17,13 +17,13 @@ use super::tls::ProbeTls;
 use super::{ProbeResult, error_chain};
 use crate::error::Error;
 
-/// What the headers begin with that nodes send to one another.
+/// Prefix of the headers reserved for node-to-node requests.
 const NODE_HEADERS: &str = "x-tribune-";
 
-/// How many redirects are followed; more are taken for a loop.
+/// Maximum number of redirects to follow. More are treated as a loop.
 const REDIRECTS_MAX: usize = 10;
 
-/// Makes HTTP probes, with shared clients for each way to treat certificates and redirects.
+/// Runs HTTP probes, with one shared client per combination of certificate and redirect policy.
 pub(super) struct HttpProbe {
     pub(super) verifying: RedirectClients,
     any_certificate: RedirectClients,
@@ -89,14 +89,14 @@ impl HttpProbe {
     }
 }
 
-/// A client that expects `tls_server_name` in the certificate: its URL has that name, which resolves to the host of
-/// the check. Returned with the URL, and the original host for the `Host` header.
+/// Builds a client that verifies the certificate against `tls_server_name`: the URL uses that name, which resolves to
+/// the check's host. Returns the client, the URL, and the original host for the `Host` header.
 async fn client_for_server_name(
     definition: &CheckDefinition,
     tls: &ProbeTls,
     url: &Url,
 ) -> Result<(Client, Url, String), String> {
-    let host = url.host_str().ok_or("the address has no host")?;
+    let host = url.host_str().ok_or("the URL has no host")?;
     let target = (host.trim_matches(['[', ']']), url.port_or_known_default().unwrap_or(443));
     let addresses = tokio::net::lookup_host(target).await.map_err(|error| error.to_string())?;
     let mut renamed = url.clone();
@@ -145,7 +145,7 @@ fn request_headers(definition: &CheckDefinition) -> Result<HeaderMap, String> {
     for (name, values) in definition.header.expose_secret().iter() {
         let known = HeaderName::from_str(name).map_err(|error| format!("header {name}: {error}"))?;
         if known.as_str().starts_with(NODE_HEADERS) {
-            return Err(format!("header {name}: only nodes send it to one another"));
+            return Err(format!("header {name}: reserved for node-to-node requests"));
         }
         for value in values {
             let value = HeaderValue::from_str(value).map_err(|error| format!("header {name}: {error}"))?;
@@ -158,8 +158,8 @@ fn request_headers(definition: &CheckDefinition) -> Result<HeaderMap, String> {
 async fn evaluate_response(called: &str, mut response: Response, bytes_max: usize, until: Instant) -> ProbeResult {
     let status = response.status();
     let mut body: Vec<u8> = Vec::new();
-    // The status decides. Many simple servers close without the end that TLS or HTTP want, and some go on for ever. The rest
-    // of a long answer is not read: the connection ends with the response.
+    // Only the status matters. Many simple servers close without a proper TLS or HTTP shutdown, and some stream
+    // forever. The rest of a long body is not read; dropping the response closes the connection.
     while body.len() < bytes_max
         && let Ok(Ok(Some(chunk))) = timeout_at(until, response.chunk()).await
     {

@@ -1,4 +1,4 @@
-//! Checks of a service of the operating system, by `systemctl is-active`.
+//! OS service checks, using `systemctl is-active`.
 
 use std::io::ErrorKind;
 use std::process::Stdio;
@@ -24,7 +24,7 @@ pub(super) async fn probe(service: &str) -> ProbeResult {
     let state = String::from_utf8_lossy(&answer.stdout);
     let trouble = String::from_utf8_lossy(&answer.stderr);
     let words = [state.trim(), trouble.trim()].into_iter().find(|words| !words.is_empty());
-    let words = words.unwrap_or("no answer");
+    let words = words.unwrap_or("no output");
     match (answer.status.success(), words) {
         (true, _) => ProbeResult::passing(format!("service {service} is {words}")),
         (false, "activating" | "reloading") => ProbeResult::warning(format!("service {service} is {words}")),

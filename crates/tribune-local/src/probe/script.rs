@@ -1,5 +1,5 @@
-//! Checks that run a program: its exit code is the status, what it prints is the output. The program is started
-//! as given, without a shell.
+//! Script checks: the exit code determines the status, and the process output becomes the check output. The command
+//! runs directly, without a shell.
 
 use smol_str::SmolStr;
 use tokio::process::Command;
@@ -9,7 +9,7 @@ use crate::program::run_program;
 
 pub(super) async fn probe(args: &[SmolStr], bytes_max: usize) -> ProbeResult {
     let Some((program, args)) = args.split_first() else {
-        return ProbeResult::critical("the check names no program");
+        return ProbeResult::critical("the check specifies no command");
     };
     let mut command = Command::new(program);
     command.args(args.iter().map(SmolStr::as_str));
@@ -19,7 +19,7 @@ pub(super) async fn probe(args: &[SmolStr], bytes_max: usize) -> ProbeResult {
     }
 }
 
-/// What a program says by its exit code; `None` when a signal ended it.
+/// Maps an exit code to a result. `exit_code` is `None` if a signal killed the process.
 pub(super) fn result_of(exit_code: Option<i32>, output: String) -> ProbeResult {
     match exit_code {
         Some(0) => ProbeResult::passing(output),

@@ -1,4 +1,4 @@
-//! TCP checks: can a connection be made, with a TLS handshake if asked for.
+//! TCP checks: open a connection and optionally complete a TLS handshake.
 
 use tokio::net::TcpStream;
 use tribune_core::CheckDefinition;

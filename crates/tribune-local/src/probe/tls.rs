@@ -1,4 +1,4 @@
-//! TLS for probes: trusts whom the agent's credentials trust, or any certificate if the check says so.
+//! TLS for probes. Verifies against the agent's trusted CAs unless the check sets `tls_skip_verify`.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl ProbeTls {
         Self { provider: Arc::new(rustls::crypto::ring::default_provider()), credentials: Arc::new(credentials) }
     }
 
-    /// A configuration that offers these protocols.
+    /// Returns a client configuration that offers these ALPN protocols.
     pub(super) fn client_config(&self, any_certificate: bool, protocols: &[&[u8]]) -> Result<ClientConfig, String> {
         let versions = ClientConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
@@ -39,13 +39,13 @@ impl ProbeTls {
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(self.credentials.clone());
-        // Each probe shall find out whether the certificate is valid now.
+        // Disable resumption so that every probe verifies the current certificate.
         config.resumption = Resumption::disabled();
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(config)
     }
 
-    /// Completes a handshake with the options of the check.
+    /// Completes a handshake using the check's TLS options.
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
@@ -64,7 +64,7 @@ impl ProbeTls {
     }
 }
 
-/// The host of `host:port`, without the brackets of an IPv6 address.
+/// Returns the host part of `host:port`, without IPv6 brackets.
 pub(super) fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')

@@ -1,5 +1,5 @@
-//! UDP checks: a datagram is sent; a response passes, and so does silence, since many services do not respond to an
-//! empty one. Only an ICMP error, which says that nobody listens, makes it critical.
+//! UDP checks: send an empty datagram. Both a response and a timeout pass, because many services ignore empty
+//! datagrams. An ICMP error, which means that nothing is listening, makes the check critical.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::ProbeResult;
 
 pub(super) async fn probe(definition: &CheckDefinition, time: Duration) -> ProbeResult {
     let address = definition.udp.as_str();
-    // Silence must end this wait, which passes, before the timeout of the whole probe, which fails.
+    // This timeout passes the check, so it must fire before the overall probe timeout, which fails it.
     match timeout(time.mul_f64(0.9), send_datagram(address)).await {
         Ok(Err(error)) => ProbeResult::critical(format!("UDP connect {address}: {error}")),
         Ok(Ok(())) | Err(_) => ProbeResult::passing(format!("UDP connect {address}: Success")),
@@ -20,7 +20,7 @@ pub(super) async fn probe(definition: &CheckDefinition, time: Duration) -> Probe
 }
 
 async fn send_datagram(address: &str) -> std::io::Result<()> {
-    let missing = || std::io::Error::new(std::io::ErrorKind::NotFound, "the name has no address");
+    let missing = || std::io::Error::new(std::io::ErrorKind::NotFound, "the host name resolved to no addresses");
     let target = lookup_host(address).await?.next().ok_or_else(missing)?;
     let local: SocketAddr = match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -1,4 +1,4 @@
-//! Alias checks of this node or one of its services: updated at each change, never probed.
+//! Alias checks that follow this node or one of its services. They are updated on every change and never probed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::probe::alias::worst_state;
 use crate::snapshot::RegisteredCheck;
 
 impl LocalRegistry {
-    /// Has a check follow a service of this node, or the node itself, if it is an alias of that.
+    /// Starts tracking a check if it is an alias of this node or one of its services.
     pub(super) fn add_alias(&mut self, key: &FoldedName, now: Timestamp) {
         let Some(check) = self.view.checks.get(key).filter(|check| is_local_alias(check)) else { return };
         let followed = FoldedName::new(&check.spec.definition.alias_service);
@@ -29,8 +29,8 @@ impl LocalRegistry {
         }
     }
 
-    /// Updates the aliases of a service or of the node, then the aliases of their services, each at most once: two
-    /// services may follow one another.
+    /// Updates the aliases of a service or the node, transitively. Each alias is visited at most once, because aliases
+    /// can form cycles.
     pub(super) fn refresh_aliases(&mut self, owner: Option<&FoldedName>, now: Timestamp) {
         if self.aliases.is_empty() {
             return;
@@ -47,7 +47,7 @@ impl LocalRegistry {
         }
     }
 
-    /// The aliases of a service; all aliases when a check of the node changed, since node checks count for each.
+    /// Returns the aliases of a service, or all aliases if `owner` is `None`, because node checks affect every alias.
     fn aliases_of(&self, owner: Option<&FoldedName>) -> BTreeSet<FoldedName> {
         match owner {
             Some(owner) => self.aliases.get(owner).cloned().unwrap_or_default(),
@@ -55,7 +55,7 @@ impl LocalRegistry {
         }
     }
 
-    /// Updates an alias. `true` when its status changed.
+    /// Updates an alias. Returns `true` if its status changed.
     fn copy_followed_state(&mut self, key: &FoldedName, now: Timestamp) -> bool {
         let Some(old) = self.view.checks.get(key).cloned() else { return false };
         let (status, output) = self.aliased_state(key, &old.spec.definition.alias_service);
@@ -85,7 +85,7 @@ impl LocalRegistry {
     }
 }
 
-/// Whether it is an alias of something on this node.
+/// Returns whether the check is an alias of this node or one of its services.
 fn is_local_alias(check: &RegisteredCheck) -> bool {
     check.kind == CheckKind::Alias && !check.spec.watches_other_node()
 }

@@ -1,4 +1,4 @@
-//! Registered checks: putting, removing, and applying their results.
+//! Check registration, removal, and result handling.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::store::{SavedTtlState, StoreOperation};
 const RENEWAL_SAVE_DIVISOR: u32 = 2;
 
 impl LocalRegistry {
-    /// Puts a check. Repeating it changes nothing; another definition with the same id keeps the status.
+    /// Inserts or replaces a check. An identical definition is a no-op; a changed one keeps the current status.
     pub(crate) fn put_check(
         &mut self,
         spec: CheckSpec,
@@ -37,7 +37,7 @@ impl LocalRegistry {
         }
         let was_as_good = |old: &RegisteredCheck| old.spec.fault.is_none() && old.registrar.origin == registrar.origin;
         if spec.fault.is_some() && old.as_ref().is_some_and(|old| was_as_good(old)) {
-            // A mistake that a reload finds does not end the check that runs.
+            // An invalid definition in a reload does not stop the running check.
             return;
         }
         match (registrar.origin, &old) {
@@ -51,7 +51,7 @@ impl LocalRegistry {
         }
         put.changed = true;
         let refusal = self.settings.scripts.refusal(kind, registrar.origin);
-        // What may not run is never due.
+        // A forbidden check is never scheduled.
         let schedule = if refusal.is_some() { CheckKind::Maintenance } else { kind };
         let offset = self.first_probe_offset(&spec, schedule);
         let mut machine = CheckMachine::new(&spec, schedule, now, offset);
@@ -66,7 +66,7 @@ impl LocalRegistry {
         let fault = spec.fault.as_ref().map(ToString::to_string);
         let obstacle = fault.or(refusal.map(|refusal| refusal.to_string())).or_else(|| docker::find_obstacle(kind));
         if let Some(why) = obstacle {
-            warn!(check = %spec.id, %why, "a check cannot be run and is critical");
+            warn!(check = %spec.id, %why, "cannot run check, marking it critical");
             machine.report(now, HealthStatus::Critical, Arc::from(why));
         }
         self.view.owned.insert((owner_key(&spec), key.clone()));
@@ -93,7 +93,7 @@ impl LocalRegistry {
         self.refresh_aliases(owner.as_ref(), now);
     }
 
-    /// Removes a check. `false` when there is none.
+    /// Removes a check. Returns `false` if it does not exist.
     pub(crate) fn remove_check(&mut self, key: &FoldedName, ops: &mut Vec<StoreOperation>, now: Timestamp) -> bool {
         let Some(check) = self.view.checks.get(key).cloned() else { return false };
         self.remove_check_entry(key, ops);
@@ -104,7 +104,7 @@ impl LocalRegistry {
 
     pub(super) fn remove_check_entry(&mut self, key: &FoldedName, ops: &mut Vec<StoreOperation>) {
         let Some(check) = self.view.checks.remove(key) else { return };
-        // Renewals are kept for checks from files as well.
+        // TTL renewals are also persisted for checks from files.
         if check.registrar.origin == RegistrationOrigin::Api || check.kind == CheckKind::Ttl {
             ops.push(StoreOperation::RemoveCheck(key.clone()));
         }
@@ -113,7 +113,7 @@ impl LocalRegistry {
         self.pending.publish = true;
     }
 
-    /// Stops a check: its timers, its probe, its deferred output, its role as an alias.
+    /// Stops a check: removes its timers, running probe, deferred output and alias entry.
     fn stop_check(&mut self, key: &FoldedName, check: &RegisteredCheck) {
         if let Some(machine) = self.machines.remove(key) {
             if let Some(probe) = machine.probe {
@@ -128,7 +128,7 @@ impl LocalRegistry {
         self.remove_alias(key, check);
     }
 
-    /// Applies the result of a probe, unless the check was replaced meanwhile.
+    /// Applies a probe result, unless the check has since been replaced.
     pub(crate) fn apply_probe_result(
         &mut self,
         key: &FoldedName,
@@ -144,21 +144,21 @@ impl LocalRegistry {
         let (status, output) = (seen.status, seen.output.clone());
         let change = machine.machine.record_result(now, seen);
         if change.is_none() && machine.machine.status() == status {
-            // The first result of a check that fails without a word changes nothing, and is news.
+            // A first failure with empty output changes nothing, but must still be logged.
             self.log_status(key, status, &output);
         }
         self.schedule_check(key);
         self.apply_check_change(key, change, now);
     }
 
-    /// Has a check probed at once. `false` when there is none that is probed.
+    /// Schedules an immediate probe. Returns `false` if no probed check has this key.
     pub(crate) fn probe_now(&mut self, key: &FoldedName, now: Timestamp) -> bool {
         let is_probed = self.machines.get_mut(key).is_some_and(|machine| machine.machine.probe_now(now));
         self.schedule_check(key);
         is_probed
     }
 
-    /// Renews a TTL check with the status that a client reports. `true` when that is a change.
+    /// Renews a TTL check with the status that a client reports. Returns `true` if the status changed.
     pub(crate) fn renew_ttl(
         &mut self,
         key: &FoldedName,
@@ -179,8 +179,8 @@ impl LocalRegistry {
         changed
     }
 
-    /// Restores the status that TTL checks had before a restart. One that expired meanwhile is critical at once, and so
-    /// is one that a client registered and never renewed: nobody knows whether its service is still there.
+    /// Restores the status of TTL checks after a restart. A check becomes critical immediately if it has expired, or if
+    /// it was registered through the API and never renewed, because its service may be gone.
     pub(crate) fn restore_ttl_states(&mut self, saved: Vec<(FoldedName, SavedTtlState)>, now: Timestamp) {
         let mut saved: BTreeMap<_, _> = saved.into_iter().collect();
         let checks = self.view.checks.iter().filter(|(_, check)| check.kind == CheckKind::Ttl);
@@ -208,7 +208,7 @@ impl LocalRegistry {
         self.apply_check_change(key, Some(CheckChange::Status { from: before, to }), now);
     }
 
-    /// The operations that save the unsaved renewals: of all TTL checks, or of one.
+    /// Returns the operations that persist unsaved renewals, for all TTL checks or `only` one.
     pub(crate) fn take_unsaved_states(&mut self, only: Option<&FoldedName>) -> Vec<StoreOperation> {
         let keys = match only {
             Some(key) => self.unsaved_states.take(key).into_iter().collect(),
@@ -225,7 +225,7 @@ impl LocalRegistry {
         Some(StoreOperation::PutState(key, SavedTtlState { status, output, expires }))
     }
 
-    /// Applies a change of a check's machine: publishes it, marks it for the sync, and updates aliases.
+    /// Applies a state machine change: publishes it, marks the check dirty, and updates aliases.
     pub(super) fn apply_check_change(&mut self, key: &FoldedName, change: Option<CheckChange>, now: Timestamp) {
         let Some(change) = change else { return };
         let Some(machine) = self.machines.get(key) else { return };
@@ -248,7 +248,7 @@ impl LocalRegistry {
                 self.record_transition(key, check, from);
                 self.refresh_aliases(owner.as_ref(), now);
             }
-            // Why a new check is critical is wanted at once.
+            // Sync the first output immediately, because it explains why a new check is critical.
             CheckChange::Output if !has_reason || self.settings.update_interval.is_zero() => {
                 self.mark_dirty([RegistryKey::Check(key.clone())])
             }
@@ -260,17 +260,17 @@ impl LocalRegistry {
         let span = self.settings.update_interval;
         let Some(machine) = self.machines.get_mut(key) else { return };
         if machine.output_due.is_none() {
-            // Half to one and a half of the interval, so that checks which change together are synced separately.
+            // Wait 0.5 to 1.5 intervals, so that checks that change together are synced at different times.
             let due = now.saturating_add(span / 2 + self.jitter.random_part(span));
             machine.output_due = Some(due);
             self.deferred_outputs.insert((due, key.clone()));
-            // The sync sleeps until the first of them.
+            // Wake the sync, which sleeps until the earliest due time.
             self.pending.sync = true;
         }
     }
 
-    /// The delay of a check's first probe: random within its interval, so that the checks of a file are not always
-    /// probed at the same moment.
+    /// Returns the delay before a check's first probe. It is random within the interval, so that checks from one file
+    /// are not all probed at once.
     fn first_probe_offset(&mut self, spec: &CheckSpec, kind: CheckKind) -> Duration {
         match spec.definition.interval {
             Some(interval) if kind.is_probed() => self.jitter.random_part(interval),
@@ -279,7 +279,7 @@ impl LocalRegistry {
     }
 }
 
-/// The owner of a check, as the snapshot's index has it: its service, or the node.
+/// Returns a check's owner key in the snapshot index: its service, or the node.
 fn owner_key(spec: &CheckSpec) -> FoldedName {
     spec.service_id.as_ref().map_or_else(|| FoldedName::new(NODE_OWNER), |id| id.folded())
 }

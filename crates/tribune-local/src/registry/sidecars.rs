@@ -1,4 +1,4 @@
-//! Proxies of a service mesh that are registered together with a service.
+//! Service mesh sidecar proxies that are registered together with a service.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use tribune_core::{CheckKind, CheckSpec, FoldedName, ServiceInstance};
 
 use super::LocalRegistry;
 
-/// The first and the last port that is given to sidecars which ask for none, as in Consul.
+/// Inclusive range of automatically assigned sidecar ports, as in Consul.
 const SIDECAR_PORTS: [u16; 2] = [21000, 21255];
 
 impl LocalRegistry {
-    /// Gives a sidecar without a port the one that it has already, or the first free one; its checks connect there.
+    /// Assigns a sidecar without a port its previous port, or the first free one, and points its checks at it.
     pub(crate) fn assign_sidecar_port(&self, instance: &mut ServiceInstance, checks: &mut [(CheckSpec, CheckKind)]) {
         if instance.port != 0 || !is_sidecar(instance) {
             return;
@@ -30,7 +30,7 @@ impl LocalRegistry {
         }
     }
 
-    /// The sidecar that was registered with a service.
+    /// Returns the sidecar that was registered with a service.
     pub(crate) fn sidecar_of(&self, service: &FoldedName) -> Option<FoldedName> {
         let key = FoldedName::new(&format_smolstr!("{service}-sidecar-proxy"));
         self.view.services.get(&key).is_some_and(|found| is_sidecar(&found.instance)).then_some(key)

@@ -1,8 +1,8 @@
-//! Deadlines of thousands of checks in one heap.
+//! A single heap for the deadlines of all checks.
 //!
-//! An entry stays where it is when its check gets more time, so a renewal costs nothing here. When the entry expires,
-//! the state machine finds that it is too early, and the check is scheduled again. Entries of removed checks are
-//! cleared once there are many, since they might expire only in years.
+//! Extending a deadline leaves its entry in place, so a renewal costs nothing here. When the entry fires early, the
+//! state machine does nothing and the check is rescheduled. Entries of removed checks are purged once there are many,
+//! because they may not expire for years.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tribune_core::{FoldedName, Timestamp};
 use super::LocalRegistry;
 use crate::snapshot::RegisteredCheck;
 
-/// How many deadlines are handled under one lock, so that a mass expiry does not delay renewals.
+/// Maximum number of deadlines handled per lock acquisition, so that a mass expiry does not delay renewals.
 const DUE_BATCH_MAX: usize = 512;
 
-/// How many stale entries may remain, beside twice as many as there are checks.
+/// Maximum number of stale entries, in addition to twice the number of checks.
 pub(super) const STALE_ENTRIES_MAX: usize = 4096;
 
-/// An action that is due, for the runner.
+/// An action for the check runner to perform.
 pub(crate) enum DueAction {
     /// Probe a check and return the result.
     Probe { key: FoldedName, generation: u64, check: Arc<RegisteredCheck> },
@@ -53,7 +53,7 @@ impl LocalRegistry {
         self.timers.peek().map(|Reverse((at, ..))| *at)
     }
 
-    /// Handles expired deadlines, and returns the actions that follow. There may be more than one call handles.
+    /// Handles up to one batch of expired deadlines and returns the resulting actions.
     pub(crate) fn take_due_actions(&mut self, now: Timestamp) -> Vec<DueAction> {
         let mut due = Vec::new();
         for _ in 0..DUE_BATCH_MAX {
@@ -66,7 +66,7 @@ impl LocalRegistry {
         due
     }
 
-    /// Keeps the handle of a running probe, to abort it when the check is removed.
+    /// Stores the handle of a running probe, to abort it when the check is removed.
     pub(crate) fn set_running_probe(&mut self, key: &FoldedName, generation: u64, probe: AbortHandle) {
         match self.machines.get_mut(key) {
             Some(machine) if machine.generation == generation => machine.probe = Some(probe),

@@ -1,4 +1,4 @@
-//! The redb file with the registrations: its tables, the encoding of its rows, and what counts as damage.
+//! The redb registration database: its tables, row encoding, and corruption detection.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -24,12 +24,12 @@ const META: StoreTable = TableDefinition::new("meta");
 const SERVICES: StoreTable = TableDefinition::new("services");
 const CHECKS: StoreTable = TableDefinition::new("checks");
 const STATES: StoreTable = TableDefinition::new("check_states");
-/// What was registered with a token, by table and key. Files of older versions have no such table.
+/// Registration tokens, by table and key. Absent in files from older versions.
 const TOKENS: StoreTable = TableDefinition::new("tokens");
 /// The number of the last commit, for [`CommitWitness`]. Files of older versions have no such table.
 const LAST_COMMIT: TableDefinition<'static, (), u64> = TableDefinition::new("last_commit");
 
-/// The file may hold tokens: it is for the agent's user only.
+/// Owner-only permissions, because the file may contain tokens.
 const FILE_MODE: u32 = 0o600;
 
 /// The row that distinguishes our file from any other redb file.
@@ -37,14 +37,14 @@ const FORMAT: &str = "format";
 
 const FILE_NAME: &str = "local.redb";
 
-/// First byte of each value. A file of a later version is refused instead of being read in part.
+/// First byte of each value. A file from a later version is rejected rather than partially read.
 const VERSION: u8 = 1;
 
-/// How much of the file redb caches in memory. The agent holds the registrations itself, so this is only for the pages
-/// that the next write touches; redb's default is a gigabyte.
+/// Size of redb's page cache, which defaults to 1 GiB. The agent holds all registrations in memory, so the cache only
+/// needs the pages that the next write touches.
 const CACHE_BYTES: usize = 8 << 20;
 
-/// The database file. After a failed write it is opened anew, because redb gives up on a file that failed once.
+/// The database file. It is reopened after a failed write, because redb rejects all further operations after a failure.
 pub(super) struct StoreFile {
     path: PathBuf,
     database: Option<Database>,
@@ -74,14 +74,14 @@ impl StoreFile {
         }
         let database = builder().open(&path).map_err(|error| unusable(&error))?;
         let witness = CommitWitness::create(directory, last_commit).map_err(|error| unusable(&error))?;
-        // Files of older versions may be open to others.
+        // Older versions may have created the file with wider permissions.
         if let Err(error) = std::fs::set_permissions(&path, Permissions::from_mode(FILE_MODE)) {
-            tracing::warn!(path = %path.display(), %error, "the file may hold tokens, and cannot be closed to others");
+            tracing::warn!(path = %path.display(), %error, "failed to restrict access to a file with tokens");
         }
         Ok((Self { path, database: Some(database), last_commit, witness }, list))
     }
 
-    /// Writes all changes or none, and returns when they are on disk.
+    /// Writes the changes atomically and returns once they are on disk.
     pub(super) fn write(&mut self, ops: &[StoreOperation]) -> Result<(), String> {
         let database = match self.database.take() {
             Some(database) => database,
@@ -96,12 +96,12 @@ impl StoreFile {
 
 fn builder() -> Builder {
     let mut builder = Database::builder();
-    // All pages are checked: missing registrations would remove services from the catalog.
+    // Verify all pages, because missing registrations would remove services from the catalog.
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
-/// Creates the file under another name first, so that a crash leaves no half of it behind.
+/// Creates the database under a temporary name and renames it, so that a crash leaves no partial file.
 fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     let new = path.with_extension("redb.new");
     if new.exists() {
@@ -117,14 +117,14 @@ fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     write.commit()?;
     drop(database);
     std::fs::rename(&new, path)?;
-    let directory = path.parent().ok_or("the file has no directory")?;
+    let directory = path.parent().ok_or("the path has no parent directory")?;
     Ok(std::fs::File::open(directory)?.sync_all()?)
 }
 
 /// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file as it
 /// opens it, and a damaged file must stay as it is.
 fn read_copy(content: &[u8]) -> Result<(SavedRegistrations, u64), Box<dyn Error>> {
-    // redb would take an empty file for a new database.
+    // redb would treat an empty file as a new database.
     if content.is_empty() {
         return Err("it is empty".into());
     }
@@ -142,7 +142,7 @@ fn read_copy(content: &[u8]) -> Result<(SavedRegistrations, u64), Box<dyn Error>
 fn load_registrations(database: &Database) -> Result<SavedRegistrations, Box<dyn Error>> {
     let format: Vec<(FoldedName, String)> = read_rows(database, META)?;
     if format.is_empty() {
-        return Err("it was not made by this program".into());
+        return Err("it is not a Tribune registration database".into());
     }
     let mut tokens: HashMap<String, TokenSecret> = HashMap::new();
     if database.begin_read()?.list_tables()?.any(|table| table.name() == TOKENS.name()) {
@@ -163,7 +163,7 @@ fn with_tokens<T>(
     rows.into_iter().map(|(key, value)| (value, tokens.remove(&token_key(table, &key)))).collect()
 }
 
-/// Where the token of a row is.
+/// Returns the key of a row's token in the tokens table.
 fn token_key(table: StoreTable, key: &FoldedName) -> String {
     format!("{}/{key}", table.name())
 }
@@ -246,9 +246,9 @@ fn checksum(key: &str, body: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Version, checksum of key and value, then the value with its field names.
+/// Encodes a row as version, checksum of key and value, then the value with named fields.
 fn encode_row<T: Serialize>(key: &str, value: &T) -> Vec<u8> {
-    // Plain data into memory: there is nothing in it that cannot be written.
+    // Serializing plain data to memory cannot fail.
     let body = rmp_serde::to_vec_named(value).unwrap_or_default();
     let mut bytes = Vec::with_capacity(body.len() + 5);
     bytes.push(VERSION);
@@ -258,13 +258,13 @@ fn encode_row<T: Serialize>(key: &str, value: &T) -> Vec<u8> {
 }
 
 fn decode_row<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, String> {
-    let Some((head, body)) = bytes.split_first_chunk::<5>() else { return Err("it is cut short".into()) };
+    let Some((head, body)) = bytes.split_first_chunk::<5>() else { return Err("truncated row".into()) };
     let [version, sum @ ..] = head;
     if *version != VERSION {
-        return Err(format!("it has version {version}, this program reads version {VERSION}"));
+        return Err(format!("unsupported row version {version}, this binary reads version {VERSION}"));
     }
     if u32::from_be_bytes(*sum) != checksum(key, body) {
-        return Err("its checksum is wrong".into());
+        return Err("checksum mismatch".into());
     }
     rmp_serde::from_slice(body).map_err(|error| error.to_string())
 }

@@ -14,8 +14,8 @@ use crate::agent_state::AgentState;
 use crate::sync_authorizer::SyncToken;
 
 impl AgentState {
-    /// Writes those checks of a denied registration that are worse than the catalog says. An error means that this has
-    /// to be tried again.
+    /// Writes the checks of a denied registration whose status is worse than in the catalog. The caller must retry on
+    /// error.
     pub(super) async fn report_failing_checks(&self, denied: &Registration) -> Result<(), CallError> {
         let failing: Vec<&Check> = denied.checks.iter().filter(|check| check.status != HealthStatus::Passing).collect();
         if failing.is_empty() {
@@ -33,14 +33,14 @@ impl AgentState {
             match self.propose(&command, &SyncToken::Agent).await {
                 Ok(CommandOutcome::Applied) => warn!(check = %id, "reported a failing check with the agent's token"),
                 Err(error) if !error.is_denied() => return Err(error),
-                outcome => debug!(check = %id, ?outcome, "could not report a failing check with the agent's token"),
+                outcome => debug!(check = %id, ?outcome, "failed to report a failing check with the agent's token"),
             }
         }
         Ok(())
     }
 }
 
-/// What may be written of a failing check.
+/// Returns the part of a failing check that the agent's token may write, if any.
 fn degradation(node: NodeView<'_>, sees_all: bool, check: &Check) -> Option<Check> {
     let check = match node.check(check.id.as_str()).map(|stored| &stored.check.value) {
         Some(stored) if stored.service_id != check.service_id => return None,

@@ -1,4 +1,4 @@
-//! Each transition is one alert.
+//! Tests that each transition raises exactly one alert.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The agent as a whole: registering, renewing, probing, syncing, restarting.
+//! Integration tests for the local agent: registration, TTL renewal, probes, sync and restarts.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

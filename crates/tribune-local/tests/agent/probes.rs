@@ -1,4 +1,4 @@
-//! Each probe against something real that listens on the loopback.
+//! Tests each probe against a real server on the loopback interface.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -172,14 +172,14 @@ async fn slow_answers_count_as_configured_and_hanging_ones_time_out() {
         spec
     };
     let (status, output) = probe_once(&agent, spec("slow", "/slow")).await;
-    assert_eq!((status, output.starts_with("slow answer")), (HealthStatus::Warning, true), "{output}");
+    assert_eq!((status, output.starts_with("slow response")), (HealthStatus::Warning, true), "{output}");
     let mut critical = spec("critical", "/slow");
     critical.slow_critical = Some(Duration::from_secs(1));
     assert_eq!(probe_once(&agent, critical).await.0, HealthStatus::Critical);
     assert_eq!(probe_once(&agent, check("patient", http("/slow"))).await.0, HealthStatus::Passing);
     let never = CheckDefinition { timeout: Some(Duration::from_millis(200)), ..http("/never") };
     let (status, output) = probe_once(&agent, check("never", never)).await;
-    assert_eq!((status, output.as_str()), (HealthStatus::Critical, "no answer within 200ms"));
+    assert_eq!((status, output.as_str()), (HealthStatus::Critical, "no response within 200ms"));
     running.stop().await;
 }
 
@@ -435,7 +435,7 @@ async fn the_host_and_its_services_can_be_checked() {
     let (status, output) = probe_once(&agent, host(HostResource::Memory, 1, 0)).await;
     assert_eq!(status, HealthStatus::Warning, "{output}");
     let (status, output) = probe_once(&agent, host(HostResource::Disk("/no/such/place".into()), 0, 100)).await;
-    assert_eq!((status, output.contains("cannot be measured")), (HealthStatus::Critical, true), "{output}");
+    assert_eq!((status, output.contains("failed to measure")), (HealthStatus::Critical, true), "{output}");
     let (_, output) = probe_once(&agent, host(HostResource::Disk("/".into()), 0, 100)).await;
     assert!(output.starts_with("disk / "), "{output}");
     let unit = CheckDefinition { os_service: "no-such-unit.service".into(), ..every_second() };

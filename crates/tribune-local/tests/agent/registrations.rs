@@ -1,4 +1,4 @@
-//! The agent's registrations: what changes them, what they survive.
+//! Tests for changing registrations and persisting them across restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

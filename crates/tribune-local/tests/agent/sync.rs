@@ -72,7 +72,7 @@ async fn a_check_that_comes_without_its_service_is_no_reason_to_warn() {
     catalog.eventually("c passes", |catalog| catalog.status("c") == Some(HealthStatus::Passing)).await;
     running.stop().await;
     let logged = std::fs::read_to_string(log.path()).unwrap();
-    assert!(logged.contains("both are sent again") && !logged.contains("WARN"), "{logged}");
+    assert!(logged.contains("resending both") && !logged.contains("WARN"), "{logged}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Which tokens registrations are written to the catalog with, and what happens when one is not good enough.
+//! Tests for the choice of token in catalog writes, and for ACL denials.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,16 +1,16 @@
 //! Sends a request to one of several nodes, with retries, hedging and outlier ejection.
 //!
-//! Reads go to the best node; when it is slow, a second one is asked as well (a hedged request) and the first answer
-//! counts. Blocking queries and writes go to one node at a time, after a ping when that node has not answered lately:
-//! so a dead connection is found out within the contact timeout and not after the whole wait, and a write that meets
-//! one was certainly not sent.
+//! Reads go to the best node. If it is slow, a hedged request goes to a second node and the first response wins.
+//! Blocking queries and writes go to one node at a time, preceded by a ping if that node has not responded recently. A
+//! dead connection is thus detected within the contact timeout rather than after the full wait, and a write that hits
+//! one is known not to have been sent.
 //!
-//! A server that knows of no leader says so, to a ping at once and to a request after it has waited for one. It has
-//! then done nothing, and another server is asked. Stale reads and open blocking queries also move to a server that has a
-//! leader, if there is one.
+//! A server without a leader reports that immediately for a ping, and after waiting for a leader for a request. The
+//! request was then not processed and goes to another server. Stale reads and open blocking queries also move to a
+//! server that has a leader, if there is one.
 //!
-//! A slow answer is not a dead connection: once a read has taken long, its nodes are pinged, and as long as one of them
-//! answers the ping, the read is waited for.
+//! A slow response does not imply a dead connection. The nodes of a slow read are pinged, and the read keeps waiting if
+//! any of them responds.
 
 mod recovery;
 mod wait_monitor;
@@ -41,52 +41,51 @@ use super::transport::NodeTransport;
 
 use wait_monitor::WaitMonitors;
 
-/// How long a plain request may stay without any answer, be it to a ping, at ordinary distances.
+/// Maximum time to wait for any response, including one to a ping, at typical latency.
 pub const CONTACT_TIMEOUT: Duration = Duration::from_millis(900);
-/// What a large distance may add to that.
+/// Maximum extension of the contact timeout for high-latency links.
 const LATENCY_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
-/// How many round trips fit into it: a handshake takes three.
+/// Number of round trips in the latency allowance. A handshake takes three.
 const CONTACT_ROUND_TRIPS: u32 = 3;
-/// After this time without an answer a second node is asked, and the first is pinged; later where answers usually take
-/// longer.
+/// Minimum delay before sending a hedged request and pinging the first node. Longer for nodes that are usually slow.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
-/// How many times what is usual an answer may take until then.
+/// The hedge delay as a multiple of the node's usual latency.
 const HEDGE_FACTOR: u32 = 2;
-/// A node that answered within this time needs no ping.
+/// A node that responded within this time needs no ping.
 const PING_EXEMPTION: Duration = Duration::from_secs(3);
-/// How long the body of an answer may take to arrive: the largest, over a slow link.
+/// Timeout for receiving a response body, sized for the largest body over a slow link.
 const BODY_TIME_MAX: Duration = Duration::from_secs(600);
-/// An ejected node that was not asked for this long is not probed any more.
+/// Probing of an ejected node stops after it has not been a candidate for this long.
 const PROBED_FOR: Duration = Duration::from_secs(60);
-/// Most hedged requests at a time: when everything is slow, asking twice makes it slower.
+/// Maximum number of concurrent hedged requests, because hedging worsens a general slowdown.
 const HEDGES_MAX: usize = 256;
-/// Most nodes that one request is tried on.
+/// Maximum number of nodes to try for one request.
 const ATTEMPTS_MAX: usize = 3;
 /// A blocking query that is sent within this time of its start keeps its full wait.
 const WAIT_OVERRUN_MAX: Duration = Duration::from_secs(1);
 
-/// What may be done with a request when no answer comes.
+/// The retry semantics of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
-    /// It changes nothing and is answered at once: asked again elsewhere, even before the first attempt has failed.
+    /// A non-blocking read. It may be sent to another node even before the first attempt fails.
     Read,
-    /// It changes nothing and is answered after this time at the latest.
+    /// A blocking query that returns within this duration.
     Wait(Duration),
-    /// Like one that waits, but its sender relies on it to be open: when it is lost on its way the sender must learn of
-    /// it, so it is not retried on another node.
+    /// A blocking query whose caller relies on it staying open. It is not retried on another node, because the caller
+    /// must know if it was lost.
     Watch(Duration),
-    /// It may change something: never sent again once it may have been processed.
+    /// A write. It is never resent once it may have been processed.
     Write,
 }
 
-/// A request that any of several nodes may answer.
+/// A request that any of several nodes can serve.
 #[derive(Debug, Clone)]
 pub struct BalancedRequest {
-    /// What is sent, perhaps several times; its URI is a path with a query.
+    /// The request, which may be sent more than once. Its URI is a path and query.
     pub request: Request<Bytes>,
-    /// Whether it may be sent again.
+    /// The retry semantics.
     pub kind: RequestKind,
-    /// How long its answer may take from a node that is reachable.
+    /// Timeout for the response from a reachable node.
     pub answer_timeout: Duration,
     /// When the caller made the request.
     pub begun: Instant,
@@ -95,7 +94,7 @@ pub struct BalancedRequest {
 }
 
 impl BalancedRequest {
-    /// The request to send now. A blocking query that is sent again waits only for the time it has left.
+    /// Returns the request to send now. A retried blocking query waits only for its remaining time.
     fn current(&self) -> Cow<'_, Request<Bytes>> {
         match (self.kind, self.begun.elapsed()) {
             (RequestKind::Wait(wait), elapsed) if elapsed > WAIT_OVERRUN_MAX => {
@@ -106,7 +105,7 @@ impl BalancedRequest {
     }
 }
 
-/// Sends requests, and probes ejected nodes until they answer.
+/// A load balancer that sends requests and probes ejected nodes until they recover.
 pub struct Balancer {
     transport: Arc<TrackedTransport>,
     probes: Mutex<JoinSet<()>>,
@@ -119,7 +118,7 @@ pub struct Balancer {
 type SendAttempt<'a> = BoxFuture<'a, (NodeEndpoint, Instant, Result<Response<RemoteBody>, CallError>)>;
 
 impl Balancer {
-    /// A balancer over this transport. Nodes answer `ping` at once; random numbers come from `seed`.
+    /// Creates a balancer. Nodes must respond to `ping` immediately. `seed` seeds the jitter.
     pub fn new(transport: Arc<dyn NodeTransport>, ping: Request<Bytes>, seed: u64) -> Self {
         let rng = Mutex::new(StdRng::seed_from_u64(seed));
         Self {
@@ -131,30 +130,30 @@ impl Balancer {
         }
     }
 
-    /// How these nodes have answered lately.
+    /// Returns the recent health of these nodes.
     pub fn statuses(&self, candidates: &[DiscoveredEndpoint]) -> Vec<EndpointStatus> {
         self.transport.health.lock().statuses(candidates, Instant::now())
     }
 
-    /// When anything last came from a datacenter.
+    /// Returns the time of the last contact with a datacenter.
     pub fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
         self.transport.health.lock().last_contact(datacenter)
     }
 
-    /// Notes that something came from a datacenter, directly or by relay.
+    /// Records contact with a datacenter, direct or relayed.
     pub fn note_contact(&self, datacenter: &DatacenterName) {
         self.transport.health.lock().note_contact(datacenter, Instant::now());
     }
 
-    /// How much longer than at ordinary distances the first answer from these nodes may take.
+    /// Returns the extra time to allow for the first response from these nodes, based on their round-trip time.
     pub fn latency_allowance(&self, candidates: &[DiscoveredEndpoint]) -> Duration {
         let round_trip = self.transport.health.lock().smallest_round_trip(candidates).unwrap_or_default();
         (round_trip * CONTACT_ROUND_TRIPS).min(LATENCY_ALLOWANCE_MAX)
     }
 
-    /// Sends the request to one of the candidates and gives its answer. Gives up when nothing at all has come within
-    /// the contact timeout. [`CallError::NotSent`] says that another request may do better, or that asking again does no
-    /// harm; [`CallError::Refused`] that those who were reached do not know our datacenter.
+    /// Sends the request to one of the candidates and returns the response. Fails if no node responds at all within the
+    /// contact timeout. [`CallError::NotSent`] means that retrying is safe; [`CallError::Refused`] means that the
+    /// reachable nodes do not know the local datacenter.
     pub async fn send(
         &self,
         candidates: &[DiscoveredEndpoint],
@@ -164,7 +163,7 @@ impl Balancer {
         let delivered = self.try_send(candidates, request, contact_timeout).await;
         match delivered {
             Err(CallError::NotSent(_)) if self.transport.health.lock().any_not_federated(candidates) => {
-                Err(CallError::Refused("the nodes there do not know our datacenter".to_owned()))
+                Err(CallError::Refused("the remote servers do not know our datacenter".to_owned()))
             }
             delivered => delivered,
         }
@@ -194,7 +193,7 @@ impl Balancer {
         }
     }
 
-    /// Sends a read. If a server without a leader answers it, tries the servers that may have one.
+    /// Sends a read. If the response comes from a server without a leader, tries the servers that may have one.
     async fn send_read(
         &self,
         order: &[NodeEndpoint],
@@ -250,12 +249,12 @@ impl Balancer {
                 Err(CallError::NotSent(_)) => {}
                 over => return over,
             }
-            // A blocking query may have been open for minutes: that says nothing against the others.
+            // Restart the ping deadline, because a blocking query may have been open for minutes.
             ping_until = Instant::now() + contact_timeout;
         }
         match (refusal, resort) {
             (Some((refusal, _)), _) => Ok(refusal),
-            // While servers elect, each of them waits for the outcome.
+            // During an election, every server waits for the result.
             (None, Some(endpoint)) => {
                 self.send_to_endpoint(&endpoint, candidates, request, Instant::now() + request.answer_timeout).await
             }
@@ -299,7 +298,7 @@ impl Balancer {
         }
     }
 
-    /// Whether the node answers a ping. One that does not is ejected and probed.
+    /// Returns whether the node responds to a ping. If not, it is ejected and probed.
     async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> bool {
         match self.transport.ping(endpoint, until).await {
             Ok(()) => true,
@@ -321,10 +320,10 @@ impl Balancer {
 }
 
 fn no_answer() -> CallError {
-    CallError::NotSent("no node has answered".to_owned())
+    CallError::NotSent("no node responded".to_owned())
 }
 
-/// Pings an ejected node until it answers, or was not asked for a while.
+/// Pings an ejected node until it responds or has not been a candidate for a while.
 async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: NodeEndpoint) {
     loop {
         let next = reach.health.lock().next_probe(&endpoint, Instant::now(), PROBED_FOR);
@@ -332,7 +331,7 @@ async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: NodeEndpoin
         tokio::time::sleep_until(next).await;
         match reach.ping(&endpoint, reach.ping_deadline(&endpoint)).await {
             Ok(()) => {
-                tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "a node answers again");
+                tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "node is reachable again");
                 return;
             }
             Err(error) => _ = reach.note_failure(&endpoint, &error, None),
@@ -349,13 +348,13 @@ struct TrackedTransport {
 }
 
 impl TrackedTransport {
-    /// The deadline of a ping that is sent now, given the distance to the node.
+    /// Returns the deadline for a ping sent now, allowing for the node's round-trip time.
     fn ping_deadline(&self, endpoint: &NodeEndpoint) -> Instant {
         let round_trip = self.health.lock().measured_round_trip(endpoint).unwrap_or_default();
         Instant::now() + CONTACT_TIMEOUT + (round_trip * CONTACT_ROUND_TRIPS).min(LATENCY_ALLOWANCE_MAX)
     }
 
-    /// Pings the node, and notes the answer.
+    /// Pings the node and records a successful response.
     async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> Result<(), CallError> {
         let begun = Instant::now();
         let (_, _, result) = self.attempt(endpoint.clone(), &self.ping, until).await;
@@ -372,13 +371,13 @@ impl TrackedTransport {
                 biased;
                 sent = self.transport.send(&to, request.clone(), deadline + BODY_TIME_MAX) => sent,
                 () = timeout_grace::sleep_with_grace(deadline) => {
-                    Err(CallError::Unknown("no answer in time".to_owned()))
+                    Err(CallError::Unknown("timed out waiting for a response".to_owned()))
                 }
             };
             let result = match sent {
-                // It may have just started; other servers there may know us, or will tell it.
+                // The server may have just started. Its peers may know this datacenter, or will propagate it.
                 Ok(response) if is_not_federated(&response) => {
-                    Err(CallError::Refused("it does not know our datacenter".to_owned()))
+                    Err(CallError::Refused("the server does not know our datacenter".to_owned()))
                 }
                 Ok(response) => {
                     if is_leaderless(&response) || has_no_leader_hint(&response) {
@@ -386,7 +385,7 @@ impl TrackedTransport {
                     }
                     Ok(response)
                 }
-                // What one node refuses another may take.
+                // Another node may accept a request that this one rejected.
                 Err(CallError::Refused(reason)) => Err(CallError::NotSent(reason)),
                 Err(error) => Err(error),
             };
@@ -401,8 +400,8 @@ impl TrackedTransport {
         peers.note_contact(&endpoint.datacenter, now);
     }
 
-    /// Notes the failure of a request that was sent at this time, or of a ping. Whether the node is to be probed from
-    /// now on.
+    /// Records the failure of a request sent at `sent`, or of a ping if `None`. Returns whether the caller must start
+    /// probing the node.
     fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) -> bool {
         let failure = match (error, sent) {
             (CallError::Refused(_), _) => EndpointFailure::NotFederated,
@@ -415,9 +414,9 @@ impl TrackedTransport {
         let salt = self.rng.lock().random();
         let is_first = self.health.lock().note_failure(endpoint, failure, Instant::now(), salt);
         if is_first {
-            tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "a node does not answer; others are asked");
+            tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "node unreachable, trying other nodes");
         } else {
-            tracing::debug!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "a node does not answer yet");
+            tracing::debug!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "request to node failed");
         }
         is_first
     }
@@ -442,7 +441,7 @@ impl<'a> HedgedRead<'a> {
         Self { balancer, request, order, begun: Instant::now(), contact_timeout }
     }
 
-    /// How long the first endpoint has for itself: a few times as long as it usually takes.
+    /// Returns the delay before hedging: a multiple of the first endpoint's usual latency.
     fn hedge_delay(&self) -> Duration {
         let health = self.balancer.transport.health.lock();
         let usual = self.order.first().and_then(|first| health.measured_round_trip(first));
@@ -472,7 +471,7 @@ impl<'a> HedgedRead<'a> {
         send_next(&mut attempts, &mut under_way);
         loop {
             tokio::select! {
-                // An answer that is there counts, although the time is up.
+                // Prefer a ready response over an expired timer.
                 biased;
                 Some((endpoint, begun, result)) = attempts.next() => {
                     under_way.retain(|held| *held != endpoint);
@@ -484,7 +483,7 @@ impl<'a> HedgedRead<'a> {
                                 return Ok(response);
                             }
                             refusal = Some(response);
-                            // The next server may take as long to say that it knows of no leader.
+                            // The next server may take equally long to report that it has no leader.
                             Instant::now() + begun.elapsed() <= deadline
                         }
                         Err(error) => {
@@ -511,7 +510,7 @@ impl<'a> HedgedRead<'a> {
                     }
                 }
                 () = &mut give_up, if !opened => {
-                    let silent = CallError::Unknown("not even a ping was answered in time".to_owned());
+                    let silent = CallError::Unknown("timed out waiting for a ping response".to_owned());
                     under_way.iter().for_each(|it| balancer.note_failure(it, &silent, None));
                     return refusal.ok_or_else(no_answer);
                 }

@@ -1,4 +1,4 @@
-//! The client for calls to one node, over connections that are kept.
+//! The client for requests to a single node, over pooled connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,26 +24,27 @@ use crate::peer_refusals::PeerRefusals;
 use crate::tls::certificates::TlsCredentials;
 use crate::tls::handshake::ALPN_REVERSE;
 
-/// How often a request is sent that was certainly not processed: once, and again on fresh connections.
+/// Maximum number of attempts for a request that is known not to have been processed. Retries use fresh connections.
 const SEND_ATTEMPTS_MAX: usize = 3;
 
-/// Longest message that has a connection to itself. A long one may time out, which closes that connection.
+/// Maximum message size for the dedicated HTTP/1.1 connection. A larger message could time out, which closes that
+/// connection.
 const SEQUENTIAL_BYTES_MAX: usize = 64 * 1024;
 
 /// Timeouts, limits and the source address of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeClientConfig {
-    /// How long one attempt to connect may take, from the first packet to the first frame of the other side.
+    /// Timeout for one connection attempt, up to the peer's first frame.
     pub connect_timeout: Duration,
-    /// After so much silence the other side is asked whether it is still there.
+    /// Idle time before a keep-alive ping is sent.
     pub keep_alive_interval: Duration,
-    /// How long it has to answer that.
+    /// Timeout for the response to a keep-alive ping.
     pub keep_alive_timeout: Duration,
-    /// A connection that nobody uses for so long is closed.
+    /// Time after which an unused connection is closed.
     pub idle_timeout: Duration,
-    /// Open connections in total; those of [`NodeClient::post_sequential`] are counted apart and may be as many again.
+    /// Maximum number of open connections. [`NodeClient::post_sequential`] has a separate pool with the same limit.
     pub connections_max: usize,
-    /// The address that connections leave from; `None` lets the system choose.
+    /// Source address for outgoing connections. `None` lets the OS choose.
     pub source_address: Option<IpAddr>,
 }
 
@@ -72,13 +73,13 @@ struct NodeClientInner {
 }
 
 impl NodeClient {
-    /// A client without encryption.
+    /// Creates a plaintext client.
     pub fn plain() -> Self {
         Self::with_tls(None)
     }
 
-    /// A client over TLS. With `verify_server_name` the other side must carry the name `server.<dc>.<domain>` of
-    /// its endpoint, otherwise any certificate of our CAs will do.
+    /// Creates a TLS client. With `verify_server_name`, the peer's certificate must contain `server.<dc>.<domain>` for
+    /// the endpoint's datacenter. Otherwise any certificate from a trusted CA is accepted.
     pub fn tls(credentials: TlsCredentials, verify_server_name: bool) -> Self {
         Self::with_tls(Some(NodeTls { credentials, verify_server_name, is_anonymous: false, is_optional: false }))
     }
@@ -88,7 +89,7 @@ impl NodeClient {
         Self::new(connector, None)
     }
 
-    /// The same client, which shows no certificate, and has no connection yet.
+    /// Returns a client with a new pool that presents no certificate.
     #[must_use]
     pub fn without_certificate(self) -> Self {
         let mut connector = self.0.connector.clone();
@@ -96,8 +97,8 @@ impl NodeClient {
         Self::new(connector, self.0.runtime.clone())
     }
 
-    /// The same client, which calls nodes without TLS in clear text, and has no connection yet. Whoever stands between can
-    /// make every node look like one.
+    /// Returns a client with a new pool that falls back to plaintext for nodes without TLS. An on-path attacker can
+    /// force this downgrade.
     #[must_use]
     pub fn with_optional_tls(self) -> Self {
         let mut connector = self.0.connector.clone();
@@ -105,19 +106,19 @@ impl NodeClient {
         Self::new(connector, self.0.runtime.clone())
     }
 
-    /// The same client, which notes here who refuses it, and has no connection yet.
+    /// Returns a client with a new pool that records rejections by peers in `refusals`.
     #[must_use]
     pub fn with_refusals(self, refusals: PeerRefusals) -> Self {
         Self::new(NodeConnector { refusals, ..self.0.connector.clone() }, self.0.runtime.clone())
     }
 
-    /// The same client with another configuration, and no connection yet.
+    /// Returns a client with a new pool and this configuration.
     #[must_use]
     pub fn with_config(self, config: NodeClientConfig) -> Self {
         Self::new(NodeConnector { config, ..self.0.connector.clone() }, self.0.runtime.clone())
     }
 
-    /// The same client with its connections on this runtime, whoever asks, and no connection yet.
+    /// Returns a client with a new pool whose connections run on `runtime`, regardless of the caller's runtime.
     #[must_use]
     pub fn with_runtime(self, runtime: Handle) -> Self {
         Self::new(self.0.connector.clone(), Some(runtime))
@@ -129,8 +130,8 @@ impl NodeClient {
         Self(Arc::new(NodeClientInner { connector, runtime, http2, http1 }))
     }
 
-    /// Posts a message like [`NodeTransport::post`], for callers that ask one thing after the other: a short message
-    /// has a connection to itself, and so costs half. While that is busy it goes the way of all others.
+    /// Like [`NodeTransport::post`], for callers that send one request at a time. A short message uses a dedicated
+    /// HTTP/1.1 connection, which halves its cost. While that is busy, it uses the shared HTTP/2 connection.
     pub async fn post_sequential(
         &self,
         to: &NodeEndpoint,
@@ -143,7 +144,7 @@ impl NodeClient {
         read_answer(response, deadline).await
     }
 
-    /// Posts a message in msgpack, and reads the answer.
+    /// Posts a MessagePack request and decodes the response.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: &NodeEndpoint,
@@ -154,10 +155,10 @@ impl NodeClient {
         let body = rmp_serde::to_vec_named(question).map_err(|error| CallError::Refused(error.to_string()))?;
         let answer = self.post(to, path, body.into(), deadline).await?;
         rmp_serde::from_slice(&answer)
-            .map_err(|error| CallError::Unknown(format!("the answer is not understood: {error}")))
+            .map_err(|error| CallError::Unknown(format!("failed to decode response: {error}")))
     }
 
-    /// Sends a request, again on a new connection if it was certainly not processed because one had just ended.
+    /// Sends a request. Retries on a new connection if the previous one closed without processing it.
     async fn send_over(
         &self,
         is_sequential: bool,
@@ -174,12 +175,10 @@ impl NodeClient {
                 Err(SendError::NotProcessed(back, _)) => request = *back,
             }
         }
-        Err(CallError::Refused(format!(
-            "{to}: it took the request {SEND_ATTEMPTS_MAX} times and gave it back unprocessed"
-        )))
+        Err(CallError::Refused(format!("{to}: the request was returned unprocessed {SEND_ATTEMPTS_MAX} times")))
     }
 
-    /// Opens a reverse tunnel: a connection on which the other side sends requests and this one answers.
+    /// Opens a reverse tunnel: a connection on which the peer sends requests and this node responds.
     pub async fn open_reverse(&self, to: &NodeEndpoint) -> Result<ReverseTunnel, CallError> {
         let connector = &self.0.connector;
         let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE)).await;
@@ -188,12 +187,12 @@ impl NodeClient {
         Ok(ReverseTunnel { stream, identity, address: to.address.ip(), keep_alive: connector.keep_alive() })
     }
 
-    /// Whether the other side must show a certificate.
+    /// Returns whether the client uses TLS.
     pub fn uses_tls(&self) -> bool {
         self.0.connector.tls.is_some()
     }
 
-    /// How many connections that all requests share are open or being opened.
+    /// Returns the number of shared HTTP/2 connections that are open or connecting.
     pub fn connection_count(&self) -> usize {
         self.0.http2.open_count()
     }

@@ -1,13 +1,13 @@
-//! The pool of connections to other nodes: one for each endpoint, opened on demand.
+//! The pool of connections to other nodes: one per endpoint, opened on demand.
 //!
 //! ```text
 //!   Connecting ──▶ Connected ──▶ Closed  (idle, new certificates, peer gone)
-//!        └───────▶ Failed  (all who wait get the error; the next one connects)
+//!        └───────▶ Failed  (all waiters get the error; the next caller reconnects)
 //! ```
 //!
-//! A connection is opened by a task of its own, so that a caller whose time is up does not end the attempt; everyone
-//! who asks meanwhile waits for the same attempt. With HTTP/2 it counts as connected when the other side has sent
-//! something, not before: until then a refusal of our certificate may still be on its way.
+//! Each connection is opened by its own task, so that a caller's timeout does not cancel the attempt. Concurrent
+//! callers share that attempt (single-flight). An HTTP/2 connection counts as established only after the peer's first
+//! frame, because until then the peer may still reject the client certificate.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,16 +29,16 @@ use super::remote_body::RemoteBody;
 use crate::tls::certificates::CertificateMaterial;
 use crate::tls::handshake;
 
-/// For how long a failed attempt answers for the next one too, so that a crowd of callers is one attempt.
+/// Time for which a failed attempt's error is reused, so that a burst of callers causes only one attempt.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The connections that speak one version of HTTP. They end with the pool.
+/// A pool of connections for one HTTP version. Dropping it closes them.
 pub(crate) struct ConnectionPool {
     connector: NodeConnector,
     version: HttpVersion,
     connections: Mutex<HashMap<NodeEndpoint, Arc<PooledConnection>>>,
     tasks: Mutex<JoinSet<()>>,
-    /// Where connections live; `None` stands for the runtime of whoever asks first.
+    /// The runtime for connection tasks. `None` uses the runtime of the first caller.
     runtime: Option<Handle>,
 }
 
@@ -47,17 +47,17 @@ impl ConnectionPool {
         Self { connector, version, connections: Mutex::default(), tasks: Mutex::default(), runtime }
     }
 
-    /// How many connections are open or being opened.
+    /// Returns the number of connections that are open or connecting.
     pub(crate) fn open_count(&self) -> usize {
         self.connections.lock().values().filter(|pooled| pooled.is_open()).count()
     }
 
-    /// Whether a request to this endpoint is under way.
+    /// Returns whether a request to this endpoint is in flight.
     pub(crate) fn is_busy(&self, to: &NodeEndpoint) -> bool {
         self.connections.lock().get(to).is_some_and(|pooled| pooled.is_busy())
     }
 
-    /// The connection to an endpoint: the one in use, or a new one.
+    /// Returns the pooled connection to an endpoint, opening one if necessary.
     pub(crate) fn connection(&self, to: &NodeEndpoint) -> Result<Arc<PooledConnection>, CallError> {
         let material = self.connector.material();
         let mut connections = self.connections.lock();
@@ -91,19 +91,19 @@ impl ConnectionPool {
     }
 }
 
-/// Makes room by closing the connection that was idle for longest.
+/// Closes the connection that has been idle longest.
 fn evict_idle(connections: &mut HashMap<NodeEndpoint, Arc<PooledConnection>>) -> Result<(), CallError> {
     let quiet = connections.iter().filter_map(|(to, pooled)| Some((pooled.idle_since()?, to)));
     let idle = quiet.min_by_key(|(since, _)| *since).map(|(_, to)| to.clone());
     let Some(pooled) = idle.and_then(|to| connections.remove(&to)) else {
-        let why = "this node has as many connections to others as it may, all of them in use; ask again shortly";
+        let why = "outgoing connection limit reached and all connections are in use; retry shortly";
         return Err(CallError::Refused(why.to_owned()));
     };
     pooled.close();
     Ok(())
 }
 
-/// Opens a connection and runs it to its end.
+/// Opens a connection and drives it until it closes.
 async fn run_connection(
     connector: NodeConnector,
     version: HttpVersion,
@@ -115,7 +115,7 @@ async fn run_connection(
     match connected.unwrap_or_else(|_| Err(connect_timed_out())) {
         Err(why) => {
             metrics::counter!("tribune.net.dials_failed").increment(1);
-            tracing::debug!(%to, error = %why, "could not connect to another node");
+            tracing::debug!(%to, error = %why, "failed to connect to node");
             connector.refusals.note(to.address, Err(&why));
             pooled.state.send_replace(ConnectionState::Failed { why, since: Instant::now() });
         }
@@ -135,10 +135,10 @@ async fn run_connection(
     }
 }
 
-/// One connection to one endpoint, from the attempt to its end.
+/// A connection to one endpoint, in any state of its lifecycle.
 pub(crate) struct PooledConnection {
     state: watch::Sender<ConnectionState>,
-    /// The certificates it was made with.
+    /// The certificates that it was opened with.
     material: Option<Arc<CertificateMaterial>>,
 }
 
@@ -155,7 +155,7 @@ impl PooledConnection {
         Self { state: watch::Sender::new(state), material }
     }
 
-    /// Sends a request, as soon as the connection is established.
+    /// Sends a request once the connection is established.
     pub(crate) async fn send(
         &self,
         request: Request<Bytes>,
@@ -171,7 +171,7 @@ impl PooledConnection {
         sent
     }
 
-    /// Waits until the connection is established; `None` when it is closed already.
+    /// Waits until the connection is established. Returns `None` if it is already closed.
     async fn request_permit(&self, deadline: Instant) -> Result<Option<RequestPermit>, CallError> {
         let mut state = self.state.subscribe();
         let settled = state.wait_for(|state| !matches!(state, ConnectionState::Connecting));
@@ -213,7 +213,7 @@ impl PooledConnection {
         }
     }
 
-    /// It may have been closed while it was being established.
+    /// Marks the connection as established, unless it was closed while connecting.
     fn mark_connected(&self, connection: HttpConnection) {
         self.state.send_if_modified(|state| {
             let is_awaited = matches!(state, ConnectionState::Connecting);
@@ -224,7 +224,7 @@ impl PooledConnection {
         });
     }
 
-    /// Takes no more requests; those under way get their answers.
+    /// Stops accepting requests. In-flight requests complete.
     pub(crate) fn close(&self) {
         self.state.send_if_modified(|state| {
             let is_open = matches!(state, ConnectionState::Connecting | ConnectionState::Connected(_));
@@ -236,7 +236,7 @@ impl PooledConnection {
     }
 }
 
-/// Closes a connection when its task ends, however it ends.
+/// Marks a connection as closed when its task exits for any reason.
 struct CloseGuard(Arc<PooledConnection>);
 
 impl Drop for CloseGuard {
@@ -246,5 +246,5 @@ impl Drop for CloseGuard {
 }
 
 pub(crate) fn connect_timed_out() -> CallError {
-    CallError::NotSent("no connection was established in time".to_owned())
+    CallError::NotSent("timed out while connecting".to_owned())
 }

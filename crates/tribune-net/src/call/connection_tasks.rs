@@ -1,11 +1,11 @@
-//! The tasks behind one HTTP/2 connection: the HTTP library wants to spawn them, and somebody has to own them.
+//! An executor that owns the tasks that hyper spawns for one HTTP/2 connection.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-/// The tasks that the HTTP library needs for one connection; they end with it.
+/// The hyper tasks of one connection. Dropping it aborts them.
 #[derive(Default)]
 pub(crate) struct ConnectionTasks(Arc<Mutex<JoinSet<()>>>);
 

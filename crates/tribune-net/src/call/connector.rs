@@ -1,4 +1,4 @@
-//! How connections to other nodes are opened: TCP, TLS where it is used, and HTTP on top.
+//! Opens connections to other nodes: TCP, optional TLS, then HTTP.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::handshake::{self, ALPN_H2, ALPN_HTTP1, ALPN_REVERSE};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 
-/// How long sent bytes may be unacknowledged before the connection counts as dead.
+/// Maximum time that sent data may remain unacknowledged before the connection is considered dead.
 const UNACKNOWLEDGED_MAX: std::time::Duration = std::time::Duration::from_secs(8);
 
 /// Opens connections. Clones are cheap.
@@ -26,23 +26,23 @@ pub(crate) struct NodeConnector {
     /// `None` for connections without encryption.
     pub(crate) tls: Option<NodeTls>,
     pub(crate) config: NodeClientConfig,
-    /// Where refusals are noted.
+    /// Records rejections by peers.
     pub(crate) refusals: PeerRefusals,
 }
 
-/// The TLS of connections to other nodes.
+/// TLS settings for connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct NodeTls {
     pub(crate) credentials: TlsCredentials,
-    /// Whether the other side must be a server of the datacenter that is called.
+    /// Whether the peer must be a server of the target datacenter.
     pub(crate) verify_server_name: bool,
-    /// Whether no certificate is shown, even if there is one.
+    /// Whether to omit the client certificate.
     pub(crate) is_anonymous: bool,
-    /// Whether nodes that do not speak TLS are called without.
+    /// Whether to fall back to plaintext for nodes without TLS.
     pub(crate) is_optional: bool,
 }
 
-/// Which HTTP a connection speaks.
+/// The HTTP version of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HttpVersion {
     Http1,
@@ -57,7 +57,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> IoStream for T {}
 type OpenedStream = (Box<dyn IoStream>, Option<PeerIdentity>, RequestOrigin);
 
 impl NodeConnector {
-    /// The certificates that connections are made with now.
+    /// Returns the current certificates for new connections.
     pub(crate) fn material(&self) -> Option<Arc<CertificateMaterial>> {
         self.tls.as_ref().map(|tls| tls.credentials.material())
     }
@@ -66,7 +66,7 @@ impl NodeConnector {
         KeepAlive { interval: self.config.keep_alive_interval, timeout: self.config.keep_alive_timeout }
     }
 
-    /// Opens a connection, which is then known to speak this version. Gives also who answers there.
+    /// Opens a connection with the given HTTP version. Also returns the peer's identity.
     pub(crate) async fn connect(
         &self,
         to: &NodeEndpoint,
@@ -88,7 +88,7 @@ impl NodeConnector {
         }
     }
 
-    /// Opens a stream for this protocol, with TLS if that is used.
+    /// Opens a stream for this ALPN protocol, using TLS if configured.
     pub(crate) async fn open_stream(&self, to: &NodeEndpoint, alpn: &[u8]) -> Result<OpenedStream, CallError> {
         let Some(tls) = &self.tls else { return self.open_plain(to, alpn).await };
         match self.open_tls(tls, to, alpn).await {
@@ -124,7 +124,7 @@ impl NodeConnector {
     }
 }
 
-/// The name a request is addressed to; a datacenter whose name is no host name leaves the address.
+/// Returns the request authority: `name`, or the address if the datacenter's name is not a valid host name.
 fn request_authority(name: &str, to: &NodeEndpoint) -> Authority {
     let parsed = name.parse().or_else(|_| to.address.to_string().parse());
     parsed.unwrap_or_else(|_| Authority::from_static("peer"))

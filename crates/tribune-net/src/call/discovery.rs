@@ -1,4 +1,4 @@
-//! Endpoint discovery: which nodes there are to call.
+//! Endpoint discovery: the nodes that are available as request targets.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tribune_core::DatacenterName;
 
-/// Another node and the datacenter whose server is expected there.
+/// A node's address and the datacenter whose server is expected there.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NodeEndpoint {
-    /// Where it listens.
+    /// The node's listen address.
     pub address: SocketAddr,
-    /// The datacenter it must be a server of.
+    /// The datacenter that the node must be a server of.
     pub datacenter: DatacenterName,
 }
 
@@ -21,20 +21,20 @@ impl fmt::Display for NodeEndpoint {
     }
 }
 
-/// A node that takes requests for its datacenter.
+/// A node that accepts requests for its datacenter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveredEndpoint {
     /// Its name, for logs.
     pub name: String,
-    /// Where it is.
+    /// Its address and datacenter.
     pub endpoint: NodeEndpoint,
     /// Its round-trip time, if that was measured.
     pub round_trip: Option<Duration>,
 }
 
-/// The members as they are known now. Asked for every request: must neither wait nor be slow.
+/// A view of the current membership. It is queried for every request, so it must be fast and non-blocking.
 pub trait EndpointDiscovery: Send + Sync + 'static {
-    /// The nodes of `datacenter` that take requests, without those that have left; in no particular order.
+    /// Returns the nodes of `datacenter` that accept requests, in no particular order. Excludes nodes that have left.
     fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint>;
 
     /// Whether any of those nodes may be alive; `false` once failure detection has declared all of them failed.
@@ -42,6 +42,6 @@ pub trait EndpointDiscovery: Send + Sync + 'static {
         true
     }
 
-    /// All datacenters that are known, our own among them, whether they can be reached or not.
+    /// Returns all known datacenters, reachable or not, including the local one.
     fn datacenters(&self) -> Vec<DatacenterName>;
 }

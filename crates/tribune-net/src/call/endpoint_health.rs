@@ -1,21 +1,20 @@
-//! Which of several nodes to ask: the health of each endpoint, its ejection as an outlier, and the order that follows.
-//! Pure; time and random numbers are arguments.
+//! Endpoint health tracking, outlier ejection and ranking. Pure: time and randomness are arguments.
 //!
 //! ```text
-//!             a failure                       a probe is answered
+//!             a failure                       a probe succeeds
 //!  healthy ─────────────▶ ejected, probed ───────────────────────────▶ healthy
 //!     ▲                     │      ▲
-//!     │                     │      └── a probe is not answered: the next one comes later
-//!     │                     │ not asked for a while
+//!     │                     │      └── a probe fails: back off
+//!     │                     │ unused for a while
 //!     └── one request ◀── ejected, not probed
 //!         tries it
 //! ```
 //!
-//! One failure is enough to eject a node that was not reached: no connection, or a ping without an answer. A single
-//! lost answer is not: a connection breaks when a node or something in between restarts, and for that all requests to a
-//! datacenter with one gateway would fail. Such a node only costs more, is pinged before it gets anything that must not
-//! be lost, and is ejected when what is sent after that is lost too. While all nodes of a datacenter are ejected,
-//! requests to it fail at once; probes find out when that is over, so that no request has to.
+//! A single connection failure or ping timeout ejects a node. A single lost response does not, because connections
+//! break when a node or middlebox restarts, and ejection would then fail all requests to a datacenter with one gateway.
+//! Such a node only gets a higher cost, is pinged before any request that must not be lost, and is ejected if a later
+//! request is lost too. While all nodes of a datacenter are ejected, requests to it fail fast and background probes
+//! detect its recovery.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -26,53 +25,53 @@ use tribune_core::DatacenterName;
 
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 
-/// After this time a measurement or a failure counts half.
+/// Half-life of latency measurements and failures.
 const HALF_LIFE: Duration = Duration::from_secs(10);
-/// How much one recent failure adds to the cost of a node.
+/// Cost factor added by one recent failure.
 const FAILURE_COST: f64 = 4.0;
-/// The cost of a node of which nothing is known: little, so that it is tried.
+/// Assumed round-trip time of an unmeasured node, in seconds. It is low so that the node gets tried.
 const UNKNOWN_ROUND_TRIP: f64 = 0.005;
 /// Ejection time after a first failure; doubles with each further one.
 const EJECTION_MIN: Duration = Duration::from_millis(500);
-/// Longest ejection time: with one failed probe before it and one that is answered after it, a node that is reachable
-/// again is used again within a few seconds.
+/// Maximum ejection time. Even with a failed probe before it and a successful one after it, a recovered node is used
+/// again within a few seconds.
 const EJECTION_MAX: Duration = Duration::from_millis(1500);
-/// How long a node that is tried again counts as being tried.
+/// Time for which an ejected node is reserved for a single trial request.
 const TRIAL_TIME: Duration = Duration::from_secs(1);
-/// How long a server that knew of no leader is asked only after the others. An election takes less.
+/// Time for which a server that reported no leader is ranked last. An election takes less.
 const LEADERLESS_TIME: Duration = Duration::from_secs(10);
-/// Most nodes remembered; beyond it what no longer is a candidate is forgotten.
+/// Maximum number of tracked nodes. Above it, nodes that are not current candidates are dropped.
 const SCORES_MAX: usize = 4096;
 
-/// How a node has answered lately.
+/// The recent health of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointStatus {
     /// Its name.
     pub name: String,
-    /// Where it is.
+    /// Its address and datacenter.
     pub endpoint: NodeEndpoint,
-    /// Whether requests go there: it has answered lately, or has not been tried.
+    /// Whether it receives requests: it responded recently or has not been tried.
     pub is_available: bool,
-    /// How long its answers take, smoothed; before the first one, what was told of it.
+    /// Its smoothed response time, or the value from discovery before the first response.
     pub round_trip: Option<Duration>,
-    /// When it last answered.
+    /// The time of its last response.
     pub last_answer: Option<Instant>,
 }
 
-/// How a request to a node failed.
+/// The way a request to a node failed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum EndpointFailure {
     /// Connecting to it failed.
     Unreachable,
-    /// It did not answer a ping in time.
+    /// A ping timed out.
     Silent,
-    /// It was reached, and does not know our datacenter.
+    /// It is reachable but does not know the local datacenter.
     NotFederated,
-    /// The answer to a request that was sent at this time did not come, or not all of it.
+    /// The response to a request sent at this time was lost or incomplete.
     AnswerLost(Instant),
 }
 
-/// What is known of all nodes.
+/// Health state for all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointHealth {
     scores: HashMap<NodeEndpoint, EndpointScore>,
@@ -81,26 +80,26 @@ pub(crate) struct EndpointHealth {
 
 #[derive(Debug, Clone)]
 struct EndpointScore {
-    /// Smoothed, in seconds; `None` before the first answer.
+    /// Smoothed round-trip time in seconds, or `None` before the first response.
     round_trip: Option<f64>,
-    /// Failures, each halved once per half-life.
+    /// Failure count with exponential decay.
     failures: f64,
-    /// Since the last success.
+    /// Consecutive failures since the last success.
     failures_in_row: u32,
-    /// When the first of them happened.
+    /// The time of the first of those failures.
     failing_since: Option<Instant>,
     /// Whether the last failure was anything but a failure to connect.
     is_silent: bool,
-    /// When an answer was lost first since the last success.
+    /// The time of the first lost response since the last success.
     lost_at: Option<Instant>,
     updated: Instant,
     last_success: Option<Instant>,
     ejected_until: Option<Instant>,
-    /// Whether a task pings it until it answers.
+    /// Whether a background task is probing it.
     is_probed: bool,
-    /// Whether its last failure was that it does not know our datacenter.
+    /// Whether it last failed because it does not know the local datacenter.
     is_not_federated: bool,
-    /// When it last said that it knows of no leader, unless it has answered a ping since and knew one.
+    /// The time it last reported having no leader. Cleared by a ping that finds a leader.
     leaderless_at: Option<Instant>,
     last_wanted: Instant,
 }
@@ -130,14 +129,14 @@ impl EndpointScore {
     }
 }
 
-/// The part that is left after `elapsed`.
+/// Returns the fraction that remains after `elapsed`.
 fn decay_factor(elapsed: Duration) -> f64 {
     0.5_f64.powf(elapsed.as_secs_f64() / HALF_LIFE.as_secs_f64())
 }
 
 impl EndpointHealth {
-    /// The candidates that may be asked now, best first. `salt` spreads requests over those that are alike. An ejected
-    /// node that is not probed is tried by the one request that finds it in front, while others go on without it.
+    /// Returns the usable candidates, best first. `salt` spreads requests across similar nodes. An ejected node that is
+    /// not being probed is tried by the one request that ranks it first, while other requests skip it.
     pub(crate) fn rank(&mut self, candidates: &[DiscoveredEndpoint], now: Instant, salt: u64) -> Vec<NodeEndpoint> {
         self.forget_others(candidates);
         for candidate in candidates {
@@ -168,7 +167,7 @@ impl EndpointHealth {
         score.is_probed || score.ejected_until.is_some_and(|until| until > now)
     }
 
-    /// Whether it has said lately that it knows of no leader.
+    /// Returns whether the server recently reported having no leader.
     pub(crate) fn lacks_leader(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
         let said = self.scores.get(endpoint).and_then(|score| score.leaderless_at);
         said.is_some_and(|said| now.saturating_duration_since(said) <= LEADERLESS_TIME)
@@ -180,11 +179,11 @@ impl EndpointHealth {
         let measured = score.and_then(|score| score.round_trip).or(told).unwrap_or(UNKNOWN_ROUND_TRIP);
         let failures =
             score.map_or(0.0, |score| score.failures * decay_factor(now.saturating_duration_since(score.updated)));
-        // One millisecond is added for all, so that nodes on one network are alike.
+        // Add one millisecond, so that nodes on the same network rank about equally.
         (measured + 0.001) * (1.0 + FAILURE_COST * failures) * jitter_factor(&candidate.endpoint, salt)
     }
 
-    /// How the candidates have answered lately, the best first.
+    /// Returns the recent health of the candidates, best first.
     pub(crate) fn statuses(&self, candidates: &[DiscoveredEndpoint], now: Instant) -> Vec<EndpointStatus> {
         let pooled = |candidate: &DiscoveredEndpoint| {
             let score = self.scores.get(&candidate.endpoint);
@@ -202,7 +201,7 @@ impl EndpointHealth {
         sorted.into_iter().map(|(_, pooled)| pooled).collect()
     }
 
-    /// Whether the node has answered within `span`, and has lost nothing since nor lacked a leader.
+    /// Returns whether the node responded within `span` and has not since lost a response or reported having no leader.
     pub(crate) fn answered_lately(&self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> bool {
         let is_sound = |score: &&EndpointScore| score.lost_at.is_none() && score.leaderless_at.is_none();
         let score = self.scores.get(endpoint).filter(is_sound);
@@ -210,7 +209,8 @@ impl EndpointHealth {
         last.is_some_and(|last| now.saturating_duration_since(last) <= span)
     }
 
-    /// Since when the node has been failing, or `now` if it is not. `None` if it refuses connections.
+    /// Returns the time since which the node has been failing, or `now` if it is healthy. Returns `None` if it refuses
+    /// connections.
     pub(crate) fn silent_since(&self, endpoint: &NodeEndpoint, now: Instant) -> Option<Instant> {
         match self.scores.get(endpoint) {
             Some(EndpointScore { failing_since: Some(since), is_silent, .. }) => is_silent.then_some(*since),
@@ -218,12 +218,12 @@ impl EndpointHealth {
         }
     }
 
-    /// The round trip of a node, if one was measured.
+    /// Returns a node's round-trip time, if measured.
     pub(crate) fn measured_round_trip(&self, endpoint: &NodeEndpoint) -> Option<Duration> {
         self.scores.get(endpoint).and_then(|score| score.round_trip).map(Duration::from_secs_f64)
     }
 
-    /// The smallest round trip among the candidates, as far as one is known.
+    /// Returns the smallest known round-trip time among the candidates.
     pub(crate) fn smallest_round_trip(&self, candidates: &[DiscoveredEndpoint]) -> Option<Duration> {
         let known = candidates
             .iter()
@@ -231,17 +231,17 @@ impl EndpointHealth {
         known.min()
     }
 
-    /// When anything last came from a datacenter.
+    /// Returns the time of the last contact with a datacenter.
     pub(crate) fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
         self.last_contacts.get(datacenter).copied()
     }
 
-    /// Notes that something came from a datacenter.
+    /// Records contact with a datacenter.
     pub(crate) fn note_contact(&mut self, datacenter: &DatacenterName, now: Instant) {
         self.last_contacts.insert(datacenter.clone(), now);
     }
 
-    /// Notes an answer. Only answers made without waiting say something about the distance.
+    /// Records a response. `took` is set only for non-blocking responses, because only those reflect latency.
     pub(crate) fn note_success(&mut self, endpoint: &NodeEndpoint, took: Option<Duration>, now: Instant) {
         let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
         let weight = 1.0 - decay_factor(now.saturating_duration_since(score.updated)).min(0.75);
@@ -254,26 +254,26 @@ impl EndpointHealth {
         }
     }
 
-    /// Whether one of the candidates does not know our datacenter.
+    /// Returns whether any candidate does not know the local datacenter.
     pub(crate) fn any_not_federated(&self, candidates: &[DiscoveredEndpoint]) -> bool {
         candidates
             .iter()
             .any(|candidate| self.scores.get(&candidate.endpoint).is_some_and(|score| score.is_not_federated))
     }
 
-    /// Notes whether a server knows who leads.
+    /// Records whether a server has a leader.
     pub(crate) fn note_leader(&mut self, endpoint: &NodeEndpoint, is_known: bool, now: Instant) {
         let score = self.scores.entry(endpoint.clone()).or_insert_with(|| EndpointScore::new(now));
         score.leaderless_at = (!is_known).then_some(now);
     }
 
-    /// Whether a server has said that it knows of no leader, and not since that it does.
+    /// Returns whether a server's last known state is that it has no leader.
     pub(crate) fn is_leaderless(&self, endpoint: &NodeEndpoint) -> bool {
         self.scores.get(endpoint).is_some_and(|score| score.leaderless_at.is_some())
     }
 
-    /// Notes that there was no answer, and ejects the node unless it was a single lost answer. Whether the caller is to
-    /// probe it, which it then must.
+    /// Records a failure and ejects the node, unless it was a single lost response. Returns whether the caller must
+    /// start probing it.
     pub(crate) fn note_failure(
         &mut self,
         endpoint: &NodeEndpoint,
@@ -292,7 +292,7 @@ impl EndpointHealth {
             && score.ejected_until.is_none()
         {
             let before = *score.lost_at.get_or_insert(now);
-            // All that was under way on a connection is lost with it: that is one failure.
+            // All requests in flight on a connection are lost together, so count them as one failure.
             if is_first || sent < before {
                 return false;
             }
@@ -303,8 +303,8 @@ impl EndpointHealth {
         !std::mem::replace(&mut score.is_probed, true)
     }
 
-    /// When the node is to be probed next; `None`, and probing ends, when it was not asked within `span` or has
-    /// answered.
+    /// Returns the time of the next probe. Returns `None` and stops probing if the node has recovered or was not a
+    /// candidate within `span`.
     pub(crate) fn next_probe(&mut self, endpoint: &NodeEndpoint, now: Instant, span: Duration) -> Option<Instant> {
         let score = self.scores.get_mut(endpoint)?;
         let is_wanted = now.saturating_duration_since(score.last_wanted) <= span;
@@ -321,7 +321,7 @@ impl EndpointHealth {
     }
 }
 
-/// A factor between 0.8 and 1.2.
+/// Returns a factor between 0.8 and 1.2.
 fn jitter_factor(endpoint: &NodeEndpoint, salt: u64) -> f64 {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((salt, endpoint));
     0.8 + 0.4 * f64::from((hash >> 32) as u32) / f64::from(u32::MAX)

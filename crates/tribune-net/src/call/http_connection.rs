@@ -1,8 +1,8 @@
-//! One HTTP connection on which we are the client, whichever side opened it: sending, noticing that the other side is
-//! gone, and closing gracefully.
+//! The client side of one HTTP connection, regardless of which side opened it: sending requests, detecting a dead peer,
+//! and closing gracefully.
 //!
-//! HTTP/2 carries any number of requests at once. HTTP/1.1 carries one, at half the cost: one packet there and one back,
-//! where HTTP/2 writes the head and the body of a message apart, and hands both from task to task on the way.
+//! HTTP/2 multiplexes requests. HTTP/1.1 carries one at a time at half the cost: one packet each way, whereas HTTP/2
+//! writes headers and body separately and passes both between tasks.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -25,12 +25,12 @@ use super::protocol_sniffer::{PeerProtocol, ProtocolSniffer};
 use super::remote_body::{RemoteBody, received_body};
 use crate::request_counter::{CountedRequest, RequestCounter};
 
-/// Bytes an answer may be ahead of its reader, and all answers of a connection together. A reader that stalls must
-/// not hold up the others, so the whole is many times the part.
+/// Flow-control windows per stream and per connection, in bytes. The connection window is many times larger, so that
+/// one stalled reader does not block the others.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Bytes in the header of an answer.
+/// Maximum size of response headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
 /// Frames that may arrive for cancelled requests before h2 closes the connection. It counts them over the connection's
@@ -38,20 +38,20 @@ const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// bounds the resets that are queued for a peer that does not read.
 const LATE_FRAMES_MAX: usize = 128 * 1024;
 
-/// How long closing a connection without requests may take.
+/// Timeout for closing a connection that has no requests in flight.
 const GOAWAY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How fast a dead connection is noticed.
+/// Keep-alive settings for detecting dead connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeepAlive {
-    /// After so much silence the other side is asked whether it is there.
+    /// Idle time before a ping is sent.
     pub(crate) interval: Duration,
-    /// How long it has to answer that.
+    /// Timeout for the ping response.
     pub(crate) timeout: Duration,
 }
 
 impl KeepAlive {
-    /// Between nodes: a dead connection is noticed within six seconds.
+    /// Settings between nodes, which detect a dead connection within six seconds.
     pub(crate) const NODES: Self = Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
 }
 
@@ -66,27 +66,26 @@ pub(crate) struct HttpConnection {
 #[derive(Clone)]
 enum HttpSender {
     Http2(http2::SendRequest<Full<Bytes>>),
-    /// Locked until its one request has an answer.
+    /// Locked until the current request has a response.
     Http1(Arc<Mutex<http1::SendRequest<Full<Bytes>>>>),
 }
 
-/// What a request names as its destination.
+/// The scheme and authority of outgoing requests.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestOrigin {
     pub(crate) scheme: Scheme,
     pub(crate) authority: Authority,
 }
 
-/// Why a request got no answer on this connection.
+/// The reason a request got no response on this connection.
 pub(crate) enum SendError {
-    /// It was certainly not processed and is given back; `true` when the connection takes no more.
+    /// The request was not processed and is returned. The flag is `true` if the connection accepts no more requests.
     NotProcessed(Box<Request<Bytes>>, bool),
-    /// It failed for good.
+    /// The request failed and must not be retried here.
     Failed(CallError),
 }
 
-/// The right to send one request. It must be taken while the connection is known to be in use: from then on the
-/// connection stays open for it.
+/// A permit to send one request. It must be taken while the connection is known to be open, and then keeps it open.
 pub(crate) struct RequestPermit {
     connection: HttpConnection,
     in_flight: CountedRequest,
@@ -115,7 +114,7 @@ impl RequestPermit {
                 let Ok(mut http) = http.try_lock() else { return Err(unprocessed(false)) };
                 sent.headers_mut().extend(origin.host().map(|host| (header::HOST, host)));
                 let sending = async {
-                    // A connection that has ended gives the request back.
+                    // A closed connection returns the request.
                     let _is_ready = http.ready().await;
                     http.try_send_request(sent).await
                 };
@@ -123,13 +122,13 @@ impl RequestPermit {
             }
         };
         match answered {
-            Err(_) => Err(SendError::Failed(CallError::Unknown("the answer did not come in time".to_owned()))),
+            Err(_) => Err(SendError::Failed(CallError::Unknown("timed out waiting for a response".to_owned()))),
             Ok(Ok(response)) => Ok(response.map(|body| received_body(body, deadline, in_flight))),
             Ok(Err(error)) if error.message().is_some() => Err(unprocessed(true)),
             Ok(Err(error)) => Err(match refused_by_peer(error.error()) {
                 Some(is_over) => unprocessed(is_over),
                 None => SendError::Failed(CallError::Unknown(format!(
-                    "the connection ended before the answer came: {}",
+                    "the connection closed before a response arrived: {}",
                     describe_error(error.error())
                 ))),
             }),
@@ -149,22 +148,22 @@ impl HttpConnection {
         }
     }
 
-    /// Since when it has no request in flight; `None` while it has one.
+    /// Returns the time since which the connection has been idle, or `None` if a request is in flight.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         (!self.sent_requests.is_busy()).then(|| self.sent_requests.idle_since())
     }
 }
 
-/// Whether the other side said that it has not looked at the request, and if so, whether it takes no more.
+/// Returns `Some` if the peer signaled that it did not process the request, with `true` if it accepts no more requests.
 fn refused_by_peer(error: &hyper::Error) -> Option<bool> {
     let cause = error_causes(error).find_map(|cause| cause.downcast_ref::<h2::Error>())?;
-    // A GOAWAY frame names the last request that was looked at, and fails only those behind it.
+    // A GOAWAY frame names the last stream that may have been processed, and fails only later ones.
     let said_farewell = cause.is_go_away() && cause.is_remote();
     let refused = cause.is_reset() && cause.reason() == Some(h2::Reason::REFUSED_STREAM);
     (said_farewell || refused).then_some(said_farewell)
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its sources on one line.
 pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> String {
     error_causes(error)
         .map(ToString::to_string)
@@ -189,14 +188,14 @@ impl RequestOrigin {
     }
 }
 
-/// Drives the IO of a connection. It must be run; dropping it ends the connection and everything on it.
+/// Drives a connection's I/O and must be run. Dropping it closes the connection and aborts its requests.
 pub(crate) struct ConnectionDriver {
     connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>,
     sent_requests: Arc<RequestCounter>,
     tasks: ConnectionTasks,
 }
 
-/// Begins to speak HTTP/2 as the client. Says also what the other side is heard to speak.
+/// Starts an HTTP/2 client connection. Also returns a channel that reports the peer's detected protocol.
 pub(crate) async fn open_http2(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
@@ -223,7 +222,7 @@ pub(crate) async fn open_http2(
     Ok((connection, driver, protocol))
 }
 
-/// Begins to speak HTTP/1.1 as the client.
+/// Starts an HTTP/1.1 client connection.
 pub(crate) async fn open_http1(
     stream: impl IoStream + 'static,
     origin: RequestOrigin,
@@ -246,7 +245,7 @@ fn both_ends(
 }
 
 impl ConnectionDriver {
-    /// Waits for the first frame of the other side. Only that shows that it has accepted our certificate and speaks
+    /// Waits for the peer's first frame, which is the only proof that it accepted the client certificate and uses
     /// HTTP/2.
     pub(crate) async fn wait_for_preface(
         &mut self,
@@ -263,17 +262,17 @@ impl ConnectionDriver {
         let heard = protocol.borrow().clone();
         match heard {
             PeerProtocol::Http2 => Ok(()),
-            PeerProtocol::Other => Err(CallError::Refused("it does not speak HTTP/2 there".to_owned())),
+            PeerProtocol::Other => Err(CallError::Refused("the peer does not support HTTP/2".to_owned())),
             PeerProtocol::Refused(why) => Err(why),
             PeerProtocol::Undetermined => Err(CallError::NotSent(match ended {
-                Ok(()) => "it closed the connection at once".to_owned(),
+                Ok(()) => "the peer closed the connection immediately".to_owned(),
                 Err(error) => describe_error(&error),
             })),
         }
     }
 
-    /// Runs the connection until it ends. When `enough` resolves, or after so long without a request, the callback is
-    /// called, after which no [`RequestPermit`] may be taken any more; then the answers under way are waited for.
+    /// Drives the connection until it closes. Calls `on_close` when `enough` resolves or after `idle_timeout` without a
+    /// request, then waits for in-flight responses. No [`RequestPermit`] may be taken after `on_close`.
     pub(crate) async fn run(self, idle_timeout: Duration, enough: impl Future<Output = ()>, on_close: impl FnOnce()) {
         let Self { mut connection, sent_requests, tasks } = self;
         let has_ended = {
@@ -286,8 +285,8 @@ impl ConnectionDriver {
             }
         };
         on_close();
-        // The HTTP library's dispatcher ends as soon as the other side sends GOAWAY; the tasks see the answers through.
-        // It must be dropped then, or requests that were handed to it too late would never come back.
+        // hyper's dispatcher exits as soon as the peer sends GOAWAY, while the tasks complete the responses. It must
+        // then be dropped, or requests submitted too late would never be returned.
         let still_asking = match has_ended {
             true => {
                 drop(connection);
@@ -306,7 +305,7 @@ impl ConnectionDriver {
             () = &mut finishing => return,
             () = sent_requests.wait_until_idle(Duration::ZERO) => {}
         }
-        // No request is left: the other side gets a GOAWAY, if it still reads.
+        // No requests remain. Send a GOAWAY if the peer is still reading.
         let _told = tokio::time::timeout(GOAWAY_TIMEOUT, finishing).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Which protocol the other side of a new connection speaks, seen from its first bytes. Only they show that it has
-//! accepted our certificate.
+//! Detects the peer's protocol from the first bytes of a new connection. These bytes are also the only proof that it
+//! accepted the client certificate.
 
 use std::io;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use tribune_core::CallError;
 
 use crate::tls;
 
-/// Which protocol the other side speaks, by the first frame it sends.
+/// The peer's protocol, as detected from its first frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PeerProtocol {
     Undetermined,
@@ -20,13 +20,13 @@ pub(crate) enum PeerProtocol {
     Refused(CallError),
 }
 
-/// Bytes until the kind of the first frame is known: three of its length, one of its kind.
+/// Bytes needed to identify the first frame: three for its length and one for its type.
 const PREFACE_BYTES: usize = 4;
 /// The frame that every HTTP/2 connection begins with.
 const SETTINGS_FRAME: u8 = 4;
-/// The first byte of what a node with TLS says to one without; the next is the major version, always 3.
+/// The first byte that a TLS node sends to a plaintext client. The next is the major version, always 3.
 const TLS_ALERT: u8 = 21;
-const TLS_WANTED: &str = "it speaks TLS there, and this node does not: set ca_file to the CA of its certificate";
+const TLS_WANTED: &str = "the peer uses TLS but this node does not: set ca_file to the CA of the peer's certificate";
 
 /// A stream whose first bytes are inspected.
 pub(crate) struct ProtocolSniffer<T> {
@@ -36,7 +36,7 @@ pub(crate) struct ProtocolSniffer<T> {
 }
 
 impl<T> ProtocolSniffer<T> {
-    /// The stream, and a channel that tells what is found out.
+    /// Wraps a stream and returns a channel that reports the detected protocol.
     pub(crate) fn new(stream: T) -> (Self, watch::Receiver<PeerProtocol>) {
         let (protocol, found) = watch::channel(PeerProtocol::Undetermined);
         (Self { stream, head: Vec::with_capacity(PREFACE_BYTES), protocol }, found)
@@ -66,8 +66,8 @@ impl<T> ProtocolSniffer<T> {
 }
 
 impl<T: AsyncRead + Unpin> ProtocolSniffer<T> {
-    /// A peer that refuses us sends the reason and closes. If we had not written all by then, writing fails, and the
-    /// reason has yet to be read.
+    /// Reads the peer's alert after a failed write. A peer that rejects the connection sends the reason and closes, so
+    /// a write can fail while the reason is still unread.
     fn read_after_failed_write<R>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
         if matches!(polled, Poll::Ready(Err(_))) && self.head.len() < PREFACE_BYTES {
             let mut words = [0; PREFACE_BYTES];

@@ -1,4 +1,4 @@
-//! The bodies of answers that come from other nodes.
+//! Response bodies received from other nodes.
 
 use std::fmt;
 use std::pin::Pin;
@@ -13,27 +13,27 @@ use tokio::time::{Instant, Sleep};
 use super::http_connection::describe_error;
 use crate::request_counter::CountedRequest;
 
-/// The body of an answer from another node, as it arrives. The deadline of the request holds for it too.
+/// A streaming response body from another node. The request's deadline also applies to the body.
 pub type RemoteBody = UnsyncBoxBody<Bytes, BodyError>;
 
-/// Why a body ended before its end. Whoever is being sent it sees the connection break, never a whole answer.
+/// An error that truncated a body. The downstream client sees a broken connection, never a complete response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BodyError(String);
 
 impl BodyError {
-    /// An error with a reason for the log.
+    /// Creates an error with a reason for the log.
     pub fn new(reason: impl fmt::Display) -> Self {
         Self(reason.to_string())
     }
 }
 
-/// Any body as a [`RemoteBody`].
+/// Converts any body into a [`RemoteBody`].
 pub fn remote_body(body: impl Body<Data = Bytes, Error: fmt::Display> + Send + 'static) -> RemoteBody {
     body.map_err(BodyError::new).boxed_unsync()
 }
 
-/// What arrives on a connection until the deadline. Its request counts as in flight as long as it is held.
+/// Wraps an incoming body with a deadline. Its request counts as in flight until the body is dropped.
 pub(crate) fn received_body(frames: Incoming, deadline: Instant, request: CountedRequest) -> RemoteBody {
     let deadline = Box::pin(tokio::time::sleep_until(deadline));
     ReceivedBody { frames, deadline, _request: request }.boxed_unsync()
@@ -52,11 +52,15 @@ impl Body for ReceivedBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match Pin::new(&mut self.frames).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(frame.map(|frame| {
-                frame.map_err(|error| BodyError(format!("the answer broke off: {}", describe_error(&error))))
+                frame.map_err(|error| {
+                    BodyError(format!("the response body was interrupted: {}", describe_error(&error)))
+                })
             })),
-            Poll::Pending => {
-                self.deadline.as_mut().poll(cx).map(|()| Some(Err(BodyError::new("the answer did not come in time"))))
-            }
+            Poll::Pending => self
+                .deadline
+                .as_mut()
+                .poll(cx)
+                .map(|()| Some(Err(BodyError::new("timed out reading the response body")))),
         }
     }
 

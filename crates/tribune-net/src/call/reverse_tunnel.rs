@@ -1,8 +1,8 @@
-//! Reverse tunnels: a node that can only dial out (behind NAT) opens a connection, and then answers the requests that
-//! the other side sends on it.
+//! Reverse tunnels: a node that can only dial out (behind NAT) opens a connection and serves the requests that the peer
+//! sends on it.
 //!
-//! The side that dials has a [`ReverseTunnel`] and serves on it; the side that was dialled is handed a
-//! [`ReverseConnection`] by its acceptor, and its [`TwoWayTransport`] sends requests on it.
+//! The dialing side serves on a [`ReverseTunnel`]. The accepting side gets a [`ReverseConnection`] from its acceptor,
+//! and its [`TwoWayTransport`] sends requests on it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,21 +31,21 @@ use crate::tls::identity::{self, PeerIdentity};
 /// A reverse tunnel has no idle timeout here: the side that opened it decides.
 const NEVER_IDLE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How long answers under way are waited for when the tunnel is closed.
+/// Time to wait for in-flight responses when the tunnel closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client side of a reverse tunnel, which the other side opened. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ReverseConnection {
-    /// Who opened it.
+    /// The identity of the node that opened it.
     pub(crate) identity: PeerIdentity,
-    /// Where it came from.
+    /// The peer's address.
     pub(crate) address: IpAddr,
     connection: Arc<PooledConnection>,
 }
 
 impl ReverseConnection {
-    /// Whether it takes requests.
+    /// Returns whether it accepts requests.
     pub(crate) fn is_open(&self) -> bool {
         self.connection.is_open()
     }
@@ -59,13 +59,13 @@ impl ReverseConnection {
         let error = match self.connection.send(request, deadline).await {
             Ok(response) => return Ok(response),
             Err(SendError::Failed(error)) => error,
-            Err(SendError::NotProcessed(..)) => CallError::NotSent("it gave the request back".to_owned()),
+            Err(SendError::NotProcessed(..)) => CallError::NotSent("the request was returned unprocessed".to_owned()),
         };
-        Err(error.with_peer(format_args!("{} in {}, which dialled in", self.address, self.identity.datacenter)))
+        Err(error.with_peer(format_args!("{} in {} (reverse tunnel)", self.address, self.identity.datacenter)))
     }
 }
 
-/// Hands a reverse tunnel to the transport and runs it until it ends or `enough` resolves.
+/// Registers a reverse tunnel with the transport and runs it until it closes or `enough` resolves.
 pub(crate) async fn run_reverse_connection(
     stream: impl IoStream + 'static,
     (identity, address): (PeerIdentity, IpAddr),
@@ -92,14 +92,13 @@ pub struct ReverseTunnel {
 }
 
 impl ReverseTunnel {
-    /// Who answered at the other end.
+    /// Returns the peer's identity.
     pub fn identity(&self) -> Option<&PeerIdentity> {
         self.identity.as_ref()
     }
 
-    /// Answers the requests of the other side, until the connection ends or `stop` resolves; then answers under way end
-    /// within a few seconds. Requests carry the identity and the address of the other side as extensions, as those
-    /// that an acceptor takes do.
+    /// Serves the peer's requests until the connection closes or `stop` resolves. In-flight requests then get a few
+    /// seconds to finish. As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
         let (tasks, limits) = (ConnectionTasks::default(), AcceptorLimits::for_nodes());
         let mut builder = http2_builder(tasks.executor(), &limits);
@@ -120,7 +119,7 @@ impl ReverseTunnel {
             }
             () = stop => connection.as_mut().graceful_shutdown(),
         }
-        // How a connection ends that is no longer wanted does not matter.
+        // Ignore errors from a connection that is no longer needed.
         let _ended = tokio::time::timeout(DRAIN_TIMEOUT, connection).await;
         Ok(())
     }

@@ -1,16 +1,16 @@
-//! Timeouts with a grace time, for a node that was itself too slow to see the answers.
+//! Timeouts with a grace period, for when the local node was too slow to read responses.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A node whose timer fires so much too late was suspended, or overloaded.
+/// A timer that fires this late indicates that the node was suspended or overloaded.
 const LATE_WAKE_MIN: Duration = Duration::from_millis(50);
-/// What it then waits once more: enough for what has come meanwhile to be read, and for a handshake to go on.
+/// Extra time to wait in that case: enough to read pending data and continue a handshake.
 const GRACE_TIME: Duration = Duration::from_millis(450);
 
-/// Waits until `until`, and for a grace time when this node was suspended then. It must not take the others for dead:
-/// their answers may be there already, but are read only after its timers have fired.
+/// Sleeps until `until`, plus a grace period if this node was suspended. Responses may already have arrived but are
+/// read only after timers fire, so peers would otherwise be wrongly considered dead.
 pub(crate) async fn sleep_with_grace(until: Instant) {
     tokio::time::sleep_until(until).await;
     if until.elapsed() >= LATE_WAKE_MIN {

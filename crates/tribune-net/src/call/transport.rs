@@ -1,5 +1,5 @@
-//! The transport of requests to other nodes: directly, or through a reverse tunnel that the other side has opened because
-//! it can only dial out. A trait, so that everything above it is tested without a network.
+//! The transport for requests to other nodes: direct, or through a reverse tunnel opened by a peer that can only dial
+//! out. It is a trait, so that higher layers can be tested without a network.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use super::reverse_tunnel::ReverseConnection;
 use crate::collector::collect_body;
 use crate::tls::identity::PeerRole;
 
-/// Longest answer to a posted message, in bytes.
+/// Maximum size of the response to a posted message, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// Most connections kept that one datacenter has opened to us.
+/// Maximum number of reverse tunnels retained per datacenter.
 const REVERSE_CONNECTIONS_MAX: usize = 64;
 
 /// Sends one request to one node.
 #[async_trait]
 pub trait NodeTransport: Send + Sync + 'static {
-    /// Sends `request`, whose URI is a path with a query, and gives the head of the answer with its body still to
-    /// come. Gives up at `deadline`, by which the body must have arrived too.
+    /// Sends `request`, whose URI is a path and query, and returns the response with a streaming body. `deadline`
+    /// applies to both headers and body.
     async fn send(
         &self,
         to: &NodeEndpoint,
@@ -35,7 +35,7 @@ pub trait NodeTransport: Send + Sync + 'static {
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError>;
 
-    /// Posts a message and gives the whole answer, if its status is good.
+    /// Posts a message and returns the whole response body, if the status is 200.
     async fn post(&self, to: &NodeEndpoint, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
         self.fetch(to, post_request(path, body)?, deadline).await
     }
@@ -50,7 +50,7 @@ pub(crate) fn post_request(path: &str, body: Bytes) -> Result<Request<Bytes>, Ca
     Request::post(path).body(body).map_err(|error| CallError::Refused(format!("{path}: {error}")))
 }
 
-/// The answer to a message; one without a good status says why it is refused.
+/// Reads a response body. For a status other than 200, returns the body as the rejection reason.
 pub(crate) async fn read_answer(response: Response<RemoteBody>, deadline: Instant) -> Result<Bytes, CallError> {
     let status = response.status();
     let time_left = deadline.saturating_duration_since(Instant::now());
@@ -62,8 +62,8 @@ pub(crate) async fn read_answer(response: Response<RemoteBody>, deadline: Instan
     }
 }
 
-/// Uses a reverse tunnel where there is one, and connects otherwise. Clones share everything; one is given to the
-/// acceptor, which takes the tunnels.
+/// A transport that prefers a reverse tunnel and otherwise connects directly. Clones share state; the acceptor holds
+/// one to register tunnels.
 #[derive(Clone)]
 pub struct TwoWayTransport {
     client: NodeClient,
@@ -71,12 +71,12 @@ pub struct TwoWayTransport {
 }
 
 impl TwoWayTransport {
-    /// A transport that uses `client` where there is no reverse tunnel.
+    /// Creates a transport that uses `client` when there is no reverse tunnel.
     pub fn new(client: NodeClient) -> Self {
         Self { client, reverse_connections: Arc::default() }
     }
 
-    /// The datacenters that have opened tunnels to us.
+    /// Returns the datacenters that have an open tunnel to this node.
     pub fn connected_datacenters(&self) -> Vec<DatacenterName> {
         let mut opened = self.reverse_connections.lock();
         opened.retain(|_, connections| {
@@ -88,8 +88,8 @@ impl TwoWayTransport {
         datacenters
     }
 
-    /// A connection that this node has opened, or else any of its datacenter: behind a shared address one cannot
-    /// tell them apart, and each takes requests for its whole datacenter.
+    /// Returns a tunnel opened by the target node, or else by any node of its datacenter. Nodes behind a shared address
+    /// are indistinguishable, and each serves requests for its whole datacenter.
     fn reverse_connection(&self, to: &NodeEndpoint) -> Option<ReverseConnection> {
         let mut opened = self.reverse_connections.lock();
         let connections = opened.get_mut(&to.datacenter)?;
@@ -98,11 +98,11 @@ impl TwoWayTransport {
         same.or(connections.last()).cloned()
     }
 
-    /// Takes a tunnel that was opened to us.
+    /// Registers an incoming tunnel.
     pub(crate) fn register_connection(&self, connection: ReverseConnection) {
         let identity = &connection.identity;
         if identity.role != PeerRole::Server {
-            tracing::warn!(datacenter = %identity.datacenter, "a client agent may not open a reverse tunnel");
+            tracing::warn!(datacenter = %identity.datacenter, "rejected reverse tunnel from a client agent");
             return;
         }
         let mut opened = self.reverse_connections.lock();

@@ -43,7 +43,7 @@ impl AgentCa {
     /// Returns the start and end of the CA's validity. Fails if the certificate or the key is damaged.
     pub fn validity(&self) -> Result<[SystemTime; 2], AuthorityError> {
         ca::issuer(&self.pem())?;
-        let damaged = || AuthorityError::Failed("the certificate of the CA is damaged".to_owned());
+        let damaged = || AuthorityError::Failed("the CA certificate is damaged".to_owned());
         let (_, pem) = parse_x509_pem(self.certificate.as_bytes()).map_err(|_| damaged())?;
         let parsed = pem.parse_x509().map_err(|_| damaged())?;
         parsed.verify_signature(None).map_err(|_| damaged())?;
@@ -94,7 +94,8 @@ impl std::fmt::Debug for AgentCa {
     }
 }
 
-/// Decides which names and addresses one requester gets, so that it cannot pass as another node towards HTTPS clients.
+/// Restricts the names and addresses issued to a requester, so that it cannot impersonate another node to HTTPS
+/// clients.
 #[derive(Debug, Clone)]
 pub struct CertificateNamePolicy {
     /// The datacenter of the issuing server.

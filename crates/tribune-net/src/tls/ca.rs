@@ -1,5 +1,5 @@
-//! The built-in CA: makes the certificate of an authority and, with its key, those of nodes. In process, as PEM
-//! text; who stores it where is decided elsewhere.
+//! The built-in CA: creates CA certificates and issues node certificates, in process and as PEM text. Storage is left
+//! to the caller.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::identity;
 
-/// How far in the past a certificate begins, so that a clock that is a little behind accepts it.
+/// Amount by which certificates are backdated, to tolerate clock skew.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -33,38 +33,38 @@ impl std::fmt::Debug for CertificateAndKey {
     }
 }
 
-/// Why no certificate was made.
+/// An error creating a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityError {
-    /// The certificate or the key of the CA cannot be used.
-    #[error("the certificate and key of the CA cannot be used: {0}; name the two that `tribune tls ca create` wrote")]
+    /// The CA certificate or key is unusable.
+    #[error("invalid CA certificate or key: {0}; use the pair that `tribune tls ca create` wrote")]
     Ca(String),
-    /// A name cannot stand in a certificate.
-    #[error("{0:?} cannot stand in a certificate: names are made of letters, digits, dots and hyphens")]
+    /// A name is not valid in a certificate.
+    #[error("{0:?} is not a valid certificate name: use only letters, digits, dots and hyphens")]
     Name(String),
-    /// The time for which it would be valid cannot be.
+    /// The validity period is out of range.
     #[error("a certificate cannot be valid for {0} days: choose between 1 and {DAYS_MAX}")]
     Days(u32),
-    /// Anything else.
-    #[error("no certificate could be made: {0}")]
+    /// Any other failure.
+    #[error("failed to create certificate: {0}")]
     Failed(String),
 }
 
-/// Longest validity: a hundred years.
+/// Maximum validity period in days (100 years).
 pub const DAYS_MAX: u32 = 36_500;
 
-/// What a CA is to be.
+/// Parameters for a new CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaRequest {
-    /// For how many days it may vouch.
+    /// Validity period in days.
     pub days: u32,
-    /// The domain of the names it will vouch for.
+    /// The domain of the names that it will sign.
     pub domain: String,
-    /// Its common name; by default one made of the domain.
+    /// The common name. By default, one is generated from the key.
     pub common_name: Option<String>,
-    /// Identifier of the cluster; stands in the certificate as `spiffe://<id>.<domain>`.
+    /// The cluster ID, included in the certificate as `spiffe://<id>.<domain>`.
     pub cluster_id: Option<String>,
-    /// Domains to which its word is confined, besides its own domain and `localhost`; `None` confines it to none.
+    /// Domains that the CA may sign for, in addition to its own and `localhost`. `None` adds no name constraints.
     pub name_constraints: Option<Vec<String>>,
 }
 
@@ -75,19 +75,19 @@ impl Default for CaRequest {
     }
 }
 
-/// For whom a certificate is.
+/// The kind of subject that a certificate is issued to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateHolder {
     /// A server: `server.<dc>.<domain>`.
     Server,
     /// A client agent: `client.<dc>.<domain>`.
     Client,
-    /// A person with a command line: `cli.<dc>.<domain>`, which makes nobody a node.
+    /// A CLI user: `cli.<dc>.<domain>`, which grants no node identity.
     Cli,
 }
 
 impl CertificateHolder {
-    /// As the names of certificates and of their files have it.
+    /// Returns the label used in certificate names and file names.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -97,27 +97,27 @@ impl CertificateHolder {
     }
 }
 
-/// What a certificate is to say.
+/// Parameters for a new certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateRequest {
-    /// For whom it is.
+    /// The kind of subject.
     pub holder: CertificateHolder,
     /// The datacenter of the holder.
     pub datacenter: DatacenterName,
     /// The domain.
     pub domain: String,
-    /// For how many days it is valid.
+    /// Validity period in days.
     pub days: u32,
-    /// The name of the server, if it shall stand in the certificate too.
+    /// The server's node name, if it should be included in the certificate.
     pub node: Option<String>,
-    /// More DNS names.
+    /// Additional DNS names.
     pub dns_names: Vec<String>,
-    /// More addresses.
+    /// Additional IP addresses.
     pub addresses: Vec<IpAddr>,
 }
 
 impl CertificateRequest {
-    /// An ordinary certificate for a year.
+    /// Creates a request with default names, valid for one year.
     pub fn new(holder: CertificateHolder, datacenter: DatacenterName, domain: &str) -> Self {
         Self {
             holder,
@@ -141,7 +141,7 @@ impl CertificateRequest {
         dns.push("localhost".to_owned());
         dns.extend(self.dns_names.iter().cloned());
         let mut names = dns.into_iter().map(dns_name).collect::<Result<Vec<_>, _>>()?;
-        // People with a command line are found at no address.
+        // CLI certificates get no loopback address.
         if self.holder != CertificateHolder::Cli {
             names.push(SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)));
         }
@@ -155,12 +155,12 @@ impl CertificateRequest {
     }
 }
 
-/// Makes a CA.
+/// Creates a self-signed CA.
 pub fn create_ca(request: &CaRequest) -> Result<CertificateAndKey, AuthorityError> {
     let key = fresh_key()?;
     let mut params = params_valid_for(request.days)?;
     let domain = identity::normalize_domain(&request.domain);
-    // Two CAs of one name could not be told apart while one takes over from the other.
+    // Make the name unique, so that the old and new CA are distinguishable during a rotation.
     let drawn: String = key.public_key_raw().iter().rev().take(6).map(|byte| format!("{byte:02x}")).collect();
     let default_name = || format!("Tribune Agent CA {drawn}");
     let name = request.common_name.clone().unwrap_or_else(default_name);
@@ -182,7 +182,7 @@ pub fn create_ca(request: &CaRequest) -> Result<CertificateAndKey, AuthorityErro
     Ok(CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Makes a certificate with the key of a CA.
+/// Issues a certificate signed by `ca`.
 pub fn issue_certificate(
     ca: &CertificateAndKey,
     request: &CertificateRequest,
@@ -192,14 +192,14 @@ pub fn issue_certificate(
     Ok(CertificateAndKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// What stands in the certificate of a node or a person.
+/// Returns the parameters of a node or CLI certificate.
 pub(crate) fn node_params(request: &CertificateRequest) -> Result<CertificateParams, AuthorityError> {
     let mut params = params_valid_for(request.days)?;
     params.distinguished_name.push(DnType::CommonName, request.common_name());
     params.subject_alt_names = request.names()?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-    // Every node is both: it takes connections and opens some.
+    // Every node both accepts and opens connections.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
     Ok(params)
@@ -211,15 +211,15 @@ pub(crate) fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>,
     let (_, pem) = parse_x509_pem(ca.certificate.as_bytes()).map_err(|error| wrong(&error))?;
     let parsed = pem.parse_x509().map_err(|error| wrong(&error))?;
     if !parsed.is_ca() {
-        return Err(wrong(&"the certificate is not one of a CA"));
+        return Err(wrong(&"the certificate is not a CA certificate"));
     }
     if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
-        return Err(wrong(&"they do not belong together"));
+        return Err(wrong(&"the key does not match the certificate"));
     }
     Issuer::from_ca_cert_pem(&ca.certificate, key).map_err(|error| wrong(&error))
 }
 
-/// The serial number is drawn from the key, which is fresh each time.
+/// Generates a new key. The certificate's serial number is derived from it.
 pub(crate) fn fresh_key() -> Result<KeyPair, AuthorityError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)
 }

@@ -1,7 +1,7 @@
-//! Certificates in force: loaded from PEM files, shared by everything that speaks TLS, and swapped as one.
+//! The active TLS certificates: loaded from PEM files, shared by all TLS users, and replaced atomically.
 //!
-//! [`TlsCredentials::reload`] reads all files again. Only when everything in them is valid are they used, and then by
-//! everyone who holds a clone, from the next connection on; otherwise everything stays as it was.
+//! [`TlsCredentials::reload`] rereads all files. If they are all valid, every clone uses them from the next connection
+//! on. Otherwise nothing changes.
 
 mod pem_source;
 
@@ -27,7 +27,7 @@ use crate::tls::datacenter_rules::DatacenterRules;
 use crate::tls::identity::{self, PeerIdentity};
 use pem_source::PemSource;
 
-/// Oldest version of TLS that is spoken. Nothing older than 1.2 is, whatever anybody asks for.
+/// The minimum TLS version. Versions before 1.2 are never supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TlsVersion {
     /// TLS 1.2 and 1.3.
@@ -48,25 +48,25 @@ impl TlsVersion {
     }
 }
 
-/// The files that a configuration names.
+/// TLS files and options from the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Certificates of the CAs that vouch for others; several while one takes over from another.
+    /// Trusted CA certificates. May contain several during a CA rotation.
     pub ca_file: Option<PathBuf>,
-    /// A folder of such files.
+    /// A directory of CA certificate files.
     pub ca_path: Option<PathBuf>,
-    /// Our own certificate, with those of CAs between it and the root behind it.
+    /// This node's certificate, followed by any intermediate CAs.
     pub cert_file: Option<PathBuf>,
-    /// The key of our own certificate.
+    /// The private key of this node's certificate.
     pub key_file: Option<PathBuf>,
-    /// Oldest version spoken.
+    /// The minimum TLS version.
     pub min_version: TlsVersion,
     /// The cipher suites that TLS 1.2 may use, by their IANA names; empty for all. A reload does not change them.
     pub cipher_suites: Vec<String>,
 }
 
 impl TlsFiles {
-    /// Whether `cipher_suites` contains a suite that is implemented, without which only TLS 1.3 is spoken.
+    /// Returns whether `cipher_suites` includes an implemented TLS 1.2 suite. If not, only TLS 1.3 is available.
     pub fn allows_tls12(&self) -> bool {
         self.crypto_provider().cipher_suites.iter().any(|suite| suite.tls13().is_none())
     }
@@ -82,25 +82,25 @@ impl TlsFiles {
         provider
     }
 
-    /// Fails when a certificate is named without its key, or a key without its certificate. Reads no file.
+    /// Fails if only one of certificate and key is set. Does not read any file.
     pub fn check_pair(&self) -> Result<(), TlsError> {
         match (&self.cert_file, &self.key_file) {
-            (Some(cert), None) => Err(TlsError::new("cert_file", cert, "needs its key: set key_file too")),
-            (None, Some(key)) => Err(TlsError::new("key_file", key, "needs its certificate: set cert_file too")),
+            (Some(cert), None) => Err(TlsError::new("cert_file", cert, "requires a key: also set key_file")),
+            (None, Some(key)) => Err(TlsError::new("key_file", key, "requires a certificate: also set cert_file")),
             _ => Ok(()),
         }
     }
 }
 
-/// Certificates or keys that cannot be used. The text names the key and the file, and says what to do.
+/// An unusable certificate or key. The message names the configuration key, the file, and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key} {}: {why}", path.display())]
 pub struct TlsError {
-    /// The key of the configuration.
+    /// The configuration key.
     pub key: &'static str,
     /// The file.
     pub path: PathBuf,
-    /// What is wrong with it and what to do.
+    /// The problem and its remedy.
     pub why: String,
 }
 
@@ -110,7 +110,7 @@ impl TlsError {
     }
 }
 
-/// The certificates in force. Clones share them: after [`TlsCredentials::reload`] all use the new ones.
+/// The active certificates. Clones share them, so [`TlsCredentials::reload`] affects all clones.
 #[derive(Clone)]
 pub struct TlsCredentials(Arc<SharedCredentials>);
 
@@ -119,26 +119,26 @@ struct SharedCredentials {
     provider: Arc<CryptoProvider>,
     current: ArcSwap<CertificateMaterial>,
     changes: watch::Sender<u64>,
-    /// Held while others are made of those in force: two changes at once would undo one another.
+    /// Serializes read-modify-write updates of `current`, so that concurrent ones are not lost.
     changing: Mutex<()>,
     rules: OnceLock<DatacenterRules>,
 }
 
-/// What was loaded at one time.
+/// One immutable set of loaded certificates.
 pub(crate) struct CertificateMaterial {
-    /// Those who vouch for others.
+    /// The trusted CAs.
     pub(crate) authorities: Vec<TrustedCa>,
-    /// Our own certificate and its key.
+    /// This node's certificate and key.
     pub(crate) own_certificate: Option<Arc<CertifiedKey>>,
-    /// Whether a server has given us our own certificate, and no file holds it.
+    /// Whether this node's certificate was issued by a server rather than loaded from a file.
     is_issued: bool,
-    /// When our own certificate begins and ends.
+    /// The validity period of this node's certificate.
     validity: Option<(SystemTime, SystemTime)>,
-    /// The oldest version that is spoken.
+    /// The minimum TLS version.
     min_version: TlsVersion,
 }
 
-/// The certificate of a CA and the time in which it may vouch.
+/// A CA certificate and its validity period.
 #[derive(Clone)]
 pub(crate) struct TrustedCa {
     certificate: CertificateDer<'static>,
@@ -147,7 +147,7 @@ pub(crate) struct TrustedCa {
 }
 
 impl TlsCredentials {
-    /// Loads the files. The domain is that of the names in certificates (`server.<dc>.<domain>`).
+    /// Loads the files. `domain` is the suffix of names in certificates (`server.<dc>.<domain>`).
     pub fn load(files: &TlsFiles, domain: &str) -> Result<Self, TlsError> {
         let provider = Arc::new(files.crypto_provider());
         let material = CertificateMaterial::load(files, &provider)?;
@@ -161,8 +161,8 @@ impl TlsCredentials {
         })))
     }
 
-    /// Reads the files, which may be others than before, and uses them from now on; connections that are open end in
-    /// order and are made anew. When anything is wrong with a file, everything stays as it was.
+    /// Loads the files, whose paths may have changed, and activates them. Open connections close gracefully and are
+    /// reestablished. If any file is invalid, nothing changes.
     pub fn reload(&self, files: &TlsFiles) -> Result<(), TlsError> {
         let mut material = CertificateMaterial::load(files, &self.0.provider)?;
         let _changing = self.0.changing.lock();
@@ -177,7 +177,7 @@ impl TlsCredentials {
             _ => None,
         };
         if let Some(key) = missing {
-            let why = "cannot be given up while the agent runs: others would be refused; restart it for that";
+            let why = "cannot be removed by a reload, because peers would be rejected; restart the agent instead";
             return Err(TlsError::new(key, Path::new("(not set)"), why));
         }
         self.replace(material);
@@ -189,9 +189,9 @@ impl TlsCredentials {
         self.0.changes.send_modify(|generation| *generation += 1);
     }
 
-    /// Shows a certificate from now on that a server has given to this node.
+    /// Activates a certificate that a server issued to this node.
     pub(crate) fn replace_issued(&self, own: CertifiedKey) -> Result<(), TlsError> {
-        let source = PemSource::received("the certificate that a server gave");
+        let source = PemSource::received("the server-issued certificate");
         let (from, until, _) = parse_certificate(&source, &own.cert[0])?;
         let _changing = self.0.changing.lock();
         let current = self.0.current.load();
@@ -205,7 +205,8 @@ impl TlsCredentials {
         Ok(())
     }
 
-    /// Says once what counts inside the datacenter of this node besides certificates that name a role.
+    /// Sets the rules for identifying nodes of the local datacenter whose certificates name no role. Only the first
+    /// call has an effect.
     pub fn set_rules(&self, rules: DatacenterRules) {
         let _set_before = self.0.rules.set(rules);
     }
@@ -214,18 +215,18 @@ impl TlsCredentials {
         self.0.rules.get()
     }
 
-    /// Whether a server has still to give this node its certificate.
+    /// Returns whether this node is still waiting for a server to issue its certificate.
     pub(crate) fn awaits_certificate(&self) -> bool {
         !self.has_certificate() && self.rules().is_some_and(|rules| rules.awaits_certificate)
     }
 
-    /// When our own certificate ends.
+    /// Returns the expiry time of this node's certificate.
     pub fn expiry(&self) -> Option<SystemTime> {
         self.0.current.load().validity.map(|(_, until)| until)
     }
 
-    /// The certificate that is valid last, when it is not valid yet: the key of the configuration that names it, and from
-    /// when on it is.
+    /// If any certificate is not yet valid, returns the configuration key and start time of the one that becomes valid
+    /// last.
     pub fn valid_from(&self, now: SystemTime) -> Option<(&'static str, SystemTime)> {
         let material = self.0.current.load();
         let authorities = material.authorities.iter().map(|it| ("ca_file", it.valid_from));
@@ -233,46 +234,46 @@ impl TlsCredentials {
         authorities.chain(own).filter(|(_, from)| *from > now).max_by_key(|(_, from)| *from)
     }
 
-    /// Whether our own certificate names a role in any datacenter, and not only hosts.
+    /// Returns whether this node's certificate names a role in any datacenter, rather than only hosts.
     pub fn names_role(&self) -> bool {
         let own = self.own_certificate();
         own.is_some_and(|own| !identity::certificate_claims(&own.cert[0], self.domain()).is_empty())
     }
 
-    /// The DNS names and addresses in our own certificate.
+    /// Returns the DNS names and IP addresses in this node's certificate.
     pub fn own_host_names(&self) -> Vec<String> {
         let names = self.own_certificate().and_then(|own| identity::host_names(&own.cert[0]));
         names.map(|(names, _)| names).unwrap_or_default()
     }
 
-    /// The certificates of the CAs.
+    /// Returns the trusted CA certificates.
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
         self.0.current.load().authorities.iter().map(|it| it.certificate.clone()).collect()
     }
 
-    /// Our own certificate with its key.
+    /// Returns this node's certificate and key.
     pub fn own_certificate(&self) -> Option<Arc<CertifiedKey>> {
         self.0.current.load().own_certificate.clone()
     }
 
-    /// Who our own certificate says we are; of several datacenters, whether we are of this one.
+    /// Returns the identity that this node's certificate grants in `datacenter`.
     pub fn identity(&self, datacenter: &DatacenterName) -> Option<PeerIdentity> {
         let material = self.0.current.load();
         let own = material.own_certificate.as_ref()?.cert.first()?;
         identity::single_identity(identity::certificate_claims(own, &self.0.domain), Some(datacenter))
     }
 
-    /// Whether there is a certificate of our own to show.
+    /// Returns whether this node has a certificate.
     pub fn has_certificate(&self) -> bool {
         self.0.current.load().own_certificate.is_some()
     }
 
-    /// Whether there is a CA, so that the certificates of others can be told from forged ones.
+    /// Returns whether there is a CA to verify peers against.
     pub fn has_authority(&self) -> bool {
         !self.0.current.load().authorities.is_empty()
     }
 
-    /// The domain of the names in certificates, in lower case and without outer dots.
+    /// Returns the domain of names in certificates, lowercase and without leading or trailing dots.
     pub fn domain(&self) -> &str {
         &self.0.domain
     }
@@ -315,14 +316,15 @@ impl CertificateMaterial {
             _ => None,
         };
         let (min_version, mut authorities) = (files.min_version, Vec::new());
-        // The folder of a Linux distribution holds each three times, and every handshake goes through all.
+        // Deduplicate: a Linux distribution's CA directory contains each CA three times, and every handshake iterates
+        // over all.
         let mut seen = BTreeSet::new();
         for bundle in &bundles {
             let read = TrustedCa::read_bundle(bundle)?.into_iter();
             authorities.extend(read.filter(|authority| seen.insert(authority.certificate.to_vec())));
         }
         if let (Some(bundle), true) = (bundles.first(), authorities.is_empty()) {
-            return Err(bundle.error("holds a certificate that is not one of a CA: name the CA's certificate"));
+            return Err(bundle.error("contains no CA certificate: specify the CA's certificate"));
         }
         let Some((certificate, key)) = own else {
             return Ok(Self { authorities, own_certificate: None, is_issued: false, validity: None, min_version });
@@ -330,23 +332,20 @@ impl CertificateMaterial {
         let chain = certificate.certificates()?;
         let (from, until, _) = parse_certificate(&certificate, &chain[0])?;
         let key = provider.key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.error(
-                "holds a key that cannot be used: make an EC key (P-256 or P-384), or one for RSA of 2048 bits \
-                                    or more",
-            )
+            key.error("contains an unsupported key: use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits")
         })?;
         let own = CertifiedKey::new(chain, key);
         match own.keys_match() {
             Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {}
             Err(rustls::Error::InconsistentKeys(_)) => {
                 return Err(certificate.error(
-                    "does not belong to the key in key_file: name the two of one pair, and \
-                                              have this node's certificate before those of CAs",
+                    "does not match the key in key_file: use a matching pair, and put this node's certificate \
+                     before any CA certificates",
                 ));
             }
             Err(_) => {
-                let why = "holds a certificate that is not of version 3 of X.509, and has no names: make one that bears those of \
-                           its host (openssl x509 -extfile), or use `tribune tls cert create`";
+                let why = "contains a certificate that is not X.509 version 3 and has no names: create one with the \
+                     host's names (openssl x509 -extfile), or use `tribune tls cert create`";
                 return Err(certificate.error(why));
             }
         }
@@ -354,15 +353,15 @@ impl CertificateMaterial {
         Ok(Self { authorities, own_certificate, is_issued: false, validity, min_version })
     }
 
-    /// Why there is no CA that may vouch at this time.
+    /// Explains why no CA is currently valid.
     pub(crate) fn explain_no_roots(&self, now: SystemTime) -> &'static str {
         match self.authorities.iter().any(|it| it.valid_from > now) {
-            true => "the certificate in ca_file is not valid yet: the clock of this host is behind, set it",
-            false => "no CA of ours is valid any more: renew the certificate in ca_file",
+            true => "the certificate in ca_file is not valid yet: correct this host's clock, which is behind",
+            false => "all trusted CAs have expired: renew the certificate in ca_file",
         }
     }
 
-    /// The CAs that may vouch at this time: one whose own certificate has ended may not.
+    /// Returns the CAs whose certificates are valid at `now`.
     pub(crate) fn roots(&self, now: SystemTime) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.valid_authorities(now).cloned());
@@ -376,7 +375,7 @@ impl CertificateMaterial {
 }
 
 impl TrustedCa {
-    /// The CAs in a file. What else is in it, such as the certificate of a server before that of its CA, vouches for nobody.
+    /// Reads the CAs in a file. Other certificates, such as a server certificate preceding its CA, are ignored.
     fn read_bundle(bundle: &PemSource) -> Result<Vec<Self>, TlsError> {
         let mut authorities = Vec::new();
         for certificate in bundle.certificates()? {
@@ -386,26 +385,27 @@ impl TrustedCa {
             }
             RootCertStore::empty()
                 .add(certificate.clone())
-                .map_err(|error| bundle.error(format!("holds a certificate that cannot be used: {error}")))?;
+                .map_err(|error| bundle.error(format!("contains an unusable certificate: {error}")))?;
             authorities.push(Self { certificate, valid_from, valid_until });
         }
         Ok(authorities)
     }
 }
 
-/// From when and until when a certificate is valid, and whether it is one of a CA.
+/// Returns a certificate's validity period and whether it is a CA.
 fn parse_certificate(
     pem: &PemSource,
     certificate: &CertificateDer<'_>,
 ) -> Result<(SystemTime, SystemTime, bool), TlsError> {
     let (_, x509) = parse_x509_certificate(certificate)
-        .map_err(|error| pem.error(format!("holds something that is no X.509 certificate: {error}")))?;
+        .map_err(|error| pem.error(format!("contains an invalid X.509 certificate: {error}")))?;
     let from = identity::system_time(x509.validity().not_before.timestamp());
     let until = identity::system_time(x509.validity().not_after.timestamp());
     Ok((from, until, is_ca_certificate(&x509)))
 }
 
-/// Whether a certificate in `ca_file` is one of a CA. Version 1 knows no such mark, so there it is believed.
+/// Returns whether a certificate in `ca_file` is a CA. X.509 version 1 has no CA flag, so such certificates are
+/// accepted.
 fn is_ca_certificate(x509: &X509Certificate<'_>) -> bool {
     match x509.basic_constraints() {
         Ok(Some(constraints)) => constraints.value.ca,

@@ -1,4 +1,4 @@
-//! TLS on a connection that has just been opened, from either side.
+//! The client and server sides of the TLS handshake.
 
 use std::io;
 use std::sync::Arc;
@@ -24,27 +24,27 @@ use crate::tls::certificates::{CertificateMaterial, TlsCredentials, TlsError};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 use crate::tls::verifier::{CertificateVerifier, ClientAuth};
 
-/// Ordinary HTTP.
+/// The ALPN protocols of an HTTP listener.
 const ALPN_HTTP: [&[u8]; 2] = [ALPN_H2, ALPN_HTTP1];
-/// What a dialer offers.
+/// The ALPN protocol for multiplexed connections.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
-/// What it offers for a connection that carries one request at a time.
+/// The ALPN protocol for connections that carry one request at a time.
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// A reverse tunnel: the side that accepted the connection sends the requests.
 pub(crate) const ALPN_REVERSE: &[u8] = b"tribune-reverse";
 
-/// Longest time until a certificate ends that a timer is set for: no connection lives longer.
+/// Maximum delay for a certificate expiry timer. No connection lives longer.
 const EXPIRY_TIMER_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// What every connection over TLS begins with.
+/// The first byte of every TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
 
-/// The TLS of an acceptor.
+/// An acceptor's TLS state.
 pub(crate) struct AcceptorTls {
     tls: TlsCredentials,
     client_auth: ClientAuth,
     accepts_reverse: bool,
-    /// The protocols that are spoken over it, by their names in handshakes.
+    /// The supported ALPN protocols.
     protocols: Vec<&'static [u8]>,
     cached_config: Mutex<Option<(Arc<CertificateMaterial>, Arc<ServerConfig>)>>,
     timeout: Duration,
@@ -52,26 +52,26 @@ pub(crate) struct AcceptorTls {
 
 /// A connection after its handshake.
 pub(crate) struct SecuredConnection {
-    /// In a box: it is large, and each future that passes it on keeps room for it.
+    /// Boxed because it is large and would inflate every future that passes it on.
     pub(crate) stream: Box<server::TlsStream<AcceptedStream>>,
     pub(crate) identity: Option<PeerIdentity>,
     pub(crate) is_reverse: bool,
-    /// Changes when certificates are loaded that this connection was not made with.
+    /// Signals that the certificates used for this connection have been replaced.
     pub(crate) certificate_changes: watch::Receiver<u64>,
 }
 
-/// Why a handshake failed.
+/// An error in the TLS handshake.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("the handshake did not end in time")]
+    #[error("the handshake timed out")]
     TimedOut,
-    /// One side refused the other.
+    /// One side rejected the other.
     #[error("{0}")]
     Refused(String),
-    /// Whoever connected did not speak TLS, or went away: scanners and probes do that all day.
+    /// The client did not use TLS or disconnected, which is routine for scanners and probes.
     #[error("{0}")]
     Failed(String),
-    #[error("no handshake is possible: {0}")]
+    #[error("TLS is not configured: {0}")]
     NotConfigured(TlsError),
 }
 
@@ -85,7 +85,7 @@ impl AcceptorTls {
             cached_config: Mutex::new(None),
             timeout,
         };
-        // Whoever connects before a server has given this agent its certificate is refused.
+        // Connections are rejected until a server has issued this agent's certificate.
         if !acceptor_tls.tls.awaits_certificate() {
             acceptor_tls.config()?;
         }
@@ -97,14 +97,14 @@ impl AcceptorTls {
         *self.cached_config.get_mut() = None;
     }
 
-    /// Instead of HTTP.
+    /// Offers only this ALPN protocol instead of HTTP.
     pub(crate) fn speak_only(&mut self, protocol: &'static [u8]) {
         self.protocols = vec![protocol];
         *self.cached_config.get_mut() = None;
     }
 
-    /// Performs the handshake. Handshakes have no limit of their own: a client that begins one and does not go on holds
-    /// a connection permit, and is evicted first.
+    /// Performs the handshake. Concurrent handshakes have no separate limit: a stalled one holds a connection permit
+    /// and is evicted first.
     pub(crate) async fn accept_tls(&self, stream: AcceptedStream) -> Result<SecuredConnection, HandshakeError> {
         let changes = self.tls.changes();
         let acceptor = TlsAcceptor::from(self.config().map_err(HandshakeError::NotConfigured)?);
@@ -112,7 +112,7 @@ impl AcceptorTls {
         let stream = match accepting.await.map_err(|_| HandshakeError::TimedOut)? {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                // The other side shall read the reason, also when it does not speak TLS because nobody told it to.
+                // Let the peer read the alert, even if it is not configured for TLS.
                 if tls::error::tls_error(&error).is_some() {
                     refusal::lingering_close(stream).await;
                 }
@@ -125,7 +125,7 @@ impl AcceptorTls {
         Ok(SecuredConnection { stream: Box::new(stream), identity, is_reverse, certificate_changes: changes })
     }
 
-    /// The configuration for the certificates in force, made once for each set of them.
+    /// Returns the rustls configuration for the active certificates, cached until they change.
     fn config(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let current = self.tls.material();
         let mut made = self.cached_config.lock();
@@ -142,7 +142,7 @@ impl AcceptorTls {
     fn build_config(&self, material: &Arc<CertificateMaterial>) -> Result<ServerConfig, TlsError> {
         let nowhere = |key, why: &str| TlsError::new(key, "(not set)".as_ref(), why);
         let Some(own) = material.own_certificate.clone() else {
-            return Err(nowhere("cert_file", "is needed to take TLS connections, and key_file with it"));
+            return Err(nowhere("cert_file", "is required, together with key_file, to accept TLS connections"));
         };
         let versions = self.tls.min_version().rustls_versions();
         let builder = ServerConfig::builder_with_provider(Arc::clone(self.tls.provider()))
@@ -150,7 +150,7 @@ impl AcceptorTls {
             .map_err(|error| nowhere("tls_min_version", &error.to_string()))?;
         let builder = if self.client_auth != ClientAuth::None {
             if material.authorities.is_empty() {
-                let why = "is needed to tell the certificates of those who connect from forged ones";
+                let why = "is required to verify client certificates";
                 return Err(nowhere("ca_file", why));
             }
             let judge = CertificateVerifier::new(self.client_auth.clone(), &self.tls, Arc::clone(material));
@@ -163,14 +163,14 @@ impl AcceptorTls {
         if self.accepts_reverse {
             config.alpn_protocols.push(ALPN_REVERSE.to_vec());
         }
-        // A resumed session would be let in on the strength of a certificate that may have ended since.
+        // Disable resumption, which would admit a client whose certificate has since expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 }
 
-/// Whether a client speaks TLS, by the first byte that it sends. One that sends none in time is left to the handshake.
+/// Returns whether a client's first byte starts a TLS handshake. A client that sends nothing in time is treated as TLS.
 pub(crate) async fn speaks_tls(stream: &AcceptedStream, timeout_after: Duration) -> bool {
     let Either::Left(stream) = stream else { return true };
     let mut first = [0];
@@ -180,28 +180,28 @@ pub(crate) async fn speaks_tls(stream: &AcceptedStream, timeout_after: Duration)
     }
 }
 
-/// Tells refusals, which are worth a warning, from other failures.
+/// Separates rejections, which warrant a warning, from other failures.
 fn classify_error(error: &io::Error) -> HandshakeError {
     match tls::error::tls_error(error) {
         Some(rustls::Error::InvalidCertificate(why)) => {
             let why = tls::error::describe_certificate_error(why);
-            HandshakeError::Refused(format!("the certificate of the client is not accepted: {why}"))
+            HandshakeError::Refused(format!("the client certificate is not accepted: {why}"))
         }
         Some(rustls::Error::NoCertificatesPresented) => {
-            let why = "the client showed no certificate; give it one of our CA with cert_file and key_file, or let servers \
-                       give certificates to client agents with auto_encrypt";
+            let why = "the client presented no certificate; configure one from the cluster's CA with cert_file and \
+                 key_file, or let servers issue certificates to client agents with auto_encrypt";
             HandshakeError::Refused(why.to_owned())
         }
         Some(rustls::Error::AlertReceived(alert)) => {
             let why = tls::error::describe_alert(*alert);
-            HandshakeError::Refused(format!("the client refused our certificate ({alert:?}): {why}"))
+            HandshakeError::Refused(format!("the client rejected our certificate ({alert:?}): {why}"))
         }
-        Some(rustls::Error::InvalidMessage(_)) => HandshakeError::Failed("the client does not speak TLS".to_owned()),
+        Some(rustls::Error::InvalidMessage(_)) => HandshakeError::Failed("the client does not use TLS".to_owned()),
         _ => HandshakeError::Failed(error.to_string()),
     }
 }
 
-/// Resolves when the certificate of the other side is over, and with it the reason to believe it.
+/// Resolves when the peer's certificate expires.
 pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
     let left = |it: &PeerIdentity| it.expires.duration_since(SystemTime::now()).unwrap_or_default();
     match identity.map(left).filter(|left| *left < EXPIRY_TIMER_MAX) {
@@ -210,7 +210,7 @@ pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
     }
 }
 
-/// The client side of TLS. Gives the stream and the identity of the server.
+/// Performs the client side of the handshake. Returns the stream and the server's identity.
 pub(crate) async fn connect_tls(
     node_tls: &NodeTls,
     stream: TcpStream,
@@ -228,33 +228,35 @@ pub(crate) async fn connect_tls(
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(alpn) {
         let spoken = String::from_utf8_lossy(alpn).into_owned();
-        return Err(CallError::Refused(format!("it does not speak {spoken} there: another program listens")));
+        return Err(CallError::Refused(format!(
+            "the peer does not support {spoken}: another program is listening on that port"
+        )));
     }
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let identity = shown
         .and_then(|it| identity::single_identity(identity::certificate_claims(it, tls.domain()), expected.as_ref()));
     let identity = identity.or_else(|| tls.host_identity(shown?));
     if identity.as_ref().is_some_and(|it| it.role == PeerRole::Client) {
-        let why = "a client agent's certificate is shown there, and only servers are asked";
+        let why = "the peer presented a client agent's certificate, but a server is required";
         return Err(CallError::Refused(why.to_owned()));
     }
     Ok((stream, identity))
 }
 
 fn connection_lost(error: io::Error) -> CallError {
-    CallError::NotSent(format!("the connection was gone at once: {error}"))
+    CallError::NotSent(format!("the connection closed immediately: {error}"))
 }
 
 fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {
     let tls = &node_tls.credentials;
     let material = tls.material();
     if material.authorities.is_empty() {
-        let why = "no CA is known here, so nobody's certificate can be accepted: set ca_file";
+        let why = "no CA is configured to verify the peer's certificate: set ca_file";
         return Err(CallError::Refused(why.to_owned()));
     }
     let own = material.own_certificate.clone().filter(|_| !node_tls.is_anonymous);
     if own.is_none() && !node_tls.is_anonymous && tls.rules().is_some_and(|rules| rules.awaits_certificate) {
-        let why = "no server has given this agent a certificate yet (auto_encrypt)";
+        let why = "no server has issued a certificate to this agent yet (auto_encrypt)";
         return Err(CallError::NotSent(why.to_owned()));
     }
     let judge = CertificateVerifier::new(expected, tls, material);

@@ -1,9 +1,8 @@
-//! Who is at the other end of a connection, read from its certificate. Pure: whether the certificate is genuine
-//! was decided before, by the certificate verifier.
+//! Extracts a peer's identity from its certificate. Pure: the certificate verifier has already checked authenticity.
 //!
-//! Only two names count, both as DNS names among the subject alternative names: `server.<dc>.<domain>` and
-//! `client.<dc>.<domain>`, letter for letter but for their case. A wildcard stands for no node in particular and a
-//! common name is free text, so neither makes anybody anything.
+//! Only two DNS subject alternative names grant a role: `server.<dc>.<domain>` and `client.<dc>.<domain>`, matched
+//! exactly but case-insensitively. Wildcards identify no particular node and common names are free text, so neither
+//! does.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,7 +11,7 @@ use tribune_core::DatacenterName;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// What part a node plays, as its certificate says.
+/// A node's role according to its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PeerRole {
     /// `server.<dc>.<domain>`.
@@ -22,7 +21,7 @@ pub enum PeerRole {
 }
 
 impl PeerRole {
-    /// The first label of the name in the certificate.
+    /// Returns the first label of the certificate name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -31,33 +30,33 @@ impl PeerRole {
     }
 }
 
-/// Who is at the other end. Requests that came over a connection whose other end showed a valid certificate with
-/// one of the two names carry it as an extension.
+/// The authenticated identity of a peer. It is attached as an extension to requests from a peer that presented a valid
+/// certificate with one of the two role names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// What part it plays.
+    /// The peer's role.
     pub role: PeerRole,
-    /// The datacenter it belongs to, in lower case.
+    /// The peer's datacenter, in lowercase.
     pub datacenter: DatacenterName,
-    /// From when on its certificate is not valid any more.
+    /// The time at which its certificate expires.
     pub expires: SystemTime,
 }
 
-/// The name that the certificate of a node must carry.
+/// Returns the name that a node's certificate must contain.
 pub(crate) fn certificate_name(role: PeerRole, datacenter: &DatacenterName, domain: &str) -> String {
     format!("{}.{}.{domain}", role.as_str(), datacenter.as_str().to_lowercase())
 }
 
-/// A domain without the dots and the letter case that do not matter.
+/// Lowercases a domain and strips leading and trailing dots.
 pub(crate) fn normalize_domain(domain: &str) -> String {
     domain.trim_matches('.').to_lowercase()
 }
 
-/// Everything a certificate says its holder is; `domain` in normal form.
+/// Returns all identities that a certificate claims. `domain` must be normalized.
 pub(crate) fn certificate_claims(certificate: &[u8], domain: &str) -> Vec<PeerIdentity> {
     let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return Vec::new() };
     let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };
-    // The last second of a certificate belongs to it.
+    // `not_after` is inclusive.
     let expires = system_time(parsed.validity().not_after.timestamp().saturating_add(1));
     let dns = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::DNSName(name) => parse_claim(name, domain),
@@ -66,8 +65,8 @@ pub(crate) fn certificate_claims(certificate: &[u8], domain: &str) -> Vec<PeerId
     dns.map(|(role, datacenter)| PeerIdentity { role, datacenter, expires }).collect()
 }
 
-/// The names and addresses in a certificate, in lower case, and from when on it is not valid any more. The common name counts
-/// where there is no other, as in older certificates.
+/// Returns a certificate's lowercase names and addresses, and its expiry time. Falls back to the common name if there
+/// are no subject alternative names, as in older certificates.
 pub(crate) fn host_names(certificate: &[u8]) -> Option<(Vec<String>, SystemTime)> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let plain = |name: &str| name.trim_end_matches('.').to_ascii_lowercase();
@@ -90,8 +89,8 @@ pub(crate) fn host_names(certificate: &[u8]) -> Option<(Vec<String>, SystemTime)
     Some((names, system_time(parsed.validity().not_after.timestamp().saturating_add(1))))
 }
 
-/// The one identity among the claims: of the wanted datacenter when one is wanted, and of any when all speak of
-/// the same. Who claims to belong to two datacenters could act for both, so that is no identity.
+/// Selects one identity from the claims: in the wanted datacenter if given, otherwise only if all claims name the same
+/// datacenter. A peer that claims two datacenters could act for both, so it gets no identity.
 pub(crate) fn single_identity(claims: Vec<PeerIdentity>, wanted: Option<&DatacenterName>) -> Option<PeerIdentity> {
     let is_wanted =
         |claim: &PeerIdentity| wanted.is_none_or(|wanted| is_same_datacenter(&claim.datacenter, wanted.as_str()));
@@ -105,7 +104,7 @@ pub(crate) fn is_same_datacenter(datacenter: &DatacenterName, name: &str) -> boo
     datacenter.as_str().eq_ignore_ascii_case(name)
 }
 
-/// Seconds since the epoch as a time; what lies before it, or beyond what a time can hold, is cut.
+/// Converts seconds since the epoch to a time. Negative or unrepresentable values become the epoch.
 pub(crate) fn system_time(seconds: i64) -> SystemTime {
     let since = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)

@@ -1,13 +1,13 @@
-//! Certificates that servers give to client agents which have none (`auto_encrypt`).
+//! Certificates that servers issue to client agents that have none (`auto_encrypt`).
 //!
 //! ```text
-//!   CA (ca_file) ─▶ server.dc1.consul ─▶ client.dc1.consul      the agent shows the last two
+//!   CA (ca_file) ─▶ server.dc1.consul ─▶ client.dc1.consul      the agent presents the last two
 //! ```
 //!
-//! A server signs them with the key of its own certificate, which the agent shows behind its own. So nodes trust no CA
-//! but that of `ca_file`, and every server can check them at once (for HTTPS, see `agent_ca.rs`). Such a certificate
-//! makes its holder a client agent of the server's datacenter and nothing else, for a few days, and counts only on the
-//! port between the nodes of that datacenter.
+//! A server signs them with the key of its own certificate, which the agent presents after its own. Nodes therefore
+//! trust only the CA in `ca_file`, and every server can verify them immediately (for HTTPS, see `agent_ca.rs`). Such a
+//! certificate grants only the client agent role in the server's datacenter, lasts a few days, and is accepted only on
+//! that datacenter's node-to-node port.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::tls::ca::{self, AuthorityError, CertificateHolder, CertificateRequest
 use crate::tls::certificates::TlsCredentials;
 use crate::tls::identity::{self, PeerRole};
 
-/// For how many days a client agent may use such a certificate. It asks for the next one after half of them.
+/// Validity period of an issued certificate, in days. The agent renews it after half that time.
 pub const ISSUED_DAYS: u32 = 3;
 
-/// Most certificates that are taken from a server: the agent's own, the server's, and those of CAs behind that.
+/// Maximum length of a chain received from a server: the agent's certificate, the server's, and any CAs.
 const CHAIN_LENGTH_MAX: usize = 10;
 
-/// The kinds of keys that servers have, and what they sign with them.
+/// The supported server key types and their signature algorithms.
 static ALGORITHMS: [(SignatureScheme, &rcgen::SignatureAlgorithm); 4] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
     (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
@@ -38,16 +38,16 @@ static ALGORITHMS: [(SignatureScheme, &rcgen::SignatureAlgorithm); 4] = [
     (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
 ];
 
-/// A new key of a client agent, for which it asks for a certificate. It never leaves the agent.
+/// A key pair for a client agent's certificate request. The private key never leaves the agent.
 pub struct AgentKey(KeyPair);
 
 impl AgentKey {
-    /// Makes one.
+    /// Generates a new key pair.
     pub fn generate() -> Result<Self, AuthorityError> {
         ca::fresh_key().map(Self)
     }
 
-    /// The public half, as a `SubjectPublicKeyInfo` in DER.
+    /// Returns the public key as a DER `SubjectPublicKeyInfo`.
     pub fn public_key(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
@@ -60,19 +60,19 @@ impl fmt::Debug for AgentKey {
 }
 
 impl TlsCredentials {
-    /// Gives a client agent of this datacenter a certificate for its public key. Returns it in DER, with our own and those
-    /// of CAs behind it.
+    /// Issues a client agent certificate for `public_key` in this datacenter. Returns it in DER, followed by this
+    /// server's chain.
     pub fn issue_certificate(
         &self,
         datacenter: &DatacenterName,
         public_key: &[u8],
     ) -> Result<Vec<Vec<u8>>, AuthorityError> {
         let own = self.own_certificate();
-        let own = own.ok_or_else(|| AuthorityError::Failed("this server has no certificate itself".to_owned()))?;
+        let own = own.ok_or_else(|| AuthorityError::Failed("this server has no certificate".to_owned()))?;
         let public_key = SubjectPublicKeyInfo::from_der(public_key).map_err(ca::generation_error)?;
         let request = CertificateRequest::new(CertificateHolder::Client, datacenter.clone(), self.domain());
         let mut params = ca::node_params(&CertificateRequest { days: ISSUED_DAYS, ..request })?;
-        // Nobody can vouch for longer than others vouch for him.
+        // A certificate must not outlive its issuer.
         if let Some(expiry) = self.expiry().filter(|expiry| *expiry < params.not_after) {
             params.not_after = expiry.into();
         }
@@ -81,11 +81,11 @@ impl TlsCredentials {
         Ok(std::iter::once(issued.der()).chain(&own.cert).map(|certificate| certificate.to_vec()).collect())
     }
 
-    /// Shows from now on the certificate that a server has given for this key.
+    /// Activates the certificate that a server issued for this key.
     pub fn install_certificate(&self, key: &AgentKey, chain: Vec<Vec<u8>>) -> Result<(), AuthorityError> {
-        let unusable = |why: String| AuthorityError::Failed(format!("the server's answer cannot be used: {why}"));
+        let unusable = |why: String| AuthorityError::Failed(format!("invalid response from the server: {why}"));
         if !(1..=CHAIN_LENGTH_MAX).contains(&chain.len()) {
-            return Err(unusable(format!("it holds {} certificates", chain.len())));
+            return Err(unusable(format!("it contains {} certificates", chain.len())));
         }
         let private_key = PrivateKeyDer::try_from(key.0.serialize_der()).map_err(|why| unusable(why.to_owned()))?;
         let private_key = self.provider().key_provider.load_private_key(private_key);
@@ -95,7 +95,7 @@ impl TlsCredentials {
         self.replace_issued(own).map_err(|error| unusable(error.why))
     }
 
-    /// Shows the issued certificate of `other` from now on, if ours is missing or expires earlier.
+    /// Adopts the issued certificate of `other` if this one is missing or expires earlier.
     pub fn copy_newer_certificate(&self, other: &Self) {
         if let Some(certificate) = other.own_certificate().filter(|_| self.expiry() < other.expiry()) {
             // It was parsed when `other` installed it.
@@ -104,7 +104,7 @@ impl TlsCredentials {
     }
 }
 
-/// The key of our own certificate, in the form in which certificates are signed with it.
+/// This node's private key, adapted for signing certificates with rcgen.
 struct OwnKey {
     signer: Box<dyn Signer>,
     algorithm: &'static rcgen::SignatureAlgorithm,
@@ -114,7 +114,8 @@ struct OwnKey {
 impl OwnKey {
     fn new(own: &Arc<CertifiedKey>) -> Result<Self, AuthorityError> {
         let signer = |(scheme, algorithm)| Some((own.key.choose_scheme(&[scheme])?, algorithm));
-        let unusable = || AuthorityError::Failed("the key of this server cannot sign: make an EC P-256 key".to_owned());
+        let unusable =
+            || AuthorityError::Failed("this server's key cannot sign certificates: use an EC P-256 key".to_owned());
         let (signer, algorithm) = ALGORITHMS.into_iter().find_map(signer).ok_or_else(unusable)?;
         let (_, parsed) = parse_x509_certificate(&own.cert[0]).map_err(|_| unusable())?;
         Ok(Self { signer, algorithm, public_key: parsed.public_key().subject_public_key.data.to_vec() })
@@ -137,8 +138,8 @@ impl rcgen::SigningKey for OwnKey {
     }
 }
 
-/// Whether the holder of the `server` certificate has made the holder of the other one a client agent of this
-/// datacenter, and that still holds. Whether the former is genuine, and one of a server, is asked elsewhere.
+/// Returns whether `certificate` is a currently valid client agent certificate for this datacenter, signed by `server`.
+/// The caller must verify `server` and its role.
 pub(crate) fn is_issued_by(
     certificate: &[u8],
     server: &[u8],

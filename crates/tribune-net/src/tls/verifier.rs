@@ -1,5 +1,5 @@
-//! Which certificates are believed: the chain to one of our CAs, its times and uses are checked by webpki, who the
-//! holder is by `identity.rs`. Both directions of a connection ask here.
+//! Certificate verification for both incoming and outgoing connections. webpki checks the chain, validity period and
+//! key usage; `identity.rs` determines the holder's identity.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,23 +20,23 @@ use crate::tls::certificates::{CertificateMaterial, TlsCredentials};
 use crate::tls::identity::{self, PeerIdentity, PeerRole};
 use crate::tls::issued_certificate;
 
-/// What an acceptor asks of those who connect.
+/// An acceptor's client certificate policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientAuth {
     /// No certificate.
     None,
-    /// A certificate of our CAs, or none at all. Who shows none has no identity.
+    /// A certificate from a trusted CA, or none. A client without one has no identity.
     Optional,
-    /// Any certificate of our CAs, whatever it says its holder is.
+    /// Any certificate from a trusted CA, regardless of its names.
     Required,
-    /// One that says `server.<dc>.<domain>` or `client.<dc>.<domain>`, of this datacenter when one is given.
+    /// A certificate for `server.<dc>.<domain>` or `client.<dc>.<domain>`, in this datacenter if one is given.
     Node(Option<DatacenterName>),
-    /// One that says `server.<dc>.<domain>`, of this datacenter when one is given.
+    /// A certificate for `server.<dc>.<domain>`, in this datacenter if one is given.
     Server(Option<DatacenterName>),
 }
 
 impl ClientAuth {
-    /// Who the holder of a genuine certificate is.
+    /// Returns the identity in an already verified certificate.
     pub(crate) fn identity(&self, certificate: &[u8], tls: &TlsCredentials) -> Option<PeerIdentity> {
         let claims = identity::certificate_claims(certificate, tls.domain());
         if claims.is_empty() && matches!(self, Self::Optional | Self::Node(Some(_))) {
@@ -53,8 +53,8 @@ impl ClientAuth {
         }
     }
 
-    /// Who shows these certificates, behind a handshake that accepted them. Who may do without any is let in with one that
-    /// is not genuine too, which says nothing about its holder.
+    /// Returns the peer's identity after a successful handshake. If certificates are optional, an invalid one also
+    /// passes the handshake but yields no identity.
     pub(crate) fn verified_identity(&self, shown: &[CertificateDer<'_>], tls: &TlsCredentials) -> Option<PeerIdentity> {
         let (own, behind) = shown.split_first()?;
         let is_genuine = || {
@@ -67,7 +67,7 @@ impl ClientAuth {
         self.identity(own, tls)
     }
 
-    /// The identity that is missing, if one is needed.
+    /// Returns an error message if a required identity is missing.
     fn missing_identity(&self, certificate: &[u8], tls: &TlsCredentials) -> Option<String> {
         let (roles, datacenter) = match self {
             Self::None | Self::Optional | Self::Required => return None,
@@ -77,13 +77,13 @@ impl ClientAuth {
         let (wanted, domain) = (datacenter.as_ref().map_or("<dc>", DatacenterName::as_str), tls.domain());
         let why = || {
             let remedy = format!(
-                "the DNS name <role>.{wanted}.{domain} among its subject alternative names (`tribune tls cert create` \
-                 makes it)"
+                "the DNS name <role>.{wanted}.{domain} among its subject alternative names (`tribune tls cert \
+                 create` adds it)"
             );
             match datacenter.as_ref().and_then(|_| tls.describe_unknown_host(certificate)) {
                 Some(why) => format!("{why}: it needs the name of its node, or {remedy}"),
                 None => {
-                    format!("the certificate does not name its holder {roles} of one datacenter: it needs {remedy}")
+                    format!("the certificate does not identify a {roles} of a single datacenter: it needs {remedy}")
                 }
             }
         };
@@ -91,13 +91,13 @@ impl ClientAuth {
     }
 }
 
-/// Verifies the certificates of servers (`W` is the datacenter whose server is expected, or `None` if anyone with a
-/// certificate of our CAs will do) and of clients ([`ClientAuth`]).
+/// Verifies server and client certificates. For servers, `W` is the expected datacenter, or `None` to accept any
+/// certificate from a trusted CA. For clients, it is [`ClientAuth`].
 pub(crate) struct CertificateVerifier<W> {
     policy: W,
     material: Arc<CertificateMaterial>,
     tls: TlsCredentials,
-    /// The names of our CAs, told to clients that choose among several certificates.
+    /// The subjects of the trusted CAs, sent as hints to clients that have several certificates.
     ca_subjects: Vec<DistinguishedName>,
 }
 
@@ -116,7 +116,7 @@ impl<W> CertificateVerifier<W> {
         Ok(Arc::new(roots))
     }
 
-    /// Whether a certificate is genuine, and its time and its uses allow its holder to be called.
+    /// Verifies a certificate's chain, validity period and key usage for server authentication.
     fn verify_server_chain(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -136,7 +136,7 @@ impl<W> CertificateVerifier<W> {
         verified.or_else(|refused| self.accept_authority(refused, (end_entity, CertificateUse::Server), now))
     }
 
-    /// Accepts a certificate that was refused only because it is marked as one of a CA.
+    /// Accepts a certificate that was rejected only because it is marked as a CA.
     fn accept_authority(
         &self,
         refused: Error,
@@ -177,7 +177,7 @@ impl ServerCertVerifier for CertificateVerifier<Option<DatacenterName>> {
                 let name = identity::certificate_name(PeerRole::Server, datacenter, self.tls.domain());
                 let why = self.tls.describe_unknown_host(end_entity).filter(|_| claims.is_empty());
                 let why = why.unwrap_or_else(|| {
-                    "another node answers there, or its certificate was made for another role or datacenter".to_owned()
+                    "a different node is at that address, or its certificate was issued for another role or datacenter".to_owned()
                 });
                 return Err(rejection_error(format!("the certificate does not carry the DNS name {name}: {why}")));
             }
@@ -212,7 +212,7 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
     fn client_auth_mandatory(&self) -> bool {
         match self.policy {
             ClientAuth::Optional => false,
-            // Who has none yet is let in to ask for one.
+            // Admit agents without a certificate, so that they can request one.
             ClientAuth::Node(_) => !self.tls.rules().is_some_and(|rules| rules.issues_certificates),
             _ => true,
         }
@@ -229,7 +229,8 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if let Err(error) = self.verify_client_chain(end_entity, intermediates, now) {
-            // Who needs none may show a wrong one, like a client agent whose certificate has ended; a server needs its own.
+            // If certificates are optional, tolerate an invalid one, such as a client agent's expired one. Servers need
+            // a valid one.
             let is_server =
                 || self.policy.identity(end_entity, &self.tls).is_some_and(|it| it.role == PeerRole::Server);
             let is_needless = self.policy == ClientAuth::Optional && !is_server();
@@ -265,7 +266,7 @@ impl ClientCertVerifier for CertificateVerifier<ClientAuth> {
 }
 
 impl CertificateVerifier<ClientAuth> {
-    /// Whether a certificate is genuine, and its time and its uses allow its holder to call us.
+    /// Verifies a certificate's chain, validity period and key usage for client authentication.
     fn verify_client_chain(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -278,18 +279,19 @@ impl CertificateVerifier<ClientAuth> {
         let shown = (end_entity, CertificateUse::Client);
         let verified = verified.or_else(|refused| self.accept_authority(refused, shown, now));
         let Err(error) = verified else { return Ok(()) };
-        // Companies make most certificates for servers alone. Where none is asked for, as in Consul, those will do.
+        // Corporate CAs mostly issue server-only certificates. As in Consul, accept them if no certificate is required.
         let is_of_server =
             self.policy == ClientAuth::Optional && self.verify_server_chain(end_entity, intermediates, now).is_ok();
         if is_of_server || self.is_issued(end_entity, intermediates, now) {
             return Ok(());
         }
-        // Its alert tells the client agent that it needs another one of a server, and not of its administrator.
+        // This alert makes the client agent request a new certificate from a server, without operator action.
         let is_of_agent = error.to_string().contains("EndEntityUsedAsCa");
         Err(if is_of_agent { CertificateError::ApplicationVerificationFailure.into() } else { error })
     }
 
-    /// Whether a server of our datacenter has given this certificate to a client agent. That of the server comes next.
+    /// Returns whether a server of this datacenter issued the certificate to a client agent. The server's certificate
+    /// is next in the chain.
     fn is_issued(&self, end_entity: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>], now: UnixTime) -> bool {
         let is_of_datacenter = matches!(self.policy, ClientAuth::Optional | ClientAuth::Node(Some(_)));
         let rules = self.tls.rules().filter(|rules| rules.issues_certificates && is_of_datacenter);
@@ -306,12 +308,12 @@ fn system_time(now: UnixTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(now.as_secs())
 }
 
-/// A refusal with a text of ours.
+/// Builds a certificate error with a custom message.
 fn rejection_error(why: String) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(CertificateRejection(why)))))
 }
 
-/// Why a genuine certificate will not do.
+/// The reason an authentic certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct CertificateRejection(String);

@@ -1,6 +1,6 @@
-//! Cancelled HTTP/2 requests must not close the connection that they share with other requests.
+//! Tests that cancelled HTTP/2 requests do not close the connection that they share with other requests.
 //!
-//! The peer is written with raw frames, because the order of the frames is what matters.
+//! The peer uses raw frames, because the tests depend on frame order.
 
 use std::net::SocketAddr;
 

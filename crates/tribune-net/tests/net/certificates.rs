@@ -1,4 +1,4 @@
-//! Who is let in, and whom a dialer believes: every kind of certificate, in both directions.
+//! Tests client and server verification with every kind of certificate.
 
 use std::sync::Arc;
 
@@ -333,9 +333,9 @@ async fn what_is_wrong_is_said_with_what_to_do() {
     assert!(text.contains("does not carry the DNS name server.dc1.consul"), "{text}");
     assert!(text.starts_with(&format!("{} in dc1: ", node.address)), "{text}");
     let text = told(pki::server(&pki::ca(), "dc1"), "dc2").await;
-    assert!(text.contains("ca_file must hold the CA of both sides"), "{text}");
+    assert!(text.contains("ca_file must contain the CA of both sides"), "{text}");
     let text = told(pki::tls(&ca, &issued(&pki::ca(), CertificateHolder::Server, "dc1")), "dc2").await;
-    assert!(text.contains("it refused the connection"), "{text}");
+    assert!(text.contains("the peer rejected the connection"), "{text}");
     let text = told(pki::from_pem("", None).unwrap(), "dc2").await;
     assert!(text.contains("set ca_file"), "{text}");
 }
@@ -348,7 +348,7 @@ fn a_listener_without_the_means_is_refused_at_once() {
         let acceptor = || crate::node::acceptor();
         let none = pki::from_pem(&ca.certificate, None).unwrap();
         let error = acceptor().await.with_tls(none, ClientAuth::None).err().unwrap().to_string();
-        assert!(error.contains("cert_file") && error.contains("needed"), "{error}");
+        assert!(error.contains("cert_file") && error.contains("required"), "{error}");
         let alone = pki::from_pem("", Some(&issued(&ca, CertificateHolder::Server, "dc1"))).unwrap();
         assert!(acceptor().await.with_tls(alone.clone(), ClientAuth::None).is_ok());
         let error = acceptor().await.with_tls(alone, ClientAuth::Required).err().unwrap().to_string();
@@ -385,5 +385,5 @@ fn files_are_taken_as_people_have_them_and_what_is_wrong_is_named() {
     assert!(cut.why.contains("the END CERTIFICATE line is missing"), "{cut}");
     let [certificate, key] = VERSION_1.map(str::to_owned);
     let refused = pki::from_pem(&ca.certificate, Some(&CertificateAndKey { certificate, key })).unwrap_err();
-    assert!(refused.why.contains("not of version 3 of X.509"), "{refused}");
+    assert!(refused.why.contains("not X.509 version 3"), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! What counts inside one datacenter besides certificates with the name of a role, and that it counts nowhere else.
+//! Tests that certificates without a role name are accepted only within their own datacenter.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ async fn servers_make_client_agents_of_those_who_have_no_certificate() {
     let https = Node::tls(&first, ClientAuth::Required).await;
     for node in [&strict, &between, &https] {
         let refused = ask(&dialer, &node.endpoint("dc1"), "/who").await.unwrap_err();
-        assert!(refused.reason().contains("(auto_encrypt) does not count there"), "{refused}");
+        assert!(refused.reason().contains("server-issued certificate (auto_encrypt)"), "{refused}");
     }
     let (forged, key) = (pki::from_pem(&ca.certificate, None).unwrap(), AgentKey::generate().unwrap());
     forged.install_certificate(&key, agent.issue_certificate(&dc("dc1"), &key.public_key()).unwrap()).unwrap();
@@ -106,7 +106,7 @@ async fn nobody_becomes_a_server_by_the_name_of_a_host_where_servers_have_certif
     assert_eq!(told.unwrap(), "client dc1");
     let pretender = Node::tls(&host, of_dc1()).await;
     let refused = ask(&NodeClient::tls(server, true), &pretender.endpoint("dc1"), "/").await.unwrap_err();
-    assert!(refused.reason().contains("[web7.example.com], which makes nobody a server"), "{refused}");
+    assert!(refused.reason().contains("[web7.example.com], which does not grant the server role"), "{refused}");
     // Client agents have nothing to compare with.
     ask(&NodeClient::tls(of("client.dc1.consul"), true), &pretender.endpoint("dc1"), "/").await.unwrap();
 }
@@ -192,11 +192,11 @@ async fn whoever_is_refused_knows_why() {
     assert!(text.contains("this node has none: set cert_file and key_file"), "{text}");
     let stranger = pki::issued(&pki::ca(), CertificateHolder::Client, "dc1");
     let text = why(Some(pki::tls(&ca, &stranger))).await;
-    assert!(text.contains("its ca_file must hold the CA of our cert_file"), "{text}");
+    assert!(text.contains("its ca_file must contain the CA of our cert_file"), "{text}");
     let text = why(Some(pki::server(&ca, "dc2"))).await;
-    assert!(text.contains("does not say that this node is a server or client agent of that datacenter"), "{text}");
+    assert!(text.contains("does not identify this node as a server or client agent of that datacenter"), "{text}");
     let text = why(Some(pki::tls(&ca, &pki::issued(&ca, CertificateHolder::Cli, "dc1")))).await;
-    assert!(text.contains("does not say that this node is"), "{text}");
+    assert!(text.contains("does not identify this node as"), "{text}");
     let company = root(ca_params("company"));
     let of_servers = Odd::named(&["client.dc1.consul"]).with(|it| _ = it.extended_key_usages.pop()).signed_by(&company);
     let authorities = format!("{}{}", ca.certificate, company.pem());
@@ -213,10 +213,10 @@ async fn whoever_is_refused_knows_why() {
     .await;
     assert!(refused.unwrap_err().reason().contains("it needs the extended key usage clientAuth"));
     let text = why(None).await;
-    assert!(text.contains("it speaks TLS there, and this node does not: set ca_file"), "{text}");
+    assert!(text.contains("the peer uses TLS but this node does not: set ca_file"), "{text}");
     let early = root(pki::with_time(ca_params("early"), pki::DAY, pki::DAY * 2));
     let text = why(Some(pki::from_pem(&early.pem(), None).unwrap())).await;
-    assert!(text.contains("not valid yet: the clock of this host is behind"), "{text}");
+    assert!(text.contains("not valid yet: correct this host's clock"), "{text}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! What a dialer makes of good and bad peers.
+//! Tests the node client against healthy and faulty peers.
 
 use std::time::Duration;
 
@@ -128,17 +128,17 @@ async fn answers_that_do_not_come_or_do_not_end_are_told_apart() {
     let dialer = NodeClient::plain();
     ask(&dialer, &fake.endpoint(), "/").await.unwrap();
     let error = dialer.send(&fake.endpoint(), request("/never"), after(Duration::from_millis(300))).await.unwrap_err();
-    assert!(matches!(&error, CallError::Unknown(why) if why.contains("in time")), "{error:?}");
+    assert!(matches!(&error, CallError::Unknown(why) if why.contains("timed out")), "{error:?}");
     let answer = dialer.send(&fake.endpoint(), request("/stalls"), after(Duration::from_secs(3))).await.unwrap();
     let error = collect_body(answer.into_body(), 1000, PATIENCE).await.unwrap_err();
-    assert!(matches!(&error, CollectError::Broken(why) if why.to_string().contains("in time")), "{error:?}");
+    assert!(matches!(&error, CollectError::Broken(why) if why.to_string().contains("timed out")), "{error:?}");
     let error = ask(&dialer, &fake.endpoint(), "/reset").await.unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
     let error = ask(&dialer, &fake.endpoint(), "/refused").await.unwrap_err();
     assert!(matches!(error, CallError::Refused(_)), "{error:?}");
     assert_eq!(fake.accepted(), 1, "what is wrong with one answer does not touch the others");
     let error = ask(&dialer, &fake.endpoint(), "/breaks").await.unwrap_err();
-    assert!(matches!(&error, CallError::Unknown(why) if why.contains("broke off")), "{error:?}");
+    assert!(matches!(&error, CallError::Unknown(why) if why.contains("was interrupted")), "{error:?}");
     let error = ask(&dialer, &fake.endpoint(), "/header").await.unwrap_err();
     assert!(matches!(error, CallError::Unknown(_)), "{error:?}");
     assert_eq!(ask(&dialer, &fake.endpoint(), "/").await.unwrap(), "whole");
@@ -213,7 +213,7 @@ async fn connections_are_bounded() {
         ask(&dialer, &node.endpoint("dc1"), "/wait/20").await.unwrap();
     }
     let error = ask(&dialer, &nodes[2].endpoint("dc1"), "/").await.unwrap_err();
-    assert!(matches!(&error, CallError::Refused(why) if why.contains("as many connections")), "{error:?}");
+    assert!(matches!(&error, CallError::Refused(why) if why.contains("connection limit reached")), "{error:?}");
     while let Some(answer) = busy.join_next().await {
         assert_eq!(answer.unwrap().unwrap(), "waited");
     }

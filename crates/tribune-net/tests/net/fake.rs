@@ -1,4 +1,4 @@
-//! A peer that speaks HTTP/2 and does with requests what their paths say.
+//! A fake HTTP/2 peer whose behavior is selected by the request path.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Calls that have a connection to themselves.
+//! Tests for sequential calls over a dedicated connection.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -128,6 +128,6 @@ async fn an_answer_that_is_too_long_or_too_late_is_none() {
     let soon = Instant::now() + Duration::from_millis(50);
     let late = dialer.post_sequential(&node.endpoint("dc1"), "/wait/60000", Bytes::new(), soon).await;
     let error = late.unwrap_err();
-    assert!(matches!(&error, CallError::Unknown(why) if why.contains("in time")), "{error:?}");
+    assert!(matches!(&error, CallError::Unknown(why) if why.contains("timed out")), "{error:?}");
     assert_eq!(call(&dialer, &node.endpoint("dc1"), "/echo").await.unwrap(), "asked");
 }

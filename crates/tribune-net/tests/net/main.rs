@@ -1,5 +1,4 @@
-//! Traffic between nodes over real loopback sockets: who is let in, what a dialer makes of a bad peer, and
-//! connections that carry requests back.
+//! Node-to-node tests over real loopback sockets: authentication, faulty peers, and reverse tunnels.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

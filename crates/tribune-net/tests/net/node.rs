@@ -1,4 +1,4 @@
-//! A node that listens, and what is asked of it.
+//! A listening test node and helpers for sending requests to it.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

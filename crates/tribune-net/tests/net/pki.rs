@@ -1,4 +1,4 @@
-//! Throw-away certificates, right ones and wrong ones.
+//! Valid and invalid certificates for tests.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! Certificates that are exchanged while there is traffic.
+//! Tests for certificate rotation under load.
 
 use std::fs;
 use std::path::Path;
@@ -129,13 +129,13 @@ async fn files_are_read_again_and_wrong_ones_change_nothing() {
     };
     let moved = issued(&ca, CertificateHolder::Server, "dc2");
     put(folder, "cert.pem", &moved.certificate);
-    refused("does not belong to the key");
+    refused("does not match the key");
     put(folder, "key.pem", "-----BEGIN PRIVATE KEY-----\nMIG");
-    refused("key.pem: holds no private key");
+    refused("key.pem: contains no private key");
     put(folder, "cert.pem", &moved.certificate[..200]);
     refused("cert.pem: ");
     put(folder, "ca.pem", "");
-    refused("ca.pem: holds no certificate");
+    refused("ca.pem: contains no certificate");
     fs::remove_file(folder.join("ca.pem")).unwrap();
     refused("ca.pem: cannot be read");
     is_now("dc1").await;
@@ -148,7 +148,7 @@ async fn files_are_read_again_and_wrong_ones_change_nothing() {
     put(folder, "cert-2.pem", &issued(&ca, CertificateHolder::Server, "dc1").certificate);
     let elsewhere = TlsFiles { cert_file: path("cert-2.pem"), ..files.clone() };
     let error = tls.reload(&elsewhere).unwrap_err().to_string();
-    assert!(error.contains("cert-2.pem does not belong") || error.contains("cert-2.pem: does not belong"), "{error}");
+    assert!(error.contains("cert-2.pem does not match") || error.contains("cert-2.pem: does not match"), "{error}");
     for (given_up, key) in [
         (TlsFiles { cert_file: None, key_file: None, ..files.clone() }, "cert_file"),
         (TlsFiles { ca_file: None, ..files.clone() }, "ca_file"),

@@ -1,4 +1,4 @@
-//! Connections that carry requests back.
+//! Tests for reverse tunnels.
 
 use std::net::SocketAddr;
 use std::time::Duration;

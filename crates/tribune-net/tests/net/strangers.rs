@@ -1,5 +1,5 @@
-//! Who connects without speaking as nodes do, and what listens where a node is expected: plain text, old versions,
-//! garbage, half a handshake, silence.
+//! Tests against clients and servers that do not follow the node protocol: plaintext, old TLS versions, garbage,
+//! partial handshakes and silence.
 
 use std::net::SocketAddr;
 use std::time::Duration;

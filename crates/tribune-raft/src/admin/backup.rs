@@ -15,17 +15,17 @@ use crate::restore::{RESTORE_BYTES_MAX, RestoreStep};
 use crate::snapshot::file;
 use crate::types::{ApplyResult, LogProposal, SnapshotMeta};
 
-/// How far indexes jump ahead of a state that comes from a longer log. Its datacenter went on after the state was
-/// saved, and clients hold indexes of that time too: this covers two days with a hundred writes a second. Small enough
-/// for clients that keep an index in 32 bits.
+/// Margin by which indexes jump past a restored state that comes from a longer log. The source datacenter kept running
+/// after the backup, and clients hold indexes from that period. Covers two days at 100 writes per second, yet is small
+/// enough for clients with 32-bit indexes.
 const FOREIGN_INDEX_MARGIN: u64 = 1 << 24;
 
-/// The state at one moment, with what describes it.
+/// A point-in-time copy of the state, with its metadata.
 #[derive(Debug, Clone)]
 pub struct StateBackup {
-    /// The state. [`State::records`] gives it record by record.
+    /// The state. [`State::records`] iterates over its records.
     pub state: Arc<State>,
-    /// The last entry in it.
+    /// The index of the last entry included.
     pub index: Index,
     /// The term in which it was saved.
     pub term: u64,
@@ -34,19 +34,19 @@ pub struct StateBackup {
 }
 
 impl ClusterAdmin {
-    /// The state, with everything that was acknowledged before the call: a linearizable read, which costs no more than
-    /// one round to a majority.
+    /// Returns the state, including every write acknowledged before the call. This is a linearizable read and costs at
+    /// most one quorum round trip.
     pub async fn save_state(&self) -> Result<StateBackup, Error> {
         let state = self.0.read(ReadConsistency::Consistent).await?;
         let cluster = self.0.cluster();
         Ok(StateBackup { index: state.index(), state, term: cluster.term, servers: cluster.servers })
     }
 
-    /// Replaces the present state by the one that the records make, on all servers at the same index.
+    /// Replaces the current state with the one built from `records`, at the same index on all servers.
     ///
-    /// Everything counts as changed then, and no index that is waited for falls: keys and sessions are modified then,
-    /// other objects keep the indexes they were saved with. Those of a state from a longer log are all below the
-    /// indexes that follow. When this fails with anything but `Unknown`, the state is as it was.
+    /// Everything then counts as changed, and no blocking query index decreases: keys and sessions get the restore as
+    /// their modify index, and other objects keep their saved indexes. Indexes in a state from a longer log are all
+    /// lower than subsequent indexes. On any error except `Unknown`, the state is unchanged.
     pub async fn restore_state(&self, records: Vec<SnapshotRecord>) -> Result<(), ClusterAdminError> {
         self.raise_feature_level(&records).await?;
         let mark = self.prepare_mark(&records).await?;
@@ -69,7 +69,8 @@ impl ClusterAdmin {
         self.propose_step(RestoreStep::End { id, length, mark }).await
     }
 
-    /// What the saved state made use of must be understood by all servers before they get it.
+    /// Raises the feature level to that of the saved state, because all servers must support its features before
+    /// receiving it.
     async fn raise_feature_level(&self, records: &[SnapshotRecord]) -> Result<(), ClusterAdminError> {
         let level = records.iter().find_map(|record| match record {
             SnapshotRecord::FeatureLevel(level) => Some(*level),
@@ -80,8 +81,8 @@ impl ClusterAdmin {
         Ok(())
     }
 
-    /// What the restore of these records leaves behind. `None` when some servers are too old to keep that, and indexes
-    /// can go on as they are.
+    /// Builds the mark that restoring these records leaves in the state. Returns `None` if some servers are too old to
+    /// store it and no index shift is needed.
     async fn prepare_mark(&self, records: &[SnapshotRecord]) -> Result<Option<RestoreMark>, ClusterAdminError> {
         let state = self.0.confirmed_state().await?;
         let present = state.restored().index_shift;
@@ -105,9 +106,9 @@ impl ClusterAdmin {
         let is_end = matches!(step, RestoreStep::End { .. });
         let (_, reply) = self.0.write_entry(None, None, LogProposal::Restore(Arc::new(step))).await.map_err(
             |error| match error {
-                // As long as the end has not been proposed, the steps before have no effect.
+                // Earlier steps have no effect until the final step is proposed.
                 Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
-                    "the restore was interrupted, nothing was changed; begin again: {reason}"
+                    "the restore was interrupted and nothing was changed; try again: {reason}"
                 )),
                 other => other.into(),
             },
@@ -118,25 +119,25 @@ impl ClusterAdmin {
                 Err(ClusterAdminError::Invalid(format!("the restore failed: {reason}")))
             }
             ApplyResult::Nothing | ApplyResult::Outcome(_) => {
-                Err(ClusterAdminError::Unknown("applying the entry gave another kind of result".to_owned()))
+                Err(ClusterAdminError::Unknown("unexpected result type from applying the entry".to_owned()))
             }
         }
     }
 }
 
-/// Encodes the records as chunks, once it is certain that they make a state, and derives the id of the restore that
-/// begins at `index`. Blocks.
+/// Encodes the records as chunks, verifies that they form a valid state, and derives the id of the restore that begins
+/// at `index`. Blocks the thread.
 fn prepare_restore(records: Vec<SnapshotRecord>, index: Index) -> Result<(String, Vec<Bytes>), ClusterAdminError> {
     // These records have no position in a log.
     let pieces = file::encode_chunks(&SnapshotMeta::default(), records.into_iter()).map_err(preparation_error)?;
     let invalid = |error: file::SnapshotReadError| {
-        ClusterAdminError::Invalid(format!("this is not a state that can be restored: {error}"))
+        ClusterAdminError::Invalid(format!("cannot restore an invalid state: {error}"))
     };
     file::decode_chunks(pieces.clone()).map_err(invalid)?;
     Ok((restore_id(&pieces, index), pieces))
 }
 
-/// Unique for each restore: it depends on what is restored, and when.
+/// Derives a unique restore id from the content and the starting index.
 fn restore_id(pieces: &[Bytes], index: Index) -> String {
     let mut hasher = Sha256::new();
     for piece in pieces {
@@ -147,5 +148,5 @@ fn restore_id(pieces: &[Bytes], index: Index) -> String {
 }
 
 fn preparation_error(error: std::io::Error) -> ClusterAdminError {
-    ClusterAdminError::Invalid(format!("the restore could not be prepared: {error}"))
+    ClusterAdminError::Invalid(format!("failed to prepare the restore: {error}"))
 }

@@ -1,4 +1,4 @@
-//! Membership changes and transfer of leadership on the leader. Each step is refused if it would cost the quorum.
+//! Membership changes and leadership transfer, executed on the leader. A step is rejected if it would lose the quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,13 +18,13 @@ use crate::transport::RaftMethod;
 use crate::types::{Membership, ServerNode, TypeConfig, consensus_id};
 use crate::wire::{AdminCall, AdminReply, CurrentVoteCall, CurrentVoteReply};
 
-/// Entries that a server may lack and still count as caught up: about what arrives while it gets its vote.
+/// Maximum lag, in entries, at which a server counts as caught up: roughly the number that arrive during its promotion.
 const PROMOTION_LAG_MAX: u64 = 1000;
 
 type MembershipChange = ChangeMembers<u64, ServerNode>;
 
 impl Replica {
-    /// Carries out what [`super::ClusterAdmin`] asks for, if this server leads.
+    /// Executes a [`super::ClusterAdmin`] call if this server is the leader.
     pub(crate) async fn execute_admin_call(&self, order: &AdminCall) -> AdminReply {
         // A membership change may be rejected, or turn out to be a no-op, without a log entry.
         if !matches!(order, AdminCall::Progress | AdminCall::Transfer(_)) && !self.confirm_leadership().await {
@@ -64,7 +64,7 @@ impl Replica {
         }
         if !standing.is_reachable(number) {
             return Err(ClusterAdminError::BreaksQuorum(format!(
-                "server {id} does not answer the leader: as a voter it would only make a quorum harder to reach"
+                "server {id} is not responding to the leader: promoting it would make a quorum harder to reach"
             )));
         }
         let matched = standing.matched_position(number).map_or(0, |(index, _)| index);
@@ -79,7 +79,7 @@ impl Replica {
         self.change_membership(MembershipChange::AddVoterIds(BTreeSet::from([number])), true).await
     }
 
-    /// Returns whether a server says that its log is not complete, also after a short wait.
+    /// Returns whether a server still reports an incomplete log after a short wait.
     async fn is_still_recovering(&self, id: &str) -> bool {
         let Some(member) = self.cluster().servers.into_iter().find(|member| member.server.id == id) else {
             return false;
@@ -97,7 +97,7 @@ impl Replica {
         }
     }
 
-    /// Makes a voter a learner, or removes the server altogether unless `retain`.
+    /// Demotes a voter to learner if `retain` is set, and otherwise removes the server.
     async fn remove_vote(&self, id: &str, retain: bool) -> Result<(), ClusterAdminError> {
         let standing = self.replication_status()?;
         let number = standing.find_server(id)?;
@@ -111,7 +111,7 @@ impl Replica {
         voters.remove(&number);
         standing.check_quorum(&voters)?;
         if number == self.0.id {
-            // The others may elect a leader at once, without waiting for the lease to end.
+            // The other servers may elect a leader immediately, without waiting for the lease to expire.
             self.revoke_lease();
         }
         self.change_membership(MembershipChange::RemoveVoters(BTreeSet::from([number])), retain).await
@@ -121,7 +121,7 @@ impl Replica {
         let changed = self.0.raft.change_membership(changes, retain);
         let timeout = self.0.config.rpc_hold_timeout + STEP_TIMEOUT_MARGIN;
         let Ok(changed) = tokio::time::timeout(timeout, changed).await else {
-            return Err(ClusterAdminError::Unknown("no majority confirmed it in time".to_owned()));
+            return Err(ClusterAdminError::Unknown("timed out waiting for a quorum".to_owned()));
         };
         match changed {
             Ok(_) => Ok(()),
@@ -139,7 +139,7 @@ impl Replica {
         }
     }
 
-    /// Transfers leadership to another server, and waits until it leads.
+    /// Transfers leadership to another server and waits until it is the leader.
     pub(crate) async fn transfer_leadership(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
         let standing = self.replication_status()?;
         let to = match to {
@@ -150,13 +150,11 @@ impl Replica {
             return Ok(());
         }
         if !standing.voters.contains(&to) {
-            return Err(ClusterAdminError::Invalid(
-                "the server that shall lead is not a voter; promote it first".to_owned(),
-            ));
+            return Err(ClusterAdminError::Invalid("the transfer target is not a voter; promote it first".to_owned()));
         }
         if !standing.is_reachable(to) {
             return Err(ClusterAdminError::BreaksQuorum(
-                "the server that shall lead does not answer the present leader".to_owned(),
+                "the transfer target is not responding to the current leader".to_owned(),
             ));
         }
         let hold = self.0.config.rpc_hold_timeout;
@@ -164,8 +162,8 @@ impl Replica {
         self.trigger_transfer(to, hold).await
     }
 
-    /// Waits until a server has the log up to `wanted`. One that lacks more than is in flight cannot take over, and
-    /// there would be no leader until the others notice.
+    /// Waits until a server has replicated the log up to `wanted`. A server that lacks more than the in-flight entries
+    /// cannot take over, which would leave the cluster leaderless until the others notice.
     async fn wait_caught_up(&self, id: u64, wanted: u64, deadline: Instant) -> Result<(), ClusterAdminError> {
         let mut metrics = self.0.raft.metrics();
         loop {
@@ -188,7 +186,7 @@ impl Replica {
         }
     }
 
-    /// Triggers the transfer and waits until the other server leads.
+    /// Triggers the transfer and waits until the target is the leader.
     async fn trigger_transfer(&self, to: u64, timeout: Duration) -> Result<(), ClusterAdminError> {
         self.revoke_lease();
         self.0.raft.trigger().transfer_leader(to).await.map_err(|_| self.stopped_error())?;
@@ -196,17 +194,17 @@ impl Replica {
             Ok(_) => Ok(()),
             Err(WaitError::ShuttingDown) => Err(self.stopped_error().into()),
             Err(WaitError::Timeout(..)) => {
-                Err(ClusterAdminError::Unknown("the other server did not take over in time".to_owned()))
+                Err(ClusterAdminError::Unknown("the transfer target did not become leader in time".to_owned()))
             }
         }
     }
 
-    /// Transfers leadership to the voter whose log is furthest ahead, when this server leads and another voter answers.
+    /// Transfers leadership to the most up-to-date voter, if this server is the leader and another voter is reachable.
     pub(crate) async fn transfer_before_shutdown(&self, timeout: Duration) {
         let Ok(standing) = self.replication_status() else { return };
         let Ok(to) = standing.most_advanced_voter(self.0.id) else { return };
         if let Err(error) = self.trigger_transfer(to, timeout).await {
-            tracing::info!(%error, "leadership was not transferred before the shutdown");
+            tracing::info!(%error, "failed to transfer leadership before shutdown");
         }
     }
 
@@ -214,7 +212,7 @@ impl Replica {
         ClusterAdminError::NoLeader(self.0.config.rpc_hold_timeout)
     }
 
-    /// What this server knows of the others as their leader.
+    /// Returns the leader's view of replication. Fails if this server is not the leader.
     fn replication_status(&self) -> Result<ReplicationStatus, ClusterAdminError> {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -231,9 +229,9 @@ struct ReplicationStatus {
     membership: Membership,
     voters: BTreeSet<u64>,
     last_log: u64,
-    /// Index and term of the last entry each is known to have.
+    /// Index and term of the last entry replicated to each server.
     matched: BTreeMap<u64, Option<(u64, u64)>>,
-    /// How long ago each last answered.
+    /// Time since each server last responded.
     contact: BTreeMap<u64, Option<Duration>>,
     contact_timeout: Duration,
 }
@@ -269,16 +267,17 @@ impl ReplicationStatus {
         self.matched.get(&id).copied().flatten()
     }
 
-    /// Refuses a set of voters that would have no quorum, counting only those that answer now.
+    /// Rejects a set of voters whose currently reachable members would not form a quorum.
     fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), ClusterAdminError> {
         let there = voters.iter().filter(|id| self.is_reachable(**id)).count();
         let needed = voters.len() / 2 + 1;
         if voters.is_empty() {
-            return Err(ClusterAdminError::BreaksQuorum("it is the last voter; add another one first".to_owned()));
+            return Err(ClusterAdminError::BreaksQuorum("this is the last voter; add another one first".to_owned()));
         }
         if there < needed && !Fault::QuorumNotChecked.is_planted() {
             return Err(ClusterAdminError::BreaksQuorum(format!(
-                "a quorum of the {} voters that there would be is {needed} and only {there} answer; bring servers back or remove dead ones first",
+                "the resulting {} voters need a quorum of {needed}, but only {there} are reachable; restore servers \
+                 or remove dead ones first",
                 voters.len()
             )));
         }
@@ -287,9 +286,9 @@ impl ReplicationStatus {
 
     fn most_advanced_voter(&self, own: u64) -> Result<u64, ClusterAdminError> {
         let others = self.voters.iter().copied().filter(|id| *id != own && self.is_reachable(*id));
-        others
-            .max_by_key(|id| self.matched_position(*id))
-            .ok_or_else(|| ClusterAdminError::BreaksQuorum("no other voter answers: nobody could take over".to_owned()))
+        others.max_by_key(|id| self.matched_position(*id)).ok_or_else(|| {
+            ClusterAdminError::BreaksQuorum("no other voter is reachable to take over leadership".to_owned())
+        })
     }
 
     fn list_progress(&self, replica: &Replica) -> Vec<ReplicationProgress> {

@@ -1,18 +1,18 @@
-//! Nodes, instances and checks as lists of their fields, without the names: there are millions of them in a log and a
-//! snapshot, and the names were half of their bytes.
+//! Positional encoding of nodes, instances and checks, as field lists without names. Logs and snapshots contain
+//! millions of them, and the names accounted for half of their size.
 //!
-//! Reading needs nothing of its own: serde takes a list for any struct, so every version reads both forms. But a list that
-//! is longer than its struct is refused, where an unknown name is skipped. So these lists never change. A new field goes
-//! to the end of its struct with a default, and a value that makes use of it is written with names.
+//! Decoding needs no special code: serde accepts a list for any struct, so every version reads both forms. However, a
+//! list longer than its struct is rejected, whereas an unknown name is skipped, so these lists must never change. Add a
+//! new field at the end of its struct with a default, and write values that use it with field names.
 
 use serde::{Serialize, Serializer};
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{Check, Command, Node, Registration, ServiceInstance, ServiceWeights, Versioned};
 
-/// Is written without the names of its fields where that is possible, and is read as a `T`.
+/// Serializes without field names where possible. Deserializes as a `T`.
 pub(crate) struct Positional<'a, T>(pub(crate) &'a T);
 
-/// The kinds of commands and records that hold such lists, under the names that they have there.
+/// The command and record variants that contain positional lists, under their original names.
 #[derive(Serialize)]
 enum Variant<'a> {
     Register(Positional<'a, Registration>),

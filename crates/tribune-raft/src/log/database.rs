@@ -56,17 +56,17 @@ enum TablesForm {
     Journaled { form: u32 },
 }
 
-/// Entries that one commit removes from the front. Whoever writes waits for that: seventy thousand took more than a tenth of
-/// a second.
+/// Maximum number of entries purged per commit. Writers wait for the purge, and 70,000 entries took over 100 ms.
 pub(super) const PURGED_ENTRIES_MAX: u64 = 1024;
 
-/// Entries of the journal that are put into the tables together, lest a table is opened for each write.
+/// Minimum number of journal entries staged together, to avoid opening a table for each write.
 const STAGED_ENTRIES_MIN: usize = 16;
 
-/// An entry that raises the feature level is no longer than this, whatever its numbers. Later versions must keep to it.
+/// Maximum size of an entry that raises the feature level, for any term and index. Later versions must respect this
+/// bound.
 const LEVEL_ENTRY_BYTES_MAX: usize = 80;
 
-/// Why the log on the disk could not be read or written.
+/// An error reading or writing the on-disk log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogDatabaseError {
     #[error("{0}")]
@@ -122,28 +122,28 @@ from_redb!(DatabaseError, TransactionError, TableError, StorageError, CommitErro
 /// The log's database.
 #[derive(Debug)]
 pub(crate) struct LogDatabase {
-    /// The next commit, if it is begun. Dropped first, so that the database is closed at once.
+    /// The pending commit, if one has been started. Dropped first, so that the database closes immediately.
     staged: Mutex<Option<StagedCommit>>,
     /// Locked exclusively while it is compacted.
     database: RwLock<Database>,
-    /// None where a sync costs nothing, or where the disk has no room for it.
+    /// `None` if fsync is free or the disk has no room for a journal.
     journal: Mutex<Option<Journal>>,
-    /// The file of the tables, then that of the journal.
+    /// The tables file, followed by the journal file.
     files: Mutex<Vec<GuardedFile>>,
-    /// Where the tables are, if they are on a disk.
+    /// The path of the tables file, if it is on disk.
     path: Option<PathBuf>,
 }
 
-/// A commit of the tables that is filled while the journal is, so that writers wait only for its end. A crash loses nothing
-/// with it.
+/// A table commit that is built up as the journal fills, so that writers wait only for its completion. Losing it in a
+/// crash loses no data.
 struct StagedCommit {
     write: WriteTransaction,
-    /// How many of the journal's entries it has.
+    /// Number of journal entries staged so far.
     entries: usize,
 }
 
 impl StagedCommit {
-    /// Adds those of the journal's entries that it lacks.
+    /// Stages the journal entries that have not been staged yet.
     fn catch_up(&mut self, journal: &Journal) -> Result<(), LogDatabaseError> {
         let entries = &journal.unstored().entries;
         store_entries(&self.write, &entries[self.entries..])?;
@@ -164,7 +164,7 @@ impl LogDatabase {
         self.files.lock().iter().for_each(|file| file.wait_for_space(waits));
     }
 
-    /// Reads and verifies the whole log; keeps the last entry, and up to `keep` as far as memory has room for them.
+    /// Reads and verifies the whole log. Caches the last entry, and up to `keep` entries within the memory budget.
     pub(crate) fn recover_log(&self, keep: usize) -> Result<LogTail, LogDatabaseError> {
         let read = self.database.read().begin_read()?;
         let marks = read.open_table(MARKS)?;
@@ -190,25 +190,25 @@ impl LogDatabase {
         Ok(LogTail { status, vote, committed, purged, last, first, sizes, entries })
     }
 
-    /// The entries of a range, as far as the tables have them.
+    /// Returns the entries of a range that are stored in the tables.
     pub(crate) fn read_entries(&self, range: Range<u64>) -> Result<Vec<Entry>, LogDatabaseError> {
         read_rows(&self.database.read().begin_read()?, range)
     }
 
-    /// Removes all entries up to `last`, which is the last one, and marks them as committed and the log as
-    /// complete. Nothing can follow.
+    /// Removes all entries up to the final entry `last`, marks them as committed and marks the log as complete. No
+    /// writes may follow.
     pub(crate) fn clear_up_to(&self, last: LogId) -> Result<(), LogDatabaseError> {
         let jobs = [LogWriteJob::Status(LogStatus::Complete, tokio::sync::oneshot::channel().0), LogWriteJob::Close];
         self.commit_jobs(&jobs, Some(last), Some(last), u64::MAX).map(drop)
     }
 
-    /// Compacts the file, which frees space on the disk. Takes as long as writing the whole log anew.
+    /// Compacts the file to free disk space. Takes as long as rewriting the whole log.
     pub(super) fn compact(&self) -> Result<(), redb::CompactionError> {
         self.database.write().compact().map(drop)
     }
 
-    /// Writes all jobs, in order and atomically, and removes up to `purged_max` of the entries up to `purge`. Nothing of that
-    /// is written when this fails before the sync; when the sync fails, nobody knows.
+    /// Writes all jobs atomically and in order, and removes at most `purged_max` entries up to `purge`. On an error
+    /// before the fsync, nothing is written. If the fsync fails, the outcome is unknown.
     pub(super) fn commit_jobs(
         &self,
         jobs: &[LogWriteJob],
@@ -248,7 +248,7 @@ impl LogDatabase {
         Ok(LogCommit { appended, purging, is_stored: true })
     }
 
-    /// Puts the newest entries of the journal into the next commit, if there are enough of them.
+    /// Stages the newest journal entries in the next commit, if there are enough of them.
     pub(super) fn stage_journal(&self) -> Result<(), LogDatabaseError> {
         let journal = self.journal.lock();
         let staged_entries = self.staged.lock().as_ref().map_or(0, |staged| staged.entries);
@@ -262,24 +262,24 @@ impl LogDatabase {
         Ok(())
     }
 
-    /// The commit that is begun, or a new one.
+    /// Takes the pending commit, or starts a new one.
     fn take_staged(&self) -> Result<StagedCommit, LogDatabaseError> {
         let begin = || Ok(StagedCommit { write: self.database.read().begin_write()?, entries: 0 });
         self.staged.lock().take().map_or_else(begin, Ok)
     }
 }
 
-/// What a commit has done.
+/// The result of a commit.
 pub(super) struct LogCommit {
-    /// The bytes of each entry that was appended.
+    /// The size of each appended entry, in bytes.
     pub(super) appended: Vec<usize>,
-    /// Up to where entries are left to be removed by the next commits.
+    /// The target of an unfinished purge, which later commits continue.
     pub(super) purging: Option<LogId>,
-    /// Whether the tables have all entries now. Otherwise the newest cannot be read from them.
+    /// Whether all entries are now in the tables. Otherwise the newest cannot be read from them.
     pub(super) is_stored: bool,
 }
 
-/// All entries that are appended.
+/// Encodes the entries of all append jobs.
 fn encode_entries(jobs: &[LogWriteJob]) -> Result<EncodedEntries, LogDatabaseError> {
     let appended = jobs.iter().filter_map(|job| match job {
         LogWriteJob::Append(entries, _) => Some(entries),
@@ -299,7 +299,7 @@ fn last_vote(jobs: &[LogWriteJob]) -> Option<VoteRecord> {
     })
 }
 
-/// Marks the journal as taken over; `closes` when nothing will be added to it any more.
+/// Marks the journal as checkpointed. `closes` indicates that no more records will be appended.
 fn store_journal_marks(write: &WriteTransaction, journal: &Journal, closes: bool) -> Result<(), LogDatabaseError> {
     store_record_marks(write, journal.unstored())?;
     let form = if closes { TablesForm::Whole(TABLES_FORM) } else { TablesForm::Journaled { form: TABLES_FORM } };
@@ -348,8 +348,8 @@ fn store_record_marks(write: &WriteTransaction, record: &JournalRecord) -> Resul
     record.vote.map_or(Ok(()), |vote| store_mark(write, VOTE, &vote))
 }
 
-/// Removes the oldest entries up to `upto`, no more than `purged_max`; gives `upto` when some are left. A log that ends there
-/// is removed as a whole, for what comes next does not follow what would be left of it.
+/// Removes at most `purged_max` of the oldest entries up to `upto`, and returns `upto` if some remain. A log that ends
+/// by `upto` is removed entirely, because the next entry would not be contiguous with the remainder.
 fn purge_entries(write: &WriteTransaction, upto: LogId, purged_max: u64) -> Result<Option<LogId>, LogDatabaseError> {
     let mut entries = write.open_table(ENTRIES)?;
     let first = entries.first()?.map_or(0, |(index, _)| index.value());
@@ -388,8 +388,8 @@ fn read_rows(read: &ReadTransaction, range: Range<u64>) -> Result<Vec<Entry>, Lo
     .collect()
 }
 
-/// Whether an entry is whole and of a version that is understood. Decoding all would take as long as a start's reading them
-/// to apply them, and is not needed: what only a newer version understands follows an entry that raises the feature level.
+/// Checks that an entry is intact and of a supported version. Decoding every entry would take as long as replaying the
+/// log and is unnecessary: any entry that needs a newer version follows one that raises the feature level.
 fn verify_row(index: u64, bytes: &[u8]) -> Result<(), LogDatabaseError> {
     match bytes.len() <= LEVEL_ENTRY_BYTES_MAX {
         true => decode_row(index, bytes).map(drop),
@@ -406,7 +406,7 @@ fn decode_row(index: u64, bytes: &[u8]) -> Result<Entry, LogDatabaseError> {
     let entry = entry.map_err(|error| entry_error(index, error))?;
     if entry.log_id.index != index {
         return Err(LogDatabaseError::Damaged(format!(
-            "entry {index} of the log says it is entry {}",
+            "entry {index} of the log has mismatched index {}",
             entry.log_id.index
         )));
     }

@@ -1,7 +1,7 @@
 //! The log ids of the commands that the last truncation removed.
 //!
-//! openraft tells a proposer that its entry was discarded, but not which log id the entry had. Only with that can the proposer
-//! find out later whether another leader has committed the entry after all.
+//! openraft notifies a proposer that its entry was discarded, but omits the entry's log id. The proposer needs that id
+//! to determine later whether another leader committed the entry after all.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -1,21 +1,21 @@
-//! The size of each entry on the disk. The length of the log is bounded by bytes, for a million small entries may take
-//! less than a hundred large ones.
+//! Tracks the on-disk size of each entry. The log is bounded by bytes, because a million small entries may use less
+//! space than a hundred large ones.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Eight bytes of memory for each entry, from the first one on without a gap.
+/// Cumulative sizes of a contiguous range of entries. Uses eight bytes per entry.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EntrySizes {
     first: u64,
-    /// Bytes up to where the first entry begins, counted since the start.
+    /// Cumulative byte offset of the start of the first entry, counted since startup.
     begin: u64,
-    /// The same up to where each entry ends.
+    /// Cumulative byte offset of the end of each entry.
     ends: VecDeque<u64>,
 }
 
 impl EntrySizes {
-    /// Adds the entry behind the last one, or the first of all.
+    /// Appends an entry, which must follow the last one unless there is none.
     pub(super) fn push(&mut self, index: u64, bytes: usize) {
         if self.ends.is_empty() {
             self.first = index;
@@ -24,7 +24,7 @@ impl EntrySizes {
         self.ends.push_back(self.bytes_before(index) + bytes as u64);
     }
 
-    /// Removes the entry at `first_removed` and all behind it.
+    /// Removes the entry at `first_removed` and all later ones.
     pub(super) fn truncate(&mut self, first_removed: u64) {
         self.ends.truncate(first_removed.saturating_sub(self.first) as usize);
     }
@@ -37,13 +37,13 @@ impl EntrySizes {
         self.first = first;
     }
 
-    /// Bytes of the entries in a range.
+    /// Returns the total size of the entries in a range.
     pub(crate) fn sum_bytes(&self, range: Range<u64>) -> u64 {
         self.bytes_before(range.end).saturating_sub(self.bytes_before(range.start))
     }
 
-    /// The newest entry that must go if the entries behind it, up to `upto`, shall take no more than `bytes_max`; zero
-    /// when none must.
+    /// Returns the newest entry to purge so that the remaining entries up to `upto` fit in `bytes_max`, or zero if they
+    /// already fit.
     pub(crate) fn newest_over_budget(&self, upto: u64, bytes_max: u64) -> u64 {
         let too_much = self.bytes_before(upto.saturating_add(1)).saturating_sub(bytes_max);
         match too_much > self.begin {
@@ -52,20 +52,20 @@ impl EntrySizes {
         }
     }
 
-    /// Where a range must end so that its entries take no more than `bytes_max`; one entry is always left.
+    /// Returns the end at which the range's entries fit in `bytes_max`. Always keeps at least one entry.
     pub(super) fn limit_range(&self, range: Range<u64>, bytes_max: u64) -> u64 {
         let room = self.bytes_before(range.start) + bytes_max;
         let end = self.first + self.ends.partition_point(|end| *end <= room) as u64;
         if end < self.end_index() { range.end.min(end.max(range.start + 1)) } else { range.end }
     }
 
-    /// Bytes up to where this entry begins.
+    /// Returns the cumulative byte offset of the start of an entry.
     fn bytes_before(&self, index: u64) -> u64 {
         let place = index.clamp(self.first, self.end_index()) - self.first;
         place.checked_sub(1).and_then(|last| self.ends.get(last as usize)).copied().unwrap_or(self.begin)
     }
 
-    /// The index of the entry that comes next.
+    /// Returns the index of the next entry.
     pub(super) fn end_index(&self) -> u64 {
         self.first + self.ends.len() as u64
     }

@@ -1,44 +1,44 @@
-//! How much the log has grown since the last snapshot.
+//! Tracks log growth since the last snapshot.
 //!
-//! A snapshot is due when the log has grown by its budget or by as much as the last snapshot took, whichever is more:
-//! so the log stays within bounds, and writing snapshots never costs more than writing the log did.
+//! A snapshot is due when the log has grown by its budget or by the size of the last snapshot, whichever is larger.
+//! This bounds the log and ensures that writing snapshots never costs more than writing the log did.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// The part of the last snapshot by which the log grows at least before the next one, unless it is a small one.
+/// The log must grow by the last snapshot's size divided by this before the next one, unless that snapshot is small.
 const WORTH_DIVISOR: u64 = 4;
 const SMALL_BYTES: u64 = 4 << 20;
-/// The part of the last snapshot below which the log counts as short. What a snapshot's pauses add to it, the next start
-/// may have to apply.
+/// The log counts as short below the last snapshot's size divided by this. Entries written while a snapshot is
+/// throttled may have to be replayed at the next start.
 const SHORT_DIVISOR: u64 = 2;
 
-/// Clones share their counters. Until [`LogGrowth::start_tracking`] no snapshot is due.
+/// Log growth counters, shared between clones. No snapshot is due before [`LogGrowth::start_tracking`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogGrowth(Arc<LogGrowthInner>);
 
 #[derive(Debug, Default)]
 struct LogGrowthInner {
-    /// Zero while there is none.
+    /// Zero until a budget is set.
     budget: AtomicU64,
-    /// Bytes written to the log since the last snapshot was begun.
+    /// Bytes written to the log since the last snapshot started.
     since: AtomicU64,
-    /// Bytes of the last snapshot.
+    /// Size of the last snapshot, in bytes.
     snapshot: AtomicU64,
     exceeded: Notify,
 }
 
 impl LogGrowth {
-    /// Sets the budget; the last snapshot takes `snapshot` bytes, and `since` have been written after it.
+    /// Sets the budget, the size of the last snapshot and the bytes written `since` it.
     pub(crate) fn start_tracking(&self, budget: u64, snapshot: u64, since: u64) {
         self.0.budget.store(budget, Ordering::Relaxed);
         self.set_snapshot_bytes(snapshot);
         self.add_written(since);
     }
 
-    /// Bytes by which the log may grow between two snapshots, however small these are.
+    /// Returns the bytes by which the log may grow between snapshots, however small they are.
     pub(crate) fn budget(&self) -> u64 {
         self.0.budget.load(Ordering::Relaxed)
     }
@@ -51,12 +51,13 @@ impl LogGrowth {
         }
     }
 
-    /// Bytes written to the log since the last snapshot was begun.
+    /// Returns the bytes written to the log since the last snapshot started.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.0.since.load(Ordering::Relaxed)
     }
 
-    /// Whether that is little beside the last snapshot, so that the one under way may take its time. Never during the first.
+    /// Returns whether the growth is small relative to the last snapshot, so that the one in progress may be throttled.
+    /// Always false during the first snapshot.
     pub(crate) fn is_short(&self) -> bool {
         self.written_bytes() < self.0.snapshot.load(Ordering::Relaxed) / SHORT_DIVISOR
     }
@@ -67,20 +68,20 @@ impl LogGrowth {
         budget > 0 && self.written_bytes() >= snapshot.max(budget)
     }
 
-    /// Whether the log has grown by a good part of what the last snapshot takes. A large state is not written because of a
-    /// few writes; the rest of the log costs the next start less than the snapshot does.
+    /// Returns whether the log has grown by a significant fraction of the last snapshot's size. A few writes do not
+    /// justify rewriting a large state: at startup, replaying them costs less than loading the snapshot.
     pub(crate) fn is_worth_snapshot(&self) -> bool {
         let snapshot = self.0.snapshot.load(Ordering::Relaxed);
         snapshot <= SMALL_BYTES || self.written_bytes() >= snapshot / WORTH_DIVISOR
     }
 
-    /// Waits until one may be due.
+    /// Waits until a snapshot may be due.
     pub(crate) async fn wait_exceeded(&self) {
         self.0.exceeded.notified().await;
     }
 
-    /// Starts counting anew because a snapshot is begun, whether it succeeds or not: one that fails is not tried again
-    /// at every write.
+    /// Resets the count when a snapshot starts, regardless of its outcome, so that a failed snapshot is not retried on
+    /// every write.
     pub(crate) fn reset_written(&self) {
         self.0.since.store(0, Ordering::Relaxed);
     }
@@ -90,7 +91,7 @@ impl LogGrowth {
         self.0.snapshot.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes that the next snapshot takes at most.
+    /// Returns an upper bound on the size of the next snapshot.
     pub(crate) fn next_snapshot_bytes_max(&self) -> u64 {
         self.0.snapshot.load(Ordering::Relaxed) + self.written_bytes()
     }

@@ -50,7 +50,7 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 /// Encoded log entries with their indexes.
 pub(super) type EncodedEntries = Vec<(u64, Bytes)>;
 
-/// Identifies one commit of one server's tables. It is stored in the tables and in the journal's header.
+/// Identifies one commit of one server's tables. Stored in the tables and in the journal's header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LogStamp {
     pub(super) server: String,
@@ -67,7 +67,7 @@ pub(super) struct JournalHeader {
     length: usize,
 }
 
-/// What one write adds to the journal.
+/// The data that one write appends to the journal.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct JournalRecord {
     /// The last entry known to be committed, as a hint for the next start.
@@ -77,7 +77,7 @@ pub(super) struct JournalRecord {
     pub(super) entries: EncodedEntries,
 }
 
-/// What was read from a journal.
+/// The result of reading a journal.
 #[derive(Debug, Default)]
 pub(super) struct JournalContent {
     /// The complete records, up to the end or up to the damage.
@@ -139,7 +139,7 @@ impl Journal {
         Ok(true)
     }
 
-    /// Returns what the next commit of the tables must include.
+    /// Returns the records that the next commit of the tables must include.
     pub(super) fn unstored(&self) -> &JournalRecord {
         &self.unstored
     }

@@ -1,6 +1,6 @@
-//! Whether a server's log holds everything that the server has ever acknowledged.
+//! The log status, which records whether a server's log contains every entry that the server has acknowledged.
 //!
-//! The status is stored with the log. [`crate::replica`] changes it while it recovers a lost log.
+//! The status is stored with the log. [`crate::replica`] updates it while recovering a lost log.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ use crate::codec::VoteRecord;
 /// The durable status of a log. Only a server whose log is [`LogStatus::Complete`] votes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogStatus {
-    /// Nothing is known to be missing.
+    /// No entries are known to be missing.
     #[default]
     Complete,
     /// The server may have acknowledged entries or granted votes that it no longer has.

@@ -1,4 +1,4 @@
-//! The part of the log that is held in memory: what is not on the disk yet, and the newest of what is.
+//! The in-memory tail of the log: entries not yet on disk, plus the most recently written ones.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,29 +7,29 @@ use super::entry_sizes::EntrySizes;
 use super::status::LogStatus;
 use crate::types::{Entry, LogId, Vote};
 
-/// Entries held although they are on the disk, so that applying and replicating them reads no disk. Commands are
-/// shared with the state machine's queue; a few megabytes at their usual size.
+/// Maximum number of written entries to cache, so that applying and replicating them needs no disk reads. Commands are
+/// shared with the state machine's queue and typically total a few megabytes.
 pub(crate) const ENTRIES_MAX: usize = 4096;
 
-/// Bytes of such entries on the disk: what large values take of the memory besides the state.
+/// Maximum on-disk size of the cached entries. Bounds the memory that large values use in addition to the state.
 pub(super) const BYTES_MAX: u64 = 16 << 20;
 
-/// What a log holds, with its newest entries.
+/// The log's metadata and its newest entries.
 #[derive(Debug)]
 pub(crate) struct LogTail {
     /// The status when the log was opened, if one was ever stored.
     pub(crate) status: Option<LogStatus>,
     pub(crate) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The last entry removed from the front.
+    /// The last purged entry.
     pub(crate) purged: Option<LogId>,
-    /// The last entry, or the last removed one when there is none.
+    /// The last entry, or the last purged one if the log is empty.
     pub(crate) last: Option<LogId>,
-    /// Where the log begins; meaningful while it is not empty.
+    /// The first index. Meaningful only if the log is not empty.
     pub(super) first: u64,
-    /// Of the entries on the disk. Moved by the writer.
+    /// Sizes of the entries on disk. Updated by the writer.
     pub(super) sizes: EntrySizes,
-    /// The newest entries without a gap, up to `last`.
+    /// The newest entries, contiguous up to `last`.
     pub(crate) entries: VecDeque<Entry>,
 }
 
@@ -43,7 +43,7 @@ impl LogTail {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Evicts the oldest entries that are on the disk while there are too many. The tables must have all of these.
+    /// Evicts the oldest written entries until the cache is within its limits. They must all be in the tables.
     pub(super) fn evict_oldest(&mut self) {
         let written_end = self.sizes.end_index();
         let beyond = self.sizes.newest_over_budget(written_end, BYTES_MAX);
@@ -55,7 +55,8 @@ impl LogTail {
         }
     }
 
-    /// Removes the entry at `first_removed` and all behind it; `last` is the one before. Returns those that were in memory.
+    /// Removes the entry at `first_removed` and all later ones; `last` is the preceding entry. Returns the removed
+    /// entries that were cached.
     pub(super) fn truncate(&mut self, first_removed: u64, last: Option<LogId>) -> VecDeque<Entry> {
         self.last = self.last.min(last).max(self.purged);
         self.entries.split_off(self.entries.partition_point(|entry| entry.log_id.index < first_removed))
@@ -71,7 +72,7 @@ impl LogTail {
         self.first = self.first.max(upto.index + 1);
     }
 
-    /// The entries from `from` to before `to`: first the range that only the disk has, then those held here.
+    /// Splits `from..to` into the range that must be read from disk and the cached entries that follow it.
     pub(super) fn read_range(&self, from: u64, to: u64) -> (Range<u64>, Vec<Entry>) {
         let from = from.max(self.first);
         let to = to.min(self.last.map_or(0, |last| last.index + 1));

@@ -1,8 +1,7 @@
-//! The thread that writes the log, with group commit: it writes everything that is queued in one commit, and then
-//! answers all who wait for it. A commit costs one sync whatever it holds, so the more is queued, the cheaper each
-//! write becomes.
+//! The log writer thread, with group commit: it writes all queued jobs in one commit and then notifies their callers. A
+//! commit costs one fsync regardless of its size, so larger batches make each write cheaper.
 //!
-//! In a simulation it is a task instead, so that the order of events is the simulation's own.
+//! In simulations it runs as a task instead, so that the simulation controls the order of events.
 
 use std::io;
 use std::sync::Arc;
@@ -23,27 +22,27 @@ use crate::blocking_pool::BlockingPool;
 use crate::telemetry::log_writes::AppendMetrics;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Jobs in one commit. The queue is bounded by the number of pending proposals; this bounds a single commit.
+/// Maximum number of jobs per commit. The queue itself is bounded by the number of pending proposals.
 const BATCH_JOBS_MAX: usize = 4096;
 
 pub(super) type JobOutcomeSender = oneshot::Sender<Result<(), io::Error>>;
 
-/// Something to write.
+/// A job for the log writer.
 pub(super) enum LogWriteJob {
     Append(Vec<Entry>, IOFlushed<TypeConfig>),
     Vote(Vote, JobOutcomeSender),
     Status(LogStatus, JobOutcomeSender),
-    /// Remove the entry with this index and all behind it.
+    /// Remove the entry with this index and all later ones.
     Truncate(u64, JobOutcomeSender),
-    /// Remove all entries up to this one. Of a long log the rest goes with the next commits.
+    /// Remove all entries up to this one. A large purge is spread over several commits.
     Purge(LogId, JobOutcomeSender),
-    /// Store the last committed log id. It is a hint for the next start, so it waits for the next commit.
+    /// Store the last committed log id. This is only a startup hint, so it is deferred to the next commit.
     Committed(LogId),
     /// Compact the database file.
     Compact,
     /// Rewrite the files, which are purged up to this index, so that nothing remains of removed entries.
     Rewrite(u64, JobOutcomeSender),
-    /// Write the last hint and end.
+    /// Write the last hint and exit.
     Close,
 }
 
@@ -75,7 +74,7 @@ impl LogWriter {
         Ok((writer, sender))
     }
 
-    /// Waits until the writer has ended, for which it must have got [`LogWriteJob::Close`].
+    /// Waits for the writer to exit. [`LogWriteJob::Close`] must have been queued.
     pub(super) async fn wait_ended(self) {
         let ended = match self {
             Self::Thread(thread) => matches!(tokio::task::spawn_blocking(|| thread.join()).await, Ok(Ok(()))),
@@ -95,14 +94,14 @@ struct LogWriterLoop {
     metrics: AppendMetrics,
     /// The newest hint that is not written yet.
     committed: Option<LogId>,
-    /// Up to where entries are being removed, some with each commit.
+    /// The target of an ongoing purge, which advances with each commit.
     purging: Option<LogId>,
 }
 
 impl LogWriterLoop {
     fn run_as_thread(mut self, mut queue: UnboundedReceiver<LogWriteJob>) {
         loop {
-            // What is left to be removed waits for no job.
+            // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.blocking_recv() };
             let is_closed = first.is_none() && self.purging.is_none();
             if is_closed || !self.write_batch(first, &mut queue) {
@@ -113,7 +112,7 @@ impl LogWriterLoop {
 
     async fn run_as_task(mut self, mut queue: UnboundedReceiver<LogWriteJob>) {
         loop {
-            // What is left to be removed waits for no job.
+            // Continue an unfinished purge without waiting for a job.
             let first = if self.purging.is_some() { None } else { queue.recv().await };
             tokio::time::sleep(crate::runtime::random_disk_delay()).await;
             let is_closed = first.is_none() && self.purging.is_none();
@@ -123,7 +122,7 @@ impl LogWriterLoop {
         }
     }
 
-    /// Writes this job and all others that are queued; whether more may come.
+    /// Writes this job and the others that are queued. Returns whether the writer should keep running.
     fn write_batch(&mut self, first: Option<LogWriteJob>, queue: &mut UnboundedReceiver<LogWriteJob>) -> bool {
         let mut jobs = Vec::from_iter(first);
         while jobs.len() < BATCH_JOBS_MAX
@@ -151,7 +150,7 @@ impl LogWriterLoop {
         let rewrites = jobs.iter().any(|job| matches!(job, LogWriteJob::Rewrite(..)));
         let (committed, purging) = (self.committed.take(), self.purging.take());
         if self.failure.reason().is_none() {
-            // A file is compacted when space is short: then everything goes that can.
+            // Compaction happens when space is short, so purge as much as possible.
             let purged_max = if compacts || rewrites { u64::MAX } else { PURGED_ENTRIES_MAX };
             match self.disk.commit_jobs(&jobs, committed, purging, purged_max) {
                 Ok(done) => {
@@ -165,7 +164,7 @@ impl LogWriterLoop {
         for job in jobs {
             match job {
                 LogWriteJob::Rewrite(purged, done) if self.failure.reason().is_none() => {
-                    // The caller may have gone.
+                    // The caller may have dropped the receiver.
                     let _ = done.send(self.rewrite_files(purged).map_err(io::Error::other));
                 }
                 job => job.report_outcome(&self.failure),
@@ -173,8 +172,8 @@ impl LogWriterLoop {
         }
         if compacts && self.failure.reason().is_none() {
             match self.disk.compact() {
-                Ok(()) => tracing::info!("the log file was compacted to free disk space"),
-                Err(error) => tracing::warn!(%error, "the log file cannot be compacted now"),
+                Ok(()) => tracing::info!("compacted the log file to free disk space"),
+                Err(error) => tracing::warn!(%error, "failed to compact the log file"),
             }
         }
         if self.failure.reason().is_none()
@@ -191,11 +190,11 @@ impl LogWriterLoop {
     }
 
     fn fail(&self, error: &LogDatabaseError) {
-        tracing::error!(%error, "the log cannot be written, nothing more is written until a restart");
-        self.failure.set(format!("the log cannot be written: {error}"));
+        tracing::error!(%error, "failed to write the log; no further writes are possible until a restart");
+        self.failure.set(format!("failed to write the log: {error}"));
     }
 
-    /// Updates what is known to be on the disk.
+    /// Updates the in-memory record of which entries are on disk.
     fn advance_written(&self, jobs: &[LogWriteJob], done: &LogCommit) {
         let mut tail = self.tail.write();
         let mut left = done.appended.iter();
@@ -249,7 +248,7 @@ impl LogWriteJob {
             | Self::Truncate(_, done)
             | Self::Purge(_, done)
             | Self::Rewrite(_, done) => {
-                // Whoever asked may have gone.
+                // The caller may have dropped the receiver.
                 let _ = done.send(outcome);
             }
             Self::Committed(_) | Self::Compact | Self::Close => {}

@@ -1,4 +1,4 @@
-//! Questions that only the leader can answer, such as whether a session's lease is still valid.
+//! Requests that only the leader can serve, such as checking whether a session's lease is still valid.
 
 use std::sync::Arc;
 
@@ -14,25 +14,25 @@ use crate::error::Error;
 use crate::transport::RaftMethod;
 use crate::wire::{AskLeaderCall, AskLeaderReply};
 
-/// Answers the questions that servers put to their leader.
+/// Handles requests that servers send to their leader.
 #[async_trait]
 pub trait LeaderService: Send + Sync {
-    /// Returns the answer. It is called only after a quorum has confirmed, since the question arrived, that this server leads.
-    /// [`Replica::state`] then holds everything that was acknowledged before the question.
+    /// Returns the response. Called only after a quorum has confirmed this server's leadership since the request
+    /// arrived, so [`Replica::state`] includes every write acknowledged before the request.
     async fn ask(&self, question: Bytes) -> Result<Bytes, String>;
 }
 
 impl Replica {
-    /// Sets the service that answers the questions of other servers while this one leads. Only the first one counts;
-    /// whether this was it.
+    /// Sets the service that handles requests while this server is the leader. Only the first call takes effect;
+    /// returns whether this call did.
     pub fn set_leader_service(&self, service: Arc<dyn LeaderService>) -> bool {
         self.0.leader_service.set(service).is_ok()
     }
 
-    /// Asks the leader's service, on this server or another. Waits for a leader up to the hold timeout.
+    /// Sends a request to the leader's service, locally or remotely. Waits for a leader up to the hold timeout.
     ///
-    /// `NoLeader` says that nobody got the question; after `Unknown` the leader may have acted on it, or said that
-    /// it could not.
+    /// `NoLeader` means that the request was not delivered. After `Unknown`, the leader may have acted on it or
+    /// reported a failure.
     pub async fn ask_leader(&self, question: Bytes) -> Result<Bytes, Error> {
         let hold = self.0.config.rpc_hold_timeout;
         let deadline = Instant::now() + hold;
@@ -55,7 +55,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether a quorum confirms that this server leads, once it has applied everything committed before.
+    /// Returns whether a quorum confirms this server's leadership, after applying all previously committed entries.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
         match tokio::time::timeout_at(deadline, self.read_index_for_others(true)).await {
@@ -64,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// Answers a question, if this server leads for certain and knows all that was acknowledged before.
+    /// Handles a request if this server is the confirmed leader and has applied all previously acknowledged writes.
     pub(super) async fn answer_as_leader(&self, question: Bytes) -> AskLeaderReply {
         let Some(service) = self.0.leader_service.get() else { return AskLeaderReply::NotLeader };
         let leads = matches!(self.watch_leadership().current_role(), RaftRole::Leader { .. })

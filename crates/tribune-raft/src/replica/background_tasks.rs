@@ -1,6 +1,6 @@
-//! Background tasks of a replica: it purges the log, takes snapshots when the log has grown, and drops incoming
-//! snapshots that have stalled. A server without data notices when it has caught up. The leader compares the servers'
-//! states, refills lost logs, and transfers leadership when its disk is full.
+//! A replica's background tasks: purging the log, taking snapshots as the log grows, dropping stalled incoming
+//! snapshots, and detecting when an empty server has caught up. The leader also compares the servers' states, refills
+//! lost logs, and transfers leadership when its disk is full.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -32,16 +32,16 @@ use crate::wire::{DiskSpaceCall, DiskSpaceReply, StateHashesCall, StateHashesRep
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Rounds between two comparisons of the states.
 const ROUNDS_PER_COMPARISON: u32 = 10;
-/// A purge removes at least this fraction of the log's budget, or many entries.
+/// A purge must free at least the log budget divided by this, or remove many entries.
 const PURGE_FRACTION: u64 = 4;
-/// How many times the budget is kept in the log for a server that lags; beyond that it gets a snapshot.
+/// Multiple of the budget retained in the log for a lagging server. Beyond that, the server receives a snapshot.
 const LAG_BUDGET_FACTOR: u64 = 4;
-/// Least time between two snapshots that are taken because the log has grown.
+/// Minimum time between snapshots triggered by log growth.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Rounds between two attempts to compact the log's file while the disk is nearly full.
 const ROUNDS_PER_COMPACTION: u32 = 10;
-/// Time between two attempts of a server without data to read as new a state as the leader's. Each attempt waits for a
-/// leader as long as any read does.
+/// Time between an empty server's attempts to catch up with the leader. Each attempt waits for a leader as long as any
+/// read does.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one call to another server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,13 +73,13 @@ impl RaftBackgroundTasks {
         let task = self.0.lock().take();
         if let Some(task) = task {
             task.abort();
-            // Either it was aborted or it panicked, which was logged then.
+            // The task was either aborted or panicked, and a panic has already been logged.
             let _ = task.await;
         }
     }
 }
 
-/// Waits until this server has a state to answer from: its state counts as one once it was as new as a leader's.
+/// Waits until this server can serve reads, which requires its state to have caught up with a leader once.
 async fn wait_until_readable(inner: Weak<ReplicaInner>) {
     while let Some(inner) = inner.upgrade() {
         let replica = Replica(inner);
@@ -130,9 +130,9 @@ async fn run_maintenance(inner: Weak<ReplicaInner>) {
     }
 }
 
-/// Up to which entry the log may be purged: entries in a snapshot go, except the newest of them and what a server still
-/// lacks. What is kept is bounded by number and by bytes. For servers that lag both bounds are higher; openraft itself
-/// enforces the one by number.
+/// Returns the index up to which the log may be purged. Entries covered by a snapshot are removed, except the newest
+/// ones and those that a server still lacks. Retention is bounded by count and by bytes. Both bounds are higher for
+/// lagging servers; openraft enforces that count bound.
 fn purge_upto(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u64, budget: u64) -> Option<u64> {
     let snapshot = metrics.snapshot?.index;
     let upto = snapshot.saturating_sub(trailing).max(sizes.newest_over_budget(snapshot, budget));
@@ -145,7 +145,7 @@ fn purge_upto(metrics: &RaftMetrics<TypeConfig>, sizes: &EntrySizes, trailing: u
     (upto > purged && is_worth_it).then_some(upto)
 }
 
-/// Raises the alarm, at every comparison until the states are equal.
+/// Logs and counts a state divergence. Repeats on every comparison until the states match.
 fn report_divergence(index: u64, decided: bool, odd: &[ServerInfo]) {
     metrics::counter!("raft.state.diverged").increment(odd.len() as u64);
     for server in odd {
@@ -153,19 +153,22 @@ fn report_divergence(index: u64, decided: bool, odd: &[ServerInfo]) {
         match decided {
             true => tracing::error!(
                 %name, id, index,
-                "the state of a server differs from that of the majority at the same index: stop that server, move its data directory away and let it join anew"
+                "a server's state differs from that of the majority at the same index: stop that server, move its \
+                 data directory aside and let it rejoin"
             ),
             false => tracing::error!(
                 %name, id, index,
-                "the states of servers differ at the same index and none has a majority: compare what each answers with ?stale, keep the right one, move the data directories of the others away and let them join anew"
+                "server states differ at the same index and none has a majority: compare each server's responses \
+                 with ?stale, keep the correct one, move the other servers' data directories aside and let them \
+                 rejoin"
             ),
         }
     }
 }
 
 impl Replica {
-    /// Records how long ago each follower last answered this leader. Alerts on a leader that loses its followers are
-    /// made of it.
+    /// Records the time since each follower last responded to this leader. Used for alerts on a leader that is losing
+    /// its followers.
     fn record_last_contact(&self) {
         let metrics = self.0.metrics.borrow_watched();
         let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.0.id);
@@ -174,7 +177,7 @@ impl Replica {
         }
     }
 
-    /// Removes entries that nobody needs any more.
+    /// Purges log entries that are no longer needed.
     async fn purge_log(&self) {
         let (metrics, budget) = (self.0.metrics.borrow_watched().clone(), self.0.log.growth().budget());
         let trailing = self.0.config.trailing_logs;
@@ -185,7 +188,7 @@ impl Replica {
         }
     }
 
-    /// Compacts the log's file when the disk is nearly full: after each purge, and once in a while.
+    /// Compacts the log file when the disk is nearly full, after each purge and periodically.
     fn compact_log(&self, compacted: &mut Option<u64>, is_turn: bool) {
         let Some(space) = &self.0.space else { return };
         let purged = self.0.metrics.borrow_watched().purged.map(|id| id.index);
@@ -196,8 +199,8 @@ impl Replica {
         }
     }
 
-    /// A leader whose disk is nearly full refuses all clients' writes, so it transfers leadership to a server with free
-    /// disk space, if there is one.
+    /// Transfers leadership to a server with free disk space, if any, because a leader with a nearly full disk rejects
+    /// all client writes.
     async fn transfer_when_disk_full(&self) {
         let Err(full) = self.check_disk_space() else { return };
         let cluster = self.cluster();
@@ -216,15 +219,17 @@ impl Replica {
                 continue;
             }
             match self.transfer_leadership(Some(&server.id)).await {
-                Ok(()) => return tracing::warn!(%full, next = %server.name, "leadership was transferred"),
+                Ok(()) => {
+                    return tracing::warn!(%full, next = %server.name, "transferred leadership because the disk is nearly full");
+                }
                 Err(error) => {
-                    tracing::warn!(%full, %error, next = %server.name, "cannot transfer leadership")
+                    tracing::warn!(%full, %error, next = %server.name, "failed to transfer leadership")
                 }
             }
         }
     }
 
-    /// Asks the other servers for the hashes of their states, when this one leads, and raises the alarm if any differ.
+    /// On the leader, collects state hashes from the other servers and reports any divergence.
     async fn compare_states(&self) {
         let mut servers = vec![self.0.config.server.clone()];
         let mut hashes = vec![self.0.hashes.recent_hashes()];
@@ -245,7 +250,7 @@ impl Replica {
         self.0.diverged.store(Arc::new(odd));
     }
 
-    /// The other servers, when this one leads.
+    /// Returns the other servers if this one is the leader.
     fn followers(&self) -> Vec<ServerInfo> {
         let metrics = self.0.metrics.borrow_watched();
         if metrics.state != ServerState::Leader {

@@ -1,4 +1,4 @@
-//! A replica as the catalog of its datacenter, for those who do not know where that is.
+//! Implements the `Catalog` trait for a replica, for callers that do not depend on where the catalog is stored.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::Replica;
 use super::propose::revoked_error;
 use crate::error::Error;
 
-/// It holds the whole state, whatever the topic. Who may see what of it is decided where it is looked at.
+/// Returns the entire state regardless of the topic. ACL filtering happens when the state is viewed.
 #[async_trait]
 impl Catalog for Replica {
     fn at_hand(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
@@ -84,8 +84,8 @@ impl Catalog for Replica {
 }
 
 impl Replica {
-    /// Proposes a degradation. While some servers are too old for that command, an ordinary registration takes its place,
-    /// which is not checked again when it is applied.
+    /// Proposes a degradation. If some servers are too old for that command, falls back to an ordinary registration,
+    /// which is not rechecked when it is applied.
     async fn degrade(&self, agent: &Authority, failing: Box<Registration>) -> Result<CommandOutcome, Error> {
         let degradation = Command::Degrade(failing.clone());
         match self.propose(agent, degradation.clone()).await {
@@ -104,8 +104,8 @@ impl Replica {
     }
 }
 
-/// Whether an agent may write these checks without a token for their services: it may write their node, and they only get
-/// worse.
+/// Returns whether an agent may write these checks without a token for their services: it needs write access to their
+/// node, and every check must only get worse.
 fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
     state.view(&Authority::Unrestricted).node(failing.node.name.as_str()).is_some_and(|node| {
         failing.checks.iter().all(|check| node.is_degraded_by(check))
@@ -113,10 +113,10 @@ fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool
     })
 }
 
-/// Whoever has the whole state must know what the caller may see of it.
+/// Rejects an unresolved token, because a caller that receives the entire state needs its permissions to filter it.
 fn is_known(authority: &Authority) -> Result<(), CallError> {
     match authority {
-        Authority::Bearer(_) => Err(CallError::Refused("the caller's token was not looked up".to_owned())),
+        Authority::Bearer(_) => Err(CallError::Refused("the caller's token was not resolved".to_owned())),
         Authority::Unrestricted | Authority::Anonymous | Authority::Token(_) => Ok(()),
     }
 }
@@ -124,7 +124,7 @@ fn is_known(authority: &Authority) -> Result<(), CallError> {
 impl From<Error> for CallError {
     fn from(error: Error) -> Self {
         match error {
-            // Another server may have a leader, or have caught up with it. The words are those that clients look for.
+            // Another server may have a leader or have caught up with it. Clients match on this text.
             Error::NoLeader(_) | Error::Lags(_) => Self::NotSent("No cluster leader".to_owned()),
             Error::Unknown(reason) => Self::Unknown(reason),
             other => Self::Refused(other.to_string()),

@@ -1,4 +1,4 @@
-//! No command enters the log that one of the servers could not read.
+//! Feature level gating, which keeps commands out of the log until every server can decode them.
 
 use std::sync::Arc;
 
@@ -11,17 +11,18 @@ use crate::disk_space::WritePermit;
 use crate::error::Error;
 use crate::types::LogProposal;
 
-/// What all servers understand, with the term in which this one found that out as the leader.
+/// The feature level that all servers support, and the term in which this leader determined it.
 pub(super) type CommonFeatures = ArcSwapOption<(u64, CommonFeatureLevel)>;
 
 impl Replica {
-    /// Tells the leader of `term` what all servers understand. Until it knows, it takes no command that some might not.
+    /// Sets the feature level that all servers support, for the leader of `term`. Until it is set, the leader rejects
+    /// commands that some servers might not support.
     pub fn set_common_features(&self, term: u64, common: CommonFeatureLevel) {
         self.0.features.store(Some(Arc::new((term, common))));
     }
 
-    /// What must stand in the log before this proposal, if anything: servers that know less then stop at a sentence
-    /// that says so, and not at the first thing they cannot read.
+    /// Returns the feature level entry that must precede this proposal, if any. Older servers then stop at that entry
+    /// with a clear message, instead of at the first entry that they cannot decode.
     pub(super) fn raise_for(
         &self,
         proposal: &LogProposal,

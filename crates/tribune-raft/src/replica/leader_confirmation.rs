@@ -1,8 +1,8 @@
-//! How a leader makes sure that it still leads, as a consistent read needs it.
+//! Leadership confirmation for consistent reads.
 //!
-//! openraft sends a heartbeat to every voter for that. It is enough to ask as many others as a majority has beside the
-//! leader whom they follow: had there been a newer leader when they were asked, one of them, or the leader itself, would
-//! have voted for it.
+//! openraft does this by sending a heartbeat to every voter. It is sufficient to query the current vote of enough other
+//! voters to form a quorum with the leader: if a newer leader existed at that time, one of them or the leader itself
+//! would have voted for it.
 
 use std::cmp::Reverse;
 
@@ -21,8 +21,8 @@ use crate::types::TypeConfig;
 use crate::wire::{CurrentVoteCall, CurrentVoteReply};
 
 impl Replica {
-    /// The read index, if a majority still follows this leader. `None` says nothing: one of those asked may just not have
-    /// answered.
+    /// Returns the read index if a quorum still follows this leader. `None` is inconclusive, because a queried voter
+    /// may simply not have responded.
     pub(super) async fn confirmed_read_index(&self) -> Option<u64> {
         let (vote, others) = {
             let metrics = self.0.metrics.borrow_watched();
@@ -39,8 +39,8 @@ impl Replica {
         (own == vote && others.into_iter().all(follows)).then_some(committed)
     }
 
-    /// Whom this server follows, and up to where it knows the log to be committed. Asked of consensus itself: its metrics
-    /// may be older than a vote that is given already.
+    /// Returns this server's vote and commit index. Queries openraft directly, because its metrics may lag behind a
+    /// vote that was already granted.
     pub(super) async fn current_vote(&self) -> Result<(VoteRecord, u64), Fatal<TypeConfig>> {
         let current = self.read_raft_state(|state| {
             let committed = state.local_committed().map_or(0, |last| last.index);
@@ -50,7 +50,8 @@ impl Replica {
     }
 }
 
-/// Whether this server leads and has applied an entry of its own term, and with it all of earlier ones.
+/// Returns whether this server is the leader and has applied an entry of its own term, and therefore all earlier
+/// entries.
 pub(super) fn leads_in_own_term(metrics: &RaftMetrics<TypeConfig>) -> bool {
     metrics.running_state.is_ok()
         && metrics.state == ServerState::Leader
@@ -58,7 +59,7 @@ pub(super) fn leads_in_own_term(metrics: &RaftMetrics<TypeConfig>) -> bool {
         && metrics.last_applied.is_some_and(|id| id.committed_leader_id().term == metrics.current_term)
 }
 
-/// The voters that make a majority together with the leader: those it heard from last. `None` while the voters change.
+/// Returns the most recently heard voters that form a quorum with the leader, or `None` during a change of voters.
 fn last_heard_majority(metrics: &RaftMetrics<TypeConfig>) -> Option<Vec<ServerInfo>> {
     let membership = metrics.membership_config.membership();
     let [voters] = &membership.get_joint_config()[..] else { return None };

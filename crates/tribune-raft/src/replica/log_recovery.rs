@@ -1,7 +1,7 @@
-//! Decides when this server may vote, and recovers a log that it has lost.
+//! Decides when this server may vote, and recovers a lost log.
 //!
-//! Raft assumes that a server remembers its votes and the entries that it acknowledged. A server with an empty disk cannot
-//! tell whether it is new or was wiped, so it assumes the worst as soon as an established cluster contacts it:
+//! Raft assumes that a server remembers its votes and the entries that it acknowledged. A server with an empty disk
+//! cannot tell whether it is new or was wiped, so it assumes the worst as soon as an established cluster contacts it:
 //!
 //! ```text
 //!   blank ── votes in the bootstrap election ──────────────────────────────────────▶ Complete
@@ -11,10 +11,11 @@
 //!                                 ╰──────── it lacks an entry that it acknowledged ────────╯
 //! ```
 //!
-//! Until its log is `Complete`, a voter neither votes nor counts toward a quorum. The leader's log alone is not enough: that
-//! leader may have been replaced with the help of the vote that this server forgot. The candidate knows of that election, so
-//! the server asks every other voter for its term. They need not respond at the same time, and the autopilot removes one that
-//! is dead if the others have a quorum. A learner counts for nothing anyway, and simply catches up with a read index.
+//! Until its log is `Complete`, a voter neither votes nor counts toward a quorum. The leader's log alone is not enough:
+//! that leader may have been replaced with the help of the vote that this server forgot. The candidate knows of that
+//! election, so the server queries every other voter for its term. They need not respond at the same time, and the
+//! autopilot removes a dead one if the others have a quorum. A learner never counts toward a quorum, so it simply
+//! catches up using a read index.
 //!
 //! The leader's side is [`super::refill`].
 
@@ -97,7 +98,7 @@ impl LogRecovery {
     }
 }
 
-/// Lets the server start elections as soon as it may vote, and recovers its log whenever that is lost.
+/// Enables elections as soon as the server may vote, and recovers its log whenever it is lost.
 pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch::Receiver<LogRecoveryStage>) {
     let elections = async {
         let Some(old_lease_end) = inner.upgrade().map(|inner| Replica(inner).update_elections()) else { return };
@@ -116,7 +117,7 @@ pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch
                     break tracing::info!("the raft log is complete; this server can vote");
                 }
                 drop(replica);
-                // Whether the stage changes or the time is up, there is a next attempt.
+                // Retry on either a stage change or the timeout.
                 let _ = timeout(RETRY_INTERVAL, stage.changed()).await;
             }
         }
@@ -125,7 +126,7 @@ pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch
 }
 
 impl Replica {
-    /// Follows how far this server is with recovering its log.
+    /// Returns a watch on this server's log recovery stage.
     pub fn watch_log_recovery(&self) -> watch::Receiver<LogRecoveryStage> {
         self.0.recovery.stage.subscribe()
     }
@@ -179,7 +180,7 @@ impl Replica {
         self.change_log_status(LogStatus::Refilled(leader), ends_refill).await.map(drop)
     }
 
-    /// Stores the status as it is, which makes the log distinguishable from a new file.
+    /// Stores the current status, which distinguishes the log from a new file.
     pub(super) async fn save_log_status(&self) -> Result<(), io::Error> {
         let saved = {
             let state = self.0.recovery.state.lock();
@@ -244,8 +245,8 @@ impl Replica {
         caught_up.is_ok_and(|state| state.is_ok())
     }
 
-    /// Returns whether it is certain that this server has not helped to elect a successor of `leader`. `terms` keeps what the
-    /// other voters have reported so far.
+    /// Returns whether it is certain that this server has not helped to elect a successor of `leader`. `terms`
+    /// accumulates the terms that the other voters have reported.
     async fn verify_leader(&self, leader: VoteRecord, terms: &mut BTreeMap<u64, u64>) -> bool {
         let Some(mut voters) = self.other_voters().await else { return false };
         terms.entry(leader.server).or_insert(leader.term);
@@ -279,8 +280,8 @@ impl Replica {
         }
     }
 
-    /// Returns the other servers that are voters, or still were in the last committed membership. Asks Raft itself, because
-    /// its metrics may not show the end of the refill yet.
+    /// Returns the other servers that are voters now or in the last committed membership. Queries openraft directly,
+    /// because its metrics may not reflect the end of the refill yet.
     async fn other_voters(&self) -> Option<BTreeMap<u64, ServerInfo>> {
         let own = self.0.id;
         let voters = self.read_raft_state(move |state| {

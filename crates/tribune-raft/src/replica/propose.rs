@@ -1,4 +1,4 @@
-//! Proposing changes: through this server's log when it leads, forwarded to the leader otherwise.
+//! Proposals: appended to this server's log if it is the leader, and forwarded to the leader otherwise.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -25,37 +25,37 @@ use crate::transport::RaftMethod;
 use crate::types::{ApplyResult, CommittedLeaderId, LogProposal, ProposalResponder, TypeConfig};
 use crate::wire::{PROPOSAL_BYTES_MAX, ProposeCall, ProposeReply};
 
-/// Proposals that may wait for their outcome at once. At the usual rate these are a fraction of a second of work; more
-/// would only wait longer.
+/// Maximum number of pending proposals. At typical rates this is a fraction of a second of work; more would only add
+/// latency.
 pub(super) const PROPOSALS_MAX: usize = 16_384;
 
-/// A proposal takes one permit for each of these many bytes, so that all that wait take no more than 128 MiB of memory.
+/// Bytes per proposal permit, which limits pending proposals to 128 MiB of memory.
 const BYTES_PER_SHARE: usize = 8 << 10;
 
-/// Added to the leader's own timeout so that its answer can still arrive.
+/// Added to the leader's own timeout so that its response can still arrive.
 const ANSWER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The outcome of one attempt to write.
 pub(super) enum ProposeAttempt {
-    /// The entry is committed at this index; 0 if the proposal was refused without an entry.
+    /// The entry was committed at this index, or 0 if the proposal was rejected without an entry.
     Done { index: u64, reply: ApplyResult },
-    /// It is certainly not committed and never will be: the server asked does not lead, or was not reached.
+    /// The proposal is not committed and never will be: the target is not the leader or was not reached.
     NotLeader,
-    /// Trying again would not help, or could write twice.
+    /// A retry would not help, or could apply the write twice.
     Failed(Error),
 }
 
 impl Replica {
-    /// Proposes a change and waits until it is committed, durable and applied here.
+    /// Proposes a change and waits until it is committed, durable and applied locally.
     ///
-    /// A change that would change nothing or be refused does not enter the log: that is decided by a state that a
-    /// quorum has confirmed. Every error but `Unknown` means that nothing was written.
+    /// No-op and rejected changes do not enter the log; that decision uses a quorum-confirmed state. Every error except
+    /// `Unknown` means that nothing was written.
     pub async fn propose(&self, authority: &Authority, command: Command) -> Result<CommandOutcome, Error> {
         self.propose_in_term(None, authority, command).await
     }
 
-    /// The same for what this server decides as the leader of `term`: it enters the log in that term or never, and is
-    /// not forwarded. The next leader may have decided otherwise.
+    /// Proposes a change that this server decided as the leader of `term`. It enters the log in that term or never, and
+    /// is not forwarded, because the next leader may decide differently.
     pub async fn propose_as_leader(
         &self,
         term: u64,
@@ -65,7 +65,7 @@ impl Replica {
         self.propose_in_term(Some(term), authority, command).await
     }
 
-    /// Boxed here, so that it is compiled in this crate.
+    /// Boxed so that the future is compiled in this crate.
     fn propose_in_term<'a>(
         &'a self,
         term: Option<u64>,
@@ -79,24 +79,24 @@ impl Replica {
             self.check_running()?;
             let proposal = LogProposal::Command(Arc::new(command));
             let (index, reply) = self.write_entry(TokenReference::of(authority), term, proposal).await?;
-            // Even a stale read on this server shall see the write from now on. It is committed in any case, so it has not
-            // failed when this server lags beyond the hold timeout.
+            // Make the write visible even to stale reads on this server. It is already committed, so lagging beyond the
+            // hold timeout is not a failure.
             if !self.catch_up(index).await {
-                tracing::warn!(index, "this server lags: a write it forwarded is not in its own state yet");
+                tracing::warn!(index, "this server is lagging: a forwarded write has not been applied locally yet");
             }
             match reply {
                 ApplyResult::Outcome(outcome) => Ok(outcome),
                 ApplyResult::Nothing | ApplyResult::Restored(_) => {
-                    Err(Error::Unknown("applying the entry gave no outcome".to_owned()))
+                    Err(Error::Unknown("applying the entry returned no outcome".to_owned()))
                 }
             }
         })
     }
 
-    /// Returns the outcome of a command that is denied, refused or a no-op, and `None` for one that must be written.
+    /// Returns the outcome of a command that is denied, rejected or a no-op, or `None` if it must be written.
     ///
-    /// Most commands change something, so an unconfirmed state is tried first. It can only send a command to the log, though.
-    /// Any other outcome is decided again on a confirmed state, because a lease can be wrong.
+    /// Most commands change something, so the unconfirmed state is checked first, but only to send a command to the
+    /// log. Any other outcome is rechecked against a confirmed state, because a lease can be wrong.
     async fn outcome_without_log(
         &self,
         authority: &Authority,
@@ -120,8 +120,8 @@ impl Replica {
         if Arc::ptr_eq(&state, &confirmed) { outcome } else { preview_outcome(&confirmed, authority, command) }
     }
 
-    /// Waits until a write is in this server's state, and says whether it is. A server whose disk is full takes no
-    /// entries until there is space, and is not waited for.
+    /// Waits until a write is applied locally, and returns whether it was. Does not wait if the disk is full, because
+    /// the server accepts no entries until space is freed.
     async fn catch_up(&self, index: u64) -> bool {
         if *self.0.applied.borrow() >= index {
             return true;
@@ -131,9 +131,8 @@ impl Replica {
         has_room && self.wait_applied(index, deadline).await.is_ok()
     }
 
-    /// Writes through the leader's log, on this server or another, or only as the leader of `term`; gives the index of
-    /// the entry and the result of applying it. Only an attempt that certainly did not enter the log is repeated, until
-    /// the hold timeout.
+    /// Writes through the local or remote leader's log, or only as the leader of `term` if given. Returns the entry's
+    /// index and apply result. Retries until the hold timeout, but only attempts that certainly did not enter the log.
     pub(crate) async fn write_entry(
         &self,
         caller: Option<TokenReference>,
@@ -181,9 +180,9 @@ impl Replica {
         self.propose_locally(proposal, term, timeout).await
     }
 
-    /// Writes to this server's log, if it leads, and in `term` if one is given. Waits for a majority no longer than
-    /// `timeout`. What only the leader of another term may say is refused here and not by the state: servers of older
-    /// versions would apply it.
+    /// Writes to this server's log if it is the leader, and only in `term` if given. Waits up to `timeout` for a
+    /// quorum. A proposal restricted to another term's leader is rejected here instead of in the state machine, because
+    /// older servers would apply it.
     async fn propose_locally(&self, proposal: LogProposal, term: Option<u64>, timeout: Duration) -> ProposeAttempt {
         let permit = match self.check_running().and_then(|()| self.acquire_permit(&proposal)) {
             Ok(permit) => permit,
@@ -227,13 +226,11 @@ impl Replica {
                 tracing::warn!(%error, "the outcome of a write is unknown");
                 ProposeAttempt::Failed(Error::Unknown(self.describe_failure(&unknown_outcome_reason(&error))))
             }
-            Err(_) => {
-                ProposeAttempt::Failed(Error::Unknown(format!("no majority has confirmed it within {timeout:?}")))
-            }
+            Err(_) => ProposeAttempt::Failed(Error::Unknown(format!("no quorum acknowledged it within {timeout:?}"))),
         }
     }
 
-    /// Reserves memory and disk space for the proposal, or refuses it.
+    /// Reserves memory and disk space for the proposal, or rejects it.
     pub(super) fn acquire_permit(&self, proposal: &LogProposal) -> Result<WritePermit, Error> {
         let length = encoded_length(proposal)?;
         Ok(WritePermit {
@@ -277,7 +274,7 @@ impl Replica {
         is_replaced.await.unwrap_or(false)
     }
 
-    /// Forwards a proposal to the leader. What certainly did not arrive may be tried again.
+    /// Forwards a proposal to the leader. It may be retried only if it certainly did not arrive.
     async fn forward_to_leader(
         &self,
         leader: &ServerInfo,
@@ -292,7 +289,7 @@ impl Replica {
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
         let question = ProposeCall { proposal, hold_ms, caller };
-        // The leader answers within the hold timeout; a little more lets its answer arrive.
+        // The leader responds within the hold timeout; the margin lets its response arrive.
         let deadline = Instant::now() + hold + ANSWER_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, question, deadline).await {
             Ok(ProposeReply::Done { index, reply }) => ProposeAttempt::Done { index, reply },
@@ -310,12 +307,12 @@ impl Replica {
             Err(CallError::NotSent(_) | CallError::Refused(_)) => ProposeAttempt::NotLeader,
             Err(CallError::Unknown(_)) if Fault::ResentBlindly.is_planted() => ProposeAttempt::NotLeader,
             Err(CallError::Unknown(reason)) => {
-                ProposeAttempt::Failed(Error::Unknown(format!("the leader {} gave no answer: {reason}", leader.name)))
+                ProposeAttempt::Failed(Error::Unknown(format!("the leader {} did not respond: {reason}", leader.name)))
             }
         }
     }
 
-    /// What [`Fault::AcknowledgedEarly`] stands for: the entry is in this server's log, and that is all.
+    /// Implements [`Fault::AcknowledgedEarly`]: acknowledges as soon as the entry is in the local log.
     async fn acknowledge_early(&self, proposal: LogProposal) -> ProposeAttempt {
         match self.0.raft.client_write_ff(proposal, None).await {
             Ok(()) if self.is_leader_now() => {
@@ -325,12 +322,12 @@ impl Replica {
         }
     }
 
-    /// Why the log cannot be written, if that is so, or else the error.
+    /// Returns the log's failure reason if there is one, and otherwise the given error.
     pub(super) fn describe_failure(&self, error: &dyn Display) -> String {
         self.0.log.failure().reason().map_or_else(|| error.to_string(), str::to_owned)
     }
 
-    /// Refuses when the disk has no space for more.
+    /// Fails if the disk is nearly full.
     pub(super) fn check_disk_space(&self) -> Result<(), Error> {
         self.0.space.as_ref().map_or(Ok(()), |space| space.reserve(0).map(drop))
     }
@@ -340,8 +337,8 @@ impl Replica {
     }
 }
 
-/// Returns the outcome of a command that would leave `state` unchanged, or `None` if it must be written. What the command
-/// refers to and the caller may not see is refused as if it did not exist.
+/// Returns the outcome of a command that would leave `state` unchanged, or `None` if it must be written. A reference to
+/// an object that the caller may not read is rejected as if the object did not exist.
 fn preview_outcome(state: &State, authority: &Authority, command: &Command) -> Result<Option<CommandOutcome>, Error> {
     state.permit(authority, command).map_err(Error::Denied)?;
     if let Some(refusal) = state.refuse_unseen(authority, command) {
@@ -360,7 +357,7 @@ pub(super) fn revoked_error(revoked: TokenRevoked) -> Error {
     }
 }
 
-/// The term whose leader alone may propose this.
+/// Returns the term to whose leader this proposal is restricted, if any.
 fn claimed_term(proposal: &LogProposal) -> Option<u64> {
     match proposal {
         LogProposal::Command(command) if !Fault::TermNotChecked.is_planted() => command.leader_term(),
@@ -373,8 +370,8 @@ fn superseded_result() -> ApplyResult {
     ApplyResult::Outcome(CommandOutcome::Refused(CommandRefusal::Session(SessionRefusal::Superseded)))
 }
 
-/// How long the proposal is when encoded with all names, as an older leader would send it. An entry that is too long for a
-/// call would block replication for ever.
+/// Returns the proposal's encoded length with all field names, as an older leader would send it. An entry too large for
+/// one call would block replication forever.
 fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
     codec::length_within(proposal, PROPOSAL_BYTES_MAX).map_err(|error| match error {
         CodecError::TooLong(bytes_max) => Error::TooLong(bytes_max),
@@ -382,25 +379,22 @@ fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
     })
 }
 
-/// Takes the permits for a proposal of this length, if as many are free.
+/// Acquires the permits for a proposal of this length, if enough are available.
 fn acquire_share(waiting: &Arc<Semaphore>, length: usize) -> Result<OwnedSemaphorePermit, Error> {
     let places = u32::try_from(1 + length / BYTES_PER_SHARE).unwrap_or(u32::MAX);
     waiting.clone().try_acquire_many_owned(places).map_err(|_| Error::Busy)
 }
 
-/// Why the outcome of a write is unknown, in words that are shown to clients.
+/// Returns the client-facing reason why a write's outcome is unknown.
 pub(crate) fn unknown_outcome_reason(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> &'static str {
     match error {
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            "another server took over the leadership before a majority had confirmed the write; look whether it is \
-             there before you repeat it"
+            "leadership changed before a quorum acknowledged the write; check whether it was applied before retrying"
         }
-        RaftError::APIError(_) => {
-            "the leader did not carry the write out; look whether it is there before you repeat it"
-        }
+        RaftError::APIError(_) => "the leader did not complete the write; check whether it was applied before retrying",
         RaftError::Fatal(_) => {
-            "this server stopped before a majority had confirmed the write; look whether it is there before you \
-             repeat it"
+            "this server stopped before a quorum acknowledged the write; check whether it was applied before \
+             retrying"
         }
     }
 }
@@ -415,7 +409,7 @@ mod tests {
     fn a_write_lost_to_a_new_leader_is_told_of_in_our_words() {
         let discarded = ClientWriteError::LogEntryDiscarded(ForwardToLeader::<TypeConfig>::empty());
         let text = Error::Unknown(unknown_outcome_reason(&RaftError::APIError(discarded)).to_owned()).to_string();
-        assert!(text.starts_with("the outcome of the write is unknown, it may still come into effect"), "{text}");
+        assert!(text.starts_with("the outcome of the write is unknown, it may still take effect"), "{text}");
         for internal in ["openraft", "ServerNode", "log entry", "forward"] {
             assert!(!text.contains(internal), "{text}");
         }

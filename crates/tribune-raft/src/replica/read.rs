@@ -1,4 +1,4 @@
-//! Reads and their consistency: linearizable by read index or by the leader's lease, or stale.
+//! Reads and their consistency modes: linearizable by read index or leader lease, or stale.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,30 +19,30 @@ use crate::transport::RaftMethod;
 use crate::types::TypeConfig;
 use crate::wire::{ReadIndexCall, ReadIndexReply};
 
-/// Time between two attempts while there is no leader, unless the leader changes earlier.
+/// Delay between attempts while there is no leader. A leader change ends it early.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The outcome of a read-index request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadIndexOutcome {
-    /// A state that has applied the log up to this index is new enough.
+    /// The read may proceed once the log is applied up to this index.
     From(u64),
-    /// No leader answered.
+    /// No leader responded.
     NoLeader,
     /// This replica has stopped.
     Stopped,
 }
 
 impl Replica {
-    /// The newest state this server has, however old that is, for those who answer from it.
+    /// Returns this server's latest state for serving stale reads.
     ///
-    /// `None` while it has none: one that began with an empty disk knows nothing of its datacenter until it has
-    /// caught up with a leader, and whatever it was asked for, "there is no such thing" would be wrong.
+    /// Returns `None` if the server started with an empty disk and has not caught up with a leader yet, because it
+    /// would wrongly report everything as not found.
     pub fn stale_state(&self) -> Option<Arc<State>> {
         self.0.is_readable.load(Ordering::Acquire).then(|| self.state())
     }
 
-    /// The state, at least as new as `consistency` asks for. Waits for a leader up to the hold timeout.
+    /// Returns a state that satisfies `consistency`. Waits for a leader up to the hold timeout.
     pub async fn read(&self, consistency: ReadConsistency) -> Result<Arc<State>, Error> {
         if consistency == ReadConsistency::Stale
             && let Some(state) = self.stale_state()
@@ -55,13 +55,15 @@ impl Replica {
         if self.can_read_locally(false) || Fault::StaleServedAsDefault.is_planted() {
             return Ok(self.state());
         }
-        // In a box, so that the futures of reads that need not wait are small.
+        // Box the slow path to keep the fast-path future small.
         Box::pin(self.read_after_asking(false)).await
     }
 
-    /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a clock.
+    /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a
+    /// clock.
     ///
-    /// Whatever decides the outcome of a write without the log must use this: a no-op, a rejection, a session renewal.
+    /// Any code that decides the outcome of a write without the log must use this: a no-op, a rejection, a session
+    /// renewal.
     pub async fn confirmed_state(&self) -> Result<Arc<State>, Error> {
         if self.can_read_locally(true) {
             return Ok(self.state());
@@ -69,7 +71,7 @@ impl Replica {
         Box::pin(self.read_after_asking(true)).await
     }
 
-    /// A consistent read, timed as Consul times it.
+    /// Performs a consistent read and records its latency as Consul does.
     async fn read_consistent(&self) -> Result<Arc<State>, Error> {
         let begun = Instant::now();
         let state = self.confirmed_state().await;
@@ -96,13 +98,13 @@ impl Replica {
         }
     }
 
-    /// Asks the leader for the read index: up to there a state must have applied the log to be as new as the leader's.
+    /// Requests the read index from the leader: the index that must be applied to match the leader's state.
     async fn request_read_index(&self, confirmed: bool) -> ReadIndexOutcome {
         let Some(leader) = self.remote_leader() else { return self.read_index_as_leader(confirmed).await };
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
-        // The request may be repeated freely, so one that a dead leader does not answer is given up early.
+        // The request is idempotent, so time out early in case the leader is dead.
         let until = Instant::now() + self.0.config.contact_timeout();
         let question = ReadIndexCall { confirmed };
         match self.0.client.call(&leader, RaftMethod::ReadIndex, question, until).await {
@@ -111,7 +113,7 @@ impl Replica {
         }
     }
 
-    /// The same for another server's request: those of all servers share one round to the majority.
+    /// Returns the read index for another server. Requests from all servers share one quorum round.
     pub(super) async fn read_index_for_others(&self, confirmed: bool) -> ReadIndexOutcome {
         match self.is_certain_leader(confirmed) {
             true => ReadIndexOutcome::From(self.0.network.visible_index.get()),
@@ -119,9 +121,10 @@ impl Replica {
         }
     }
 
-    /// The same on the leader. Without a valid lease it asks a quorum, even if `confirmed` is false.
+    /// Determines the read index on the leader. Without a valid lease it contacts a quorum, even if `confirmed` is
+    /// false.
     async fn read_index_as_leader(&self, confirmed: bool) -> ReadIndexOutcome {
-        // openraft logs an error when it is asked after its end.
+        // openraft logs an error if it is called after shutdown.
         if self.has_stopped() {
             return ReadIndexOutcome::Stopped;
         }
@@ -140,7 +143,7 @@ impl Replica {
         }
     }
 
-    /// Waits until everything up to `index` is in this server's state.
+    /// Waits until this server has applied the log up to `index`.
     pub(super) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), Error> {
         let mut applied = self.0.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
@@ -157,8 +160,8 @@ impl Replica {
             && (self.0.network.visible_index.get() <= *self.0.applied.borrow() || Fault::LeaderReadsBehind.is_planted())
     }
 
-    /// Returns whether this server leads, has applied an entry of its own term, and knows without asking that no later
-    /// leader exists: it is the only voter, or `confirmed` is false and its lease is valid.
+    /// Returns whether this server is the leader, has applied an entry of its own term, and can rule out a later leader
+    /// locally: it is the only voter, or `confirmed` is false and its lease is valid.
     ///
     /// Everything that was acknowledged or read before the call is then at or below the visible index.
     fn is_certain_leader(&self, confirmed: bool) -> bool {
@@ -176,8 +179,8 @@ impl Replica {
             || Fault::LeaseWithoutEnd.is_planted()
     }
 
-    /// What a reader gets when this replica has stopped because of its disk. The only voter of a datacenter still has
-    /// everything that was ever acknowledged; any other server may lack newer writes.
+    /// Serves a read after a storage error has stopped this replica. Only a sole voter is certain to have every
+    /// acknowledged write; any other server may lack newer ones.
     fn state_after_stop(&self) -> Result<Arc<State>, Error> {
         let by_storage = {
             let metrics = self.0.metrics.borrow_watched();
@@ -189,13 +192,13 @@ impl Replica {
         Err(self.stopped_error())
     }
 
-    /// Waits until the leader or the role of this server changes, or a short time; fails at the deadline.
+    /// Waits for a change of leader or role, or for a short delay. Fails once the deadline has passed.
     pub(crate) async fn wait_to_retry(&self, deadline: Instant) -> Result<(), Error> {
         if Instant::now() >= deadline {
             return Err(Error::NoLeader(self.0.config.rpc_hold_timeout));
         }
         let mut servers = self.0.raft.server_metrics();
-        // A new receiver has not seen what it begins with; that is no change.
+        // A new receiver reports its initial value as changed, so consume that first.
         let _ = servers.changed().now_or_never();
         let until = deadline.min(Instant::now() + RETRY_PAUSE);
         match tokio::time::timeout_at(until, servers.changed()).await {

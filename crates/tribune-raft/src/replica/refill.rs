@@ -21,10 +21,10 @@ use crate::transport::RaftMethod;
 use crate::types::{Entry, LogId, Vote};
 use crate::wire::{AppendEntriesCall, AppendEntriesReply, RefillMark};
 
-/// Least time between two refills. A server requests one with every heartbeat until it has recovered.
+/// Minimum time between refills. A server requests one with every heartbeat until it has recovered.
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why a refill was given up. The server's next request starts another.
+/// The reason a refill was aborted. The server's next request starts a new one.
 #[derive(Debug, thiserror::Error)]
 enum RefillError {
     #[error("this server is no longer the leader")]

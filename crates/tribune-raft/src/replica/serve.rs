@@ -1,4 +1,4 @@
-//! The receiving side: what other servers ask of this one.
+//! The server side of the Raft network: handlers for requests from other servers.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -32,16 +32,16 @@ use crate::wire::{
     VoteCall, VoteReply,
 };
 
-/// Why a call was refused. It was certainly not processed.
+/// The reason a call was rejected. The call was certainly not processed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
-    /// The body is not what this version understands.
-    #[error("the call is not understood: {0}; do the servers run compatible versions?")]
+    /// This version cannot decode the request body.
+    #[error("failed to decode the request: {0}; check that the servers run compatible versions")]
     Malformed(String),
     /// The call came from a server of another cluster or datacenter, or was meant for another server.
     #[error("{0}")]
     ClusterMismatch(String),
-    /// This server's disk has no space for more of the log.
+    /// This server has no disk space for more log entries.
     #[error("{0}")]
     DiskFull(String),
     /// This replica has stopped.
@@ -62,7 +62,7 @@ impl From<std::io::Error> for ServeError {
 }
 
 impl Replica {
-    /// Answers a call that another server made through its [`crate::RaftTransport`].
+    /// Handles a call that another server made through its [`crate::RaftTransport`].
     pub async fn serve(&self, method: RaftMethod, body: Bytes) -> Result<Bytes, ServeError> {
         let begun = Instant::now();
         let answer = self.answer_call(method, body).await;
@@ -70,7 +70,7 @@ impl Replica {
         answer
     }
 
-    /// Boxed here, so that it is compiled in this crate.
+    /// Boxed so that the future is compiled in this crate.
     fn answer_call(&self, method: RaftMethod, body: Bytes) -> BoxFuture<'_, Result<Bytes, ServeError>> {
         Box::pin(async move {
             match method {
@@ -118,7 +118,7 @@ impl Replica {
         Ok(envelope)
     }
 
-    /// The same for a leader's requests: from then on this server belongs to the leader's cluster.
+    /// Decodes and checks a leader's request, and joins the leader's cluster.
     async fn open_from_leader<T: DeserializeOwned>(&self, body: &[u8]) -> Result<RaftEnvelope<T>, ServeError> {
         let envelope = self.open_envelope::<T>(body)?;
         self.mark_blank_log_lost().await?;
@@ -126,7 +126,7 @@ impl Replica {
         Ok(envelope)
     }
 
-    /// Makes this server part of a cluster, if it is part of none.
+    /// Joins a cluster if this server does not belong to one yet.
     pub(crate) async fn join_cluster(&self, cluster: &str) -> Result<(), std::io::Error> {
         if self.0.identity.cluster() == cluster {
             return Ok(());
@@ -211,7 +211,7 @@ impl Replica {
         })
     }
 
-    /// Returns whether this server remembers enough to consider a candidate. See [`super::log_recovery`].
+    /// Returns whether this server has enough persistent state to consider a candidate. See [`super::log_recovery`].
     fn may_vote(&self, candidate: &VoteCall) -> bool {
         if !self.0.recovery.is_complete() {
             self.0.client.report_throttled(&self.0.config.server.id, || {
@@ -247,7 +247,7 @@ impl Replica {
             return Ok(SnapshotChunkReply::HigherVote(own));
         }
         if self.0.incoming.is_new(&from, &piece) {
-            // An attempt that its sender gave up may have left one, and the space would be needed twice.
+            // An abandoned attempt may have left a snapshot behind, which would double the space needed.
             self.0.incoming.clear();
             self.0.snapshots.discard_received().await;
             self.require_disk_space(|space| space.check_for_log(piece.total_bytes))?;
@@ -255,7 +255,7 @@ impl Replica {
         let position = piece.position;
         match self.0.incoming.take_chunk(&from, piece, &self.0.snapshots) {
             ChunkOutcome::Continue(length) => Ok(SnapshotChunkReply::Continue(length)),
-            ChunkOutcome::TooLong => Ok(SnapshotChunkReply::Damaged("it is longer than a snapshot may be".to_owned())),
+            ChunkOutcome::TooLong => Ok(SnapshotChunkReply::Damaged("snapshot exceeds the maximum size".to_owned())),
             ChunkOutcome::Complete(reception, bytes) => {
                 let installed = self.install_snapshot(vote, position, reception, bytes).await;
                 self.0.snapshots.discard_received().await;
@@ -264,7 +264,7 @@ impl Replica {
         }
     }
 
-    /// Installs a snapshot of so many bytes when it is decoded.
+    /// Installs a snapshot of size `bytes` once it is decoded.
     async fn install_snapshot(
         &self,
         vote: Vote,
@@ -278,7 +278,7 @@ impl Replica {
             Err(error) => return Ok(SnapshotChunkReply::Damaged(error.to_string())),
         };
         if snapshot.meta.last_log_id.as_ref().map(LogIdRecord::from) != position {
-            return Ok(SnapshotChunkReply::Damaged("its position in the log is not the announced one".to_owned()));
+            return Ok(SnapshotChunkReply::Damaged("snapshot log position differs from the announced one".to_owned()));
         }
         if !is_written {
             self.require_disk_space(|space| space.check_for_log(bytes))?;
@@ -291,12 +291,12 @@ impl Replica {
         Ok(SnapshotChunkReply::Installed((&response.vote).into()))
     }
 
-    /// A log that cannot be written ends the replica, so it takes no more than the disk has space for. The leader tries
-    /// again, and this server catches up when there is space.
+    /// Rejects data that does not fit on the disk, because a failed log write stops the replica. The leader retries,
+    /// and this server catches up once space is available.
     fn require_disk_space(&self, check: impl FnOnce(&DiskSpace) -> Result<(), Error>) -> Result<(), ServeError> {
         self.0.space.as_ref().map_or(Ok(()), check).map_err(|full| {
             self.0.client.report_throttled(&self.0.config.server.id, || {
-                tracing::error!(%full, "this server falls behind: it refuses entries of the leader");
+                tracing::error!(%full, "rejecting entries from the leader; this server is falling behind");
             });
             ServeError::DiskFull(full.to_string())
         })

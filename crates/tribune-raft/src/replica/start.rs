@@ -1,4 +1,4 @@
-//! Starting a replica: opening its data, or bootstrapping a new datacenter.
+//! Replica startup: opening existing data or bootstrapping a new datacenter.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -45,21 +45,21 @@ use crate::telemetry::raft_calls::AnsweredCallMetrics;
 use crate::telemetry::writes::WriteMetrics;
 use crate::types::{LogId, Raft, ServerNode, consensus_id};
 
-/// Entries sent to another server in one append. One that catches up waits for a round trip and a sync with each; it applies
-/// one while the next comes, and both are in the tail of its log.
+/// Maximum number of entries per append. A server that is catching up pays a round trip and an fsync for each batch. It
+/// applies one batch while the next arrives, and both fit in its log tail.
 pub(super) const ENTRIES_PER_PAYLOAD: u64 = tail::ENTRIES_MAX as u64 / 2;
-/// Entries purged in one commit; fewer when fewer are kept anyway.
+/// Number of entries purged per batch, capped at the number of trailing logs.
 const PURGE_BATCH: u64 = 4096;
-/// How many times more entries than usual are kept for a server that lags; beyond that it gets a snapshot.
+/// Multiple of the trailing logs retained for a lagging server. Beyond that, the server receives a snapshot.
 const TRAILING_LOGS_FACTOR: u64 = 4;
 /// Timeout for sending a whole snapshot to another server.
 pub(super) const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
-    /// Opens the replica, or creates one where there is no data. When it is the only voter, it leads and has everything
-    /// that was ever acknowledged by the time this returns.
+    /// Opens the replica, or creates one if there is no data. A sole voter is the leader and has applied all
+    /// acknowledged writes by the time this returns.
     ///
-    /// Boxed here, and not where it is awaited, so that consensus is compiled in this crate.
+    /// Boxed here instead of at the call site, so that openraft is compiled in this crate.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ReplicaStartError>> {
         Box::pin(async move {
             let consensus = Arc::new(consensus_config(&config)?);
@@ -92,7 +92,7 @@ impl Replica {
         let recovery = LogRecovery::new(&config, &log);
         let raft = start_raft(id, consensus, network.clone(), &log, machine).await?;
         network.quorum_check.set_metrics(raft.metrics());
-        // What was on the disk has been applied by now.
+        // The stored log has been replayed by now.
         history.begin(&published.load_full(), raft.metrics()).await;
         let is_readable = AtomicBool::new(*applied.borrow() > 0 && recovery.is_complete() && has_vote(&raft, id).await);
         let replica = Self(Arc::new(ReplicaInner {
@@ -142,7 +142,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Starts to take part in consensus: bootstraps the datacenter when told to, and leads it as its only voter.
+    /// Starts participating in Raft: bootstraps the datacenter if configured, and takes leadership as the sole voter.
     async fn start_consensus(&self) -> Result<(), ReplicaStartError> {
         let raft = &self.0.raft;
         if !self.0.recovery.is_complete() {
@@ -152,7 +152,7 @@ impl Replica {
         let initialized = raft.is_initialized().await.map_err(consensus_error)?;
         let creates = !initialized && self.0.config.bootstrap;
         if (initialized || creates) && self.0.identity.cluster().is_empty() {
-            // A directory from before clusters had ids is that of one server alone. The id is random, so that a server that
+            // A directory that predates cluster ids belongs to a single server. The id is random, so that a server that
             // lost its disk and bootstraps again cannot mix its new log with that of its former cluster.
             let config = &self.0.config;
             let alone =
@@ -176,8 +176,8 @@ impl Replica {
     }
 }
 
-/// Restores the newest snapshot and applies what the log says is committed after it. Raft would do the same, but would read
-/// and publish 64 entries at a time, and what is published must be copied to be changed.
+/// Restores the newest snapshot and applies the committed entries after it. openraft would do the same, but it reads
+/// and publishes 64 entries at a time, and published state must be copied on write.
 async fn replay_log(log: &mut LogStore, machine: &mut StateMachine) -> Result<(), io::Error> {
     if let Some(newest) = machine.get_current_snapshot().await? {
         machine.install_snapshot(&newest.meta, newest.snapshot).await?;
@@ -189,7 +189,7 @@ async fn replay_log(log: &mut LogStore, machine: &mut StateMachine) -> Result<()
     while !entries.is_empty() {
         next += entries.len() as u64;
         let batch = stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
-        // Another thread reads the next ones while this one applies.
+        // Another thread reads the next batch while this one is applied.
         let (read, applied) = future::join(log.limited_get_log_entries(next, end), machine.apply(batch)).await;
         applied?;
         entries = read?;
@@ -209,13 +209,13 @@ async fn start_raft(
         Err(error) => Err(consensus_error(error)),
     };
     if started.is_err() {
-        // Lets go of the disk.
+        // Release the files.
         log.close().await;
     }
     started
 }
 
-/// What a replica is built from.
+/// The components of a replica.
 struct ReplicaParts {
     log: LogStore,
     notes: ClusterIdStore,
@@ -275,7 +275,7 @@ async fn open_storage(config: &Config) -> Result<ReplicaParts, ReplicaStartError
     })
 }
 
-/// Shorter than usual, so that it is full often.
+/// Smaller than usual, so that the journal fills up often.
 #[cfg(feature = "testing")]
 const SIMULATED_JOURNAL_BYTES: usize = 16 << 10;
 
@@ -306,8 +306,8 @@ fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartErr
         enable_pre_vote: Some(true),
         // Enabled as soon as this server may vote.
         enable_elect: false,
-        // A leader that is restarted and leads on without an election knows no more of what was committed than the hint
-        // on its disk: its reads would miss what it had acknowledged just before.
+        // A restarted leader that resumes without an election only knows the commit hint on its disk, so its reads
+        // could miss recently acknowledged writes.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_threshold),
         max_in_snapshot_log_to_keep: config.trailing_logs.saturating_mul(TRAILING_LOGS_FACTOR),
@@ -319,7 +319,8 @@ fn consensus_config(config: &Config) -> Result<openraft::Config, ReplicaStartErr
     consensus.validate().map_err(|error| ReplicaStartError::Config(error.to_string()))
 }
 
-/// Whether this server is a voter. Then it had caught up before it stopped, for a learner is promoted only after that.
+/// Returns whether this server is a voter. If so, it had caught up before it stopped, because learners are only
+/// promoted after catching up.
 async fn has_vote(raft: &Raft, id: u64) -> bool {
     let has_vote =
         raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().any(|voter| voter == id));
@@ -433,16 +434,16 @@ mod tests {
 
         disk.fail_writes(Some(io::ErrorKind::Other));
         let error = replica.propose(&anyone, put("while")).await.unwrap_err();
-        assert!(matches!(&error, Error::Unknown(reason) if reason.contains("cannot be written")), "{error}");
+        assert!(matches!(&error, Error::Unknown(reason) if reason.contains("failed to write the log")), "{error}");
         let asked = disk.failed_writes();
         disk.fail_writes(None);
         let error = replica.propose(&anyone, put("after")).await.unwrap_err();
-        assert!(matches!(&error, Error::Stopped(reason) if reason.contains("cannot be written")), "{error}");
+        assert!(matches!(&error, Error::Stopped(reason) if reason.contains("failed to write the log")), "{error}");
         assert_eq!(disk.failed_writes(), asked, "a failed write was tried again");
         for consistency in [ReadConsistency::Default, ReadConsistency::Consistent, ReadConsistency::Stale] {
             assert_eq!(replica.read(consistency).await, Ok(before.clone()));
         }
-        assert!(replica.cluster().stopped.is_some_and(|reason| reason.contains("cannot be written")));
+        assert!(replica.cluster().stopped.is_some_and(|reason| reason.contains("failed to write the log")));
         replica.shutdown().await;
     }
 }

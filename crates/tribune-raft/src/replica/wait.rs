@@ -1,7 +1,7 @@
-//! The consistency of blocking queries: a wait that is not stale fails when a new read would fail.
+//! Consistency of blocking queries: a non-stale wait fails whenever a new read would fail.
 //!
 //! Waiters do not poll. While any exist, one task repeats a default read on behalf of all of them and broadcasts its
-//! error. That read waits for a leader for the hold timeout, so an ordinary election fails no wait.
+//! error. That read waits for a leader up to the hold timeout, so an ordinary election does not fail any waits.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -65,7 +65,7 @@ impl Replica {
     }
 }
 
-/// Fails the waits that are not stale whenever a default read fails.
+/// Fails all non-stale waits whenever a default read fails.
 pub(super) async fn fail_waits_without_leader(inner: Weak<ReplicaInner>) {
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;

@@ -1,13 +1,13 @@
-//! A snapshot as a file.
+//! The snapshot file format.
 //!
 //! ```text
 //! "TRIBUNES"  format (1 byte)  { length (u32)  record } …  length 0  SHA-256 of everything before
 //! ```
 //!
-//! The first record holds the snapshot's position in the log and the membership; the others are those of
-//! [`State::records`]. Each record is encoded by [`crate::codec`], with its own checksum; the hash at the end also
-//! detects a file that was cut. A file is written under another name and renamed when it is durable: under its own name
-//! it is complete, or it was damaged later.
+//! The first record holds the snapshot's log position and the membership; the rest come from [`State::records`]. Each
+//! record is encoded by [`crate::codec`] with its own checksum, and the trailing hash also detects truncation. A file
+//! is written under a temporary name and renamed once it is durable, so a file with its final name is either complete
+//! or was damaged later.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -32,36 +32,36 @@ use crate::types::{Snapshot, SnapshotMeta};
 
 const MAGIC: &[u8; 8] = b"TRIBUNES";
 const FORM: u8 = 1;
-/// Snapshots that are kept: the newest, and one more in case that one turns out to be damaged.
+/// Number of snapshots retained: the newest, and one more in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;
 const EXTENSION: &str = "snapshot";
 /// The extension of a damaged snapshot that was set aside.
 pub(crate) const DAMAGED_EXTENSION: &str = "damaged";
-/// The one that is being written; always the same name, so that an interrupted one is overwritten.
+/// Name of the snapshot being written. The name is fixed, so that an interrupted write is overwritten.
 const UNFINISHED: &str = "unfinished";
-/// The one that a leader sends, until it is installed.
+/// Name of a snapshot received from a leader, until it is installed.
 const RECEIVED: &str = "received";
 /// Bytes written at once; before each write the free disk space is checked.
 const WRITE_BYTES: usize = 64 << 10;
-/// Bytes that are written or freed between two syncs. The log waits while the disk works on them: for hundreds of megabytes
-/// at once longer than an election timeout.
+/// Bytes written or freed between fsyncs. Log writes stall while the disk processes them, which for hundreds of
+/// megabytes would exceed an election timeout.
 const SYNC_BYTES: u64 = 4 << 20;
 /// Bytes read at once.
 const READ_BYTES: usize = 1 << 20;
 /// Bytes hashed at once.
 const HASH_BYTES: u64 = 64 << 10;
-/// No record comes near this; a length beyond it is damage.
+/// Maximum record size. No valid record comes close, so a larger length indicates damage.
 const RECORD_BYTES_MAX: u32 = 64 << 20;
-/// Records are decoded in batches of this many, so many batches ahead of the state that is built of them.
+/// Number of records per decoded batch, and of batches that decoding may run ahead of building the state.
 const BATCH_RECORDS: usize = 1024;
 const BATCHES_AHEAD: usize = 4;
 /// Length of a chunk of a snapshot that is sent to another server.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
-/// The chunks of a snapshot in their order. The next one may have to be waited for.
+/// The chunks of a snapshot, in order. Iteration may block until the next chunk arrives.
 pub(crate) type Chunks = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// Why a snapshot file could not be read.
+/// An error reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotReadError {
     #[error(transparent)]
@@ -87,7 +87,7 @@ struct SnapshotMetaRecord {
     members: StoredMembershipRecord,
 }
 
-/// Writes a snapshot durably and removes those that are no longer kept; fails as soon as it is abandoned. Blocks.
+/// Writes a snapshot durably and removes expired ones. Fails as soon as it is abandoned. Blocks the thread.
 pub(crate) fn write_snapshot(
     directory: &Path,
     meta: &SnapshotMeta,
@@ -98,19 +98,19 @@ pub(crate) fn write_snapshot(
     finish_file(directory, UNFINISHED, meta)
 }
 
-/// Writes a snapshot that comes in chunks durably, as it is. It counts for nothing before [`finish_received`]. Blocks.
+/// Durably writes received chunks as they are. The file is ignored until [`finish_received`]. Blocks the thread.
 pub(crate) fn write_received(directory: &Path, mut chunks: Chunks, is_abandoned: &AtomicBool) -> io::Result<()> {
     write_file(directory, RECEIVED, is_abandoned, |out| chunks.try_for_each(|chunk| out.write_all(&chunk)))
 }
 
-/// Makes the snapshot that was received one of those that are kept. Blocks.
+/// Promotes the received snapshot to a retained one. Blocks the thread.
 pub(crate) fn finish_received(directory: &Path, meta: &SnapshotMeta) -> Result<(), io::Error> {
     finish_file(directory, RECEIVED, meta)
 }
 
 /// Removes the snapshot that was received, if there is one. Blocks.
 pub(crate) fn remove_received(directory: &Path) {
-    // The next one overwrites what stays.
+    // If removal fails, the next snapshot overwrites the file.
     let _ = remove_snapshot(&directory.join(RECEIVED));
 }
 
@@ -125,11 +125,11 @@ fn write_file(
         write(&mut out)?;
         out.file.sync_all()
     });
-    // The incomplete file would only take space, and lack of space may be why it failed.
+    // Remove the incomplete file, because lack of space may be the cause of the failure.
     written.inspect_err(|_| drop(remove_snapshot(&directory.join(name))))
 }
 
-/// Gives a snapshot that is written its lasting name, and removes those that are no longer kept.
+/// Renames a written snapshot to its final name and removes expired ones.
 fn finish_file(directory: &Path, name: &str, meta: &SnapshotMeta) -> Result<(), io::Error> {
     std::fs::rename(directory.join(name), snapshot_path(directory, meta))?;
     File::open(directory)?.sync_all()?;
@@ -158,12 +158,13 @@ pub(crate) fn remove_snapshots_before(directory: &Path, index: u64) -> Result<()
 fn remove_snapshot(path: &Path) -> Result<(), io::Error> {
     let file = File::options().write(true).open(path);
     std::fs::remove_file(path)?;
-    // What is left is freed when the file is closed.
+    // Any remaining space is freed when the file is closed.
     let _ = file.and_then(|file| shrink_unless_used(&file));
     Ok(())
 }
 
-/// Leaves alone what has another name, as in a backup, and what is locked because it is being sent to another server.
+/// Shrinks a file in steps, unless it has another hard link (as in a backup) or is locked because it is being sent to
+/// another server.
 fn shrink_unless_used(file: &File) -> Result<(), io::Error> {
     let metadata = file.metadata()?;
     if metadata.nlink() == 0 && file.try_lock().is_ok() {
@@ -175,19 +176,19 @@ fn shrink_unless_used(file: &File) -> Result<(), io::Error> {
     Ok(())
 }
 
-/// The file of the snapshot at this position in the log.
+/// Returns the path of the snapshot at this log position.
 pub(crate) fn snapshot_path(directory: &Path, meta: &SnapshotMeta) -> PathBuf {
     let position = meta.last_log_id.as_ref().map(LogIdRecord::from);
     let (term, index) = position.map_or((0, 0), |position| (position.term, position.index));
     directory.join(format!("{index:020}-{term:020}.{EXTENSION}"))
 }
 
-/// Why nothing is written once that is abandoned.
+/// Returns the error for writes after the store has been abandoned.
 pub(crate) fn abandoned_error() -> io::Error {
-    io::Error::other("the replica stops")
+    io::Error::other("the replica is shutting down")
 }
 
-/// A file whose writes fail before they take the disk space that the log needs, and when nobody waits for them any more.
+/// A file whose writes fail before they use the disk space reserved for the log, or once the snapshot is abandoned.
 struct SnapshotFile<'a> {
     file: File,
     directory: &'a Path,
@@ -243,7 +244,7 @@ pub(crate) fn encode_chunks(
     Ok(encode_snapshot(ChunkWriter::default(), meta, records)?.into_chunks())
 }
 
-/// Cuts what is written into chunks.
+/// A writer that splits its input into chunks.
 #[derive(Debug, Default)]
 struct ChunkWriter {
     full: Vec<Bytes>,
@@ -274,7 +275,7 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Reads chunks one after the other.
+/// A reader over a sequence of chunks.
 struct ChunkReader {
     current: Bytes,
     later: Chunks,
@@ -298,17 +299,18 @@ impl Read for ChunkReader {
     }
 }
 
-/// Reads and verifies a snapshot that came in chunks. Blocks.
+/// Decodes and verifies a snapshot from its chunks. Blocks the thread.
 pub(crate) fn decode_chunks(pieces: Vec<Bytes>) -> Result<Snapshot, SnapshotReadError> {
     decode_changed_chunks(pieces, |record| record)
 }
 
-/// The same while the chunks come. It takes two copies of them: one is decoded, the other hashed. Blocks.
+/// Decodes and verifies a snapshot while its chunks arrive. Takes two copies of the stream, one to decode and one to
+/// hash. Blocks the thread.
 pub(crate) fn decode_arriving_chunks(twice: [Chunks; 2]) -> Result<Snapshot, SnapshotReadError> {
     decode_verified(twice.map(ChunkReader::new), |record| record)
 }
 
-/// Reads and verifies records that came in chunks, to replace the state at `index`. Blocks.
+/// Decodes and verifies chunks as the state that replaces the current one at `index`. Blocks the thread.
 pub(crate) fn decode_rebased_chunks(pieces: Vec<Bytes>, index: Index) -> Result<State, SnapshotReadError> {
     let rebase = |record: SnapshotRecord| match Fault::RestoredUnchanged.is_planted() {
         true => record,
@@ -332,7 +334,7 @@ fn write_record<T: Serialize>(out: &mut impl Write, record: &T) -> Result<(), io
     out.write_all(&bytes)
 }
 
-/// The snapshot files of a directory, the newest first.
+/// Returns the snapshot files in a directory, newest first.
 pub(crate) fn list_snapshots(directory: &Path) -> Result<Vec<PathBuf>, io::Error> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -351,7 +353,8 @@ pub(crate) fn read_snapshot(path: &Path) -> Result<Snapshot, SnapshotReadError> 
     decode_verified([open()?, open()?], |record| record)
 }
 
-/// Decodes one reader of a snapshot while another thread hashes a second one: decoding is what a start waits for.
+/// Decodes one reader of a snapshot while another thread hashes a second one, because decoding is on the critical path
+/// of startup.
 fn decode_verified(
     [decoded, hashed]: [impl Read + Send; 2],
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
@@ -363,7 +366,7 @@ fn decode_verified(
     })
 }
 
-/// Decodes on a thread of its own while this one builds the state: both take about as long.
+/// Decodes on a separate thread while this one builds the state, because both take about equally long.
 fn decode_snapshot(
     mut input: impl Read + Send,
     change: impl Fn(SnapshotRecord) -> SnapshotRecord,
@@ -371,14 +374,16 @@ fn decode_snapshot(
     let mut start = [0; MAGIC.len() + 1];
     read_exact(&mut input, &mut start)?;
     if !start.starts_with(MAGIC) {
-        return Err(SnapshotReadError::Damaged("it does not begin like a snapshot".into()));
+        return Err(SnapshotReadError::Damaged("invalid snapshot header".into()));
     }
     if start[MAGIC.len()] != FORM {
         let form = start[MAGIC.len()];
-        return Err(SnapshotReadError::Version(format!("it has format {form}, this version knows format {FORM}")));
+        return Err(SnapshotReadError::Version(format!(
+            "unsupported format {form}, this version supports format {FORM}"
+        )));
     }
     let meta: SnapshotMetaRecord = read_record(&mut input, &mut Vec::new())?
-        .ok_or_else(|| SnapshotReadError::Damaged("it holds nothing".into()))?;
+        .ok_or_else(|| SnapshotReadError::Damaged("snapshot has no records".into()))?;
     let (batches, decoded) = mpsc::sync_channel(BATCHES_AHEAD);
     let (state, decoding) = thread::scope(|scope| {
         let decoder = scope.spawn(|| decode_records(&mut input, batches));
@@ -395,7 +400,7 @@ fn decode_snapshot(
     })
 }
 
-/// Decodes all records, until nobody takes them any more: then one of them was wrong.
+/// Decodes all records. Stops early if the receiver is dropped, which means that a record was invalid.
 fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>>) -> Result<(), SnapshotReadError> {
     let (mut batch, mut buffer) = (Vec::with_capacity(BATCH_RECORDS), Vec::new());
     while let Some(record) = read_record(input, &mut buffer)? {
@@ -407,12 +412,12 @@ fn decode_records(input: &mut impl Read, batches: SyncSender<Vec<SnapshotRecord>
             }
         }
     }
-    // Whoever builds the state may have given up.
+    // The state builder may have already failed.
     let _ = batches.send(batch);
     Ok(())
 }
 
-/// The next record; `None` at the mark after the last.
+/// Reads the next record, or returns `None` at the end marker.
 fn read_record<T: DeserializeOwned>(
     input: &mut impl Read,
     buffer: &mut Vec<u8>,
@@ -424,7 +429,7 @@ fn read_record<T: DeserializeOwned>(
         return Ok(None);
     }
     if length > RECORD_BYTES_MAX {
-        return Err(SnapshotReadError::Damaged(format!("a record claims to be {length} bytes long")));
+        return Err(SnapshotReadError::Damaged(format!("invalid record length of {length} bytes")));
     }
     buffer.resize(length as usize, 0);
     read_exact(input, buffer)?;
@@ -434,12 +439,12 @@ fn read_record<T: DeserializeOwned>(
 fn verify_end(mut input: impl Read) -> Result<(), SnapshotReadError> {
     read_exact(&mut input, &mut [0; SHA256_OUTPUT_LEN])?;
     if input.read(&mut [0])? != 0 {
-        return Err(SnapshotReadError::Damaged("something follows its end".into()));
+        return Err(SnapshotReadError::Damaged("trailing data after the end of the snapshot".into()));
     }
     Ok(())
 }
 
-/// What may be the hash at the end is held back until more follows.
+/// Verifies the trailing hash. The last bytes read are held back, because they may be the hash itself.
 fn verify_hash(mut input: impl Read) -> Result<(), SnapshotReadError> {
     let (mut hasher, mut unhashed) = (Context::new(&SHA256), Vec::new());
     while input.by_ref().take(HASH_BYTES).read_to_end(&mut unhashed)? > 0 {
@@ -448,19 +453,19 @@ fn verify_hash(mut input: impl Read) -> Result<(), SnapshotReadError> {
         unhashed.drain(..content);
     }
     if unhashed != hasher.finish().as_ref() {
-        return Err(SnapshotReadError::Damaged("its hash does not match its content".into()));
+        return Err(SnapshotReadError::Damaged("snapshot hash mismatch".into()));
     }
     Ok(())
 }
 
 fn read_exact(input: &mut impl Read, buffer: &mut [u8]) -> Result<(), SnapshotReadError> {
     input.read_exact(buffer).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => SnapshotReadError::Damaged("it is cut off".into()),
+        io::ErrorKind::UnexpectedEof => SnapshotReadError::Damaged("snapshot is truncated".into()),
         _ => error.into(),
     })
 }
 
-/// Hashes what is written, by ring: on processors without instructions for it that is faster than sha2.
+/// A writer that hashes its input. Uses ring, which is faster than sha2 on CPUs without SHA instructions.
 struct HashingWriter<W> {
     inner: W,
     hasher: Context,

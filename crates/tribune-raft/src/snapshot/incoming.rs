@@ -1,4 +1,4 @@
-//! Receives a snapshot in chunks: one at a time, up to a limit. One that stalls is dropped.
+//! Receives one snapshot at a time in chunks, with a size limit. Stalled transfers are dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::reception::SnapshotReception;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::wire::SnapshotChunkCall;
 
-/// Bytes of one snapshot. More than any datacenter's state; keeps a sender from filling the memory.
+/// Maximum snapshot size. Exceeds any datacenter's state, and keeps a sender from exhausting memory.
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
-/// A snapshot whose next chunk does not come within this time is dropped. The sender begins anew then.
+/// Timeout for the next chunk, after which the snapshot is dropped and the sender starts over.
 const CHUNK_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being received, if there is one.
@@ -34,25 +34,25 @@ struct PartialSnapshot {
 /// The outcome of a chunk.
 #[derive(Debug)]
 pub(crate) enum ChunkOutcome {
-    /// This many bytes are here; the next chunk must begin behind them.
+    /// This many bytes have been received. The next chunk must start at this offset.
     Continue(u64),
     /// The snapshot is complete with this many bytes.
     Complete(SnapshotReception, u64),
-    /// Longer than a snapshot may be.
+    /// The snapshot exceeds the maximum size.
     TooLong,
 }
 
 impl IncomingSnapshot {
-    /// Whether this chunk is the first of another snapshot than the one that is being received.
+    /// Returns whether this chunk starts a different snapshot from the one being received.
     pub(crate) fn is_new(&self, from: &str, piece: &SnapshotChunkCall) -> bool {
         piece.offset == 0 && !self.0.lock().as_ref().is_some_and(|held| held.has_part(from, piece))
     }
 
-    /// Takes a chunk that `from` sent.
+    /// Accepts a chunk sent by `from`.
     pub(crate) fn take_chunk(&self, from: &str, piece: SnapshotChunkCall, store: &Arc<SnapshotStore>) -> ChunkOutcome {
         let mut place = self.0.lock();
         let held = place.take_if(|held| held.has_part(from, &piece));
-        // It may be a late one of a snapshot that is complete, and disturbs no other.
+        // This may be a late chunk of a completed snapshot, so it must not disturb another transfer.
         if held.is_none() && piece.offset > 0 {
             return ChunkOutcome::Continue(0);
         }
@@ -87,7 +87,7 @@ impl IncomingSnapshot {
         self.0.lock().take_if(|held| held.touched.elapsed() > CHUNK_WAIT_MAX);
     }
 
-    /// Drops whatever is being received.
+    /// Drops the transfer in progress.
     pub(crate) fn clear(&self) {
         *self.0.lock() = None;
     }

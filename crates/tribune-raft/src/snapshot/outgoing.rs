@@ -1,5 +1,5 @@
-//! A snapshot that is sent to another server: read chunk by chunk from its file, so that it takes no memory; encoded
-//! anew from the state where there is no file, or where the file is damaged.
+//! The source of a snapshot that is sent to another server. It is streamed from its file to save memory, or re-encoded
+//! from the state if the file is missing or damaged.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use tribune_core::State;
 use super::{SnapshotLocation, file};
 use crate::types::SnapshotMeta;
 
-/// Where the chunks come from.
+/// The source of the chunks.
 #[derive(Debug)]
 pub(crate) enum OutgoingSnapshot {
     File { file: File, length: u64 },
@@ -19,22 +19,22 @@ pub(crate) enum OutgoingSnapshot {
 }
 
 impl OutgoingSnapshot {
-    /// From the file, if there is one. Blocks.
+    /// Opens the snapshot's file, falling back to the state if there is none. Blocks the thread.
     pub(crate) fn open(place: &SnapshotLocation, meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
         let SnapshotLocation::Directory(directory) = place else { return Self::from_state(meta, state) };
         match File::open(file::snapshot_path(directory, meta)) {
-            // The lock keeps it whole when newer snapshots take its place meanwhile.
+            // The lock keeps the file intact if newer snapshots replace it during the transfer.
             Ok(file) if file.try_lock_shared().is_ok() => Ok(Self::File { length: file.metadata()?.len(), file }),
             _ => Self::from_state(meta, state),
         }
     }
 
-    /// From the state. Blocks.
+    /// Encodes the snapshot from the state. Blocks the thread.
     pub(crate) fn from_state(meta: &SnapshotMeta, state: &State) -> Result<Self, io::Error> {
         file::encode_chunks(meta, state.records()).map(Self::Chunks)
     }
 
-    /// Bytes of all chunks.
+    /// Returns the total size of all chunks.
     pub(crate) fn total_bytes(&self) -> u64 {
         match self {
             Self::File { length, .. } => *length,
@@ -42,7 +42,7 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// The chunk that begins at `offset`, and whether it is the last. Blocks.
+    /// Returns the chunk that starts at `offset`, and whether it is the last. Blocks the thread.
     pub(crate) fn read_chunk(&self, offset: u64) -> Result<(Bytes, bool), io::Error> {
         match self {
             Self::File { file, length } => {
@@ -67,7 +67,7 @@ impl OutgoingSnapshot {
 }
 
 fn offset_error() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the receiver asks for an offset at which no chunk begins")
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the receiver requested an offset that is not a chunk boundary")
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! How fast a snapshot is written while clients write too.
+//! Throttles snapshot writes while clients are writing.
 //!
-//! A low priority is not enough: the snapshot shares the disk with the log, and caches or a core with the other threads.
+//! A low thread priority is not enough: the snapshot shares the disk with the log, and caches or a core with the other
+//! threads.
 
 use std::path::Path;
 use std::thread;
@@ -9,33 +10,33 @@ use std::time::{Duration, Instant};
 use crate::disk_space::has_room_to_spare;
 use crate::log::LogGrowth;
 
-/// Records between two looks at the clock.
+/// Number of records between clock checks.
 const CLOCK_RECORDS: usize = 64;
-/// Work between two pauses: long enough that sleeping costs little beside it.
+/// Work time between pauses, long enough to make the overhead of sleeping negligible.
 const WORK_TIME: Duration = Duration::from_millis(10);
-/// A pause is so many times as long as the work before it. What that gives and costs is in MEASURED.md.
+/// Pause length as a multiple of the preceding work time. See MEASURED.md for the tradeoff.
 const PAUSE_FACTOR: u32 = 3;
-/// Longest pause: a server that stops waits for it.
+/// Maximum pause, which delays a shutdown.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// The pauses of one snapshot.
+/// The throttling state of one snapshot.
 #[derive(Debug)]
 pub(crate) struct SnapshotPace<'a> {
     growth: LogGrowth,
     directory: &'a Path,
-    /// When the work began that has had no pause yet.
+    /// When work resumed after the last pause.
     resumed: Instant,
-    /// By how much the log had grown when a pause was last considered.
+    /// The log growth at the last pause decision.
     log_bytes: u64,
 }
 
 impl<'a> SnapshotPace<'a> {
-    /// For a snapshot that begins now in `directory`.
+    /// Creates a throttle for a snapshot that starts now in `directory`.
     pub(crate) fn new(growth: LogGrowth, directory: &'a Path) -> Self {
         Self { log_bytes: growth.written_bytes(), growth, directory, resumed: Instant::now() }
     }
 
-    /// The same records, with pauses between them. Taking one blocks.
+    /// Inserts pauses between records. Advancing the iterator may block.
     pub(crate) fn slow_down<T>(mut self, records: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
         records.enumerate().map(move |(number, record)| {
             if number.is_multiple_of(CLOCK_RECORDS) && self.resumed.elapsed() >= WORK_TIME {
@@ -46,8 +47,8 @@ impl<'a> SnapshotPace<'a> {
         })
     }
 
-    /// There is none when nobody writes. The log grows meanwhile, so there is none either when it is long already, or could
-    /// take the space that the snapshot needs.
+    /// Returns the pause after `worked`. It is zero without concurrent writes. The log grows during a pause, so it is
+    /// also zero if the log is already long or could use the space that the snapshot needs.
     fn pause_after(&mut self, worked: Duration) -> Duration {
         let before = std::mem::replace(&mut self.log_bytes, self.growth.written_bytes());
         let has_room = || has_room_to_spare(self.directory, self.growth.next_snapshot_bytes_max());

@@ -1,5 +1,4 @@
-//! What is done with the chunks of a snapshot while more of them come, so that a server waits for the network or for its
-//! own work, and not for one after the other.
+//! Pipelined processing of snapshot chunks as they arrive, which overlaps the network transfer with local work.
 //!
 //! ```text
 //!              ╭─▶ decoded ─▶ state
@@ -20,16 +19,16 @@ use super::file::SnapshotReadError;
 use super::{ReceivedSnapshot, SnapshotStore};
 use crate::blocking_pool::BlockingPool;
 
-/// One snapshot in the making. Dropped, it ends as one that is cut off does, and leaves nothing.
+/// A snapshot being received. Dropping it behaves like a truncated transfer and leaves nothing behind.
 pub(crate) struct SnapshotReception {
-    /// Whoever adds chunks bounds their bytes.
+    /// Unbounded; the caller limits the total size of the chunks.
     queues: [mpsc::Sender<Bytes>; 3],
     outcome: BoxFuture<'static, ReceptionOutcome>,
-    /// What is queued is decoded only while this is there.
+    /// Queued chunks are decoded only while this is alive.
     _interest: Arc<()>,
 }
 
-/// The outer error is one of this server, the inner one of the snapshot.
+/// The outer error is a local failure; the inner one means that the snapshot is invalid.
 pub(crate) type ReceptionOutcome = Result<Result<ReceivedSnapshot, SnapshotReadError>, io::Error>;
 
 impl SnapshotReception {
@@ -44,7 +43,7 @@ impl SnapshotReception {
                 let task = AbortOnDropHandle::new(tokio::spawn(receiving));
                 async { task.await.map_err(io::Error::other)? }.boxed()
             }
-            // In a simulation nothing may block on a chunk that is yet to come, so this begins when it is awaited.
+            // In a simulation nothing may block on a future chunk, so processing starts only when this is awaited.
             BlockingPool::Inline => receiving.boxed(),
         };
         Self { queues, outcome, _interest: interest }
@@ -52,12 +51,12 @@ impl SnapshotReception {
 
     pub(crate) fn add_chunk(&self, chunk: &Bytes) {
         for queue in &self.queues {
-            // Whoever takes no more has failed, which the outcome tells.
+            // A closed queue means that its consumer failed, which the outcome reports.
             let _ = queue.send(chunk.clone());
         }
     }
 
-    /// The outcome, now that all chunks are added. [`SnapshotStore::discard_received`] must follow.
+    /// Returns the outcome after all chunks have been added. Must be followed by [`SnapshotStore::discard_received`].
     pub(crate) async fn finish(self) -> ReceptionOutcome {
         drop(self.queues);
         self.outcome.await
@@ -75,7 +74,7 @@ async fn receive(
     [decoded, hashed, written]: [mpsc::Receiver<Bytes>; 3],
     interest: Weak<()>,
 ) -> ReceptionOutcome {
-    // Only decoding is cut short: a snapshot that was decoded counts as whole on the disk too.
+    // Only decoding is canceled, because a decoded snapshot is assumed to be complete on disk too.
     let decoded = decoded.into_iter().take_while(move |_| interest.strong_count() > 0);
     snapshots.receive([Box::new(decoded), Box::new(hashed.into_iter()), Box::new(written.into_iter())]).await
 }

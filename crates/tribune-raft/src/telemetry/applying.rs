@@ -1,4 +1,4 @@
-//! How long a server takes to apply commands to its state.
+//! Metrics for applying commands to the state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use metrics::{Gauge, Histogram, gauge, histogram};
 use tribune_core::{Command, KvChange, KvPutMode, SessionChange};
 
-/// The measurements of a state machine.
+/// State machine metrics.
 #[derive(Debug)]
 pub(crate) struct ApplyMetrics {
     pub(crate) applied_index: Gauge,
-    /// Entries applied at once.
+    /// Number of entries in the last applied batch.
     pub(crate) batch_entries: Gauge,
     command: Histogram,
     by_operation: BTreeMap<Operation, Histogram>,
@@ -42,7 +42,7 @@ impl ApplyMetrics {
     }
 }
 
-/// What Consul calls the operation; `None` where it has none of the kind.
+/// Returns Consul's name for the operation, or `None` if it has no equivalent.
 fn operation(command: &Command) -> Option<Operation> {
     Some(match command {
         Command::Register(_) | Command::Degrade(_) => ("fsm.register", None),

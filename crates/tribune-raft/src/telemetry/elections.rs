@@ -1,5 +1,5 @@
-//! How often a server becomes a follower, a candidate and the leader, and how long a new leader takes to apply
-//! everything that was committed before.
+//! Metrics for transitions to follower, candidate and leader, and for the time a new leader takes to apply all
+//! previously committed entries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::types::TypeConfig;
 
-/// What a server was when it was last looked at.
+/// The last observed Raft state of a server.
 #[derive(Debug, Default)]
 struct ElectionCounter {
     /// The last term in which it was a candidate, and in which it was elected.
@@ -23,7 +23,7 @@ struct ElectionCounter {
 }
 
 impl ElectionCounter {
-    /// The states that it has entered since the last look. A candidate may be elected before anybody looks.
+    /// Returns the states entered since the last observation. A candidate may win its election between observations.
     fn observe(&mut self, state: ServerState, term: u64) -> Vec<&'static str> {
         let campaigns = matches!(state, ServerState::Candidate | ServerState::Leader);
         let mut entered = Vec::new();
@@ -43,7 +43,7 @@ impl ElectionCounter {
     }
 }
 
-/// Counts the elections of one server until consensus ends. `leads` is told whether it leads.
+/// Counts this server's elections until Raft stops, and keeps `leads` up to date.
 pub(crate) async fn count_elections(
     mut servers: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     mut applied_term: watch::Receiver<u64>,

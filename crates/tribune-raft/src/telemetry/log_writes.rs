@@ -1,4 +1,4 @@
-//! How long a server takes to write entries to its disk. Consul has a name for it on the leader and one on a follower.
+//! Metrics for log writes. Consul uses different names on the leader and on followers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metrics::{Gauge, Histogram, gauge, histogram};
 
-/// The measurements of a log's commits.
+/// Log commit metrics.
 #[derive(Debug)]
 pub(crate) struct AppendMetrics {
     leads: Arc<AtomicBool>,
@@ -18,7 +18,7 @@ pub(crate) struct AppendMetrics {
 }
 
 impl AppendMetrics {
-    /// `leads` says whether the server leads at the time of a commit.
+    /// `leads` indicates whether the server is the leader at the time of a commit.
     pub(crate) fn new(leads: Arc<AtomicBool>) -> Self {
         Self {
             leads,
@@ -30,7 +30,7 @@ impl AppendMetrics {
         }
     }
 
-    /// So many entries are on the disk. A commit may hold none, but a vote or a purge.
+    /// Records a commit. It may contain no entries, only a vote or a purge.
     pub(crate) fn record_commit(&self, entries: usize, took: Duration) {
         let took = took.as_secs_f64() * 1e3;
         self.commit.record(took);

@@ -1,4 +1,4 @@
-//! How long the calls of Raft take, on both sides.
+//! Latency metrics for Raft calls, on both the client and the server side.
 
 use std::time::Duration;
 
@@ -6,8 +6,7 @@ use metrics::{Counter, Histogram, counter, histogram};
 
 use crate::transport::RaftMethod;
 
-/// The measurements of a leader's appends to one follower. Heartbeats have a client of their own, and so their own
-/// measurements.
+/// Metrics for a leader's appends to one follower. Heartbeats use a separate client and separate metrics.
 #[derive(Debug)]
 pub(crate) struct ReplicationMetrics {
     time: Histogram,
@@ -15,7 +14,7 @@ pub(crate) struct ReplicationMetrics {
 }
 
 impl ReplicationMetrics {
-    /// For appends that are sent to the server `peer` by this method.
+    /// Creates the metrics for appends sent to `peer` with this method.
     pub(crate) fn new(method: RaftMethod, peer: &str) -> Self {
         let peer = || peer.to_owned();
         match method {
@@ -29,14 +28,14 @@ impl ReplicationMetrics {
         }
     }
 
-    /// An append of so many entries was answered.
+    /// Records a completed append.
     pub(crate) fn record_append(&self, entries: usize, took: Duration) {
         self.time.record(took.as_secs_f64() * 1e3);
         self.entries.increment(entries as u64);
     }
 }
 
-/// The measurements of the calls that a server answers.
+/// Metrics for the calls that a server handles.
 #[derive(Debug)]
 pub(crate) struct AnsweredCallMetrics {
     append: Histogram,

@@ -1,4 +1,4 @@
-//! How long the leader takes to write what it is asked for.
+//! Latency metrics for writes on the leader.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use tribune_core::Command;
 
 use crate::types::LogProposal;
 
-/// The measurements of a leader's writes, by what they change.
+/// Leader write metrics, by type of write.
 #[derive(Debug)]
 pub(crate) struct WriteMetrics {
     entries: Counter,
@@ -20,7 +20,7 @@ pub(crate) struct WriteMetrics {
     query: Histogram,
 }
 
-/// A write that has begun.
+/// A timer for a write in progress.
 #[derive(Debug)]
 pub(crate) struct TimedWrite {
     begun: Instant,
@@ -41,7 +41,7 @@ impl WriteMetrics {
         }
     }
 
-    /// Begins to time a proposal until it is applied; `None` for those that no client makes.
+    /// Starts timing a proposal until it is applied. Returns `None` for proposal types that are not timed.
     pub(crate) fn start_proposal(&self, proposal: &LogProposal) -> Option<TimedWrite> {
         let LogProposal::Command(command) = proposal else { return None };
         let time = match &**command {
@@ -60,7 +60,7 @@ impl WriteMetrics {
         Some(TimedWrite { begun: Instant::now(), time: time.clone() })
     }
 
-    /// Counts an entry, and begins to time it until a majority has it.
+    /// Counts an entry and starts timing it until it is committed.
     pub(crate) fn start_entry(&self) -> TimedWrite {
         self.entries.increment(1);
         TimedWrite { begun: Instant::now(), time: self.commit_time.clone() }
@@ -68,7 +68,7 @@ impl WriteMetrics {
 }
 
 impl TimedWrite {
-    /// The write is done.
+    /// Records the elapsed time.
     pub(crate) fn record(&self) {
         self.time.record(self.begun.elapsed().as_secs_f64() * 1e3);
     }

@@ -1,5 +1,5 @@
-//! Several replicas on one network, with disks in memory. With one thread and a paused clock no time passes while any
-//! of them has work, so a busy machine neither brings elections nor makes calls late.
+//! A test cluster of replicas on a simulated network with in-memory disks. With one thread and a paused clock, no time
+//! passes while any replica has work, so a busy machine causes neither elections nor timeouts.
 #![allow(dead_code, reason = "each test file uses its own part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 

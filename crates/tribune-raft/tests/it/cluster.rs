@@ -1,4 +1,4 @@
-//! Several servers: who leads, what is acknowledged, and what readers see, while servers die and links are cut.
+//! Multi-server tests of leadership, write acknowledgment and read consistency under server failures and partitions.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Damaged, missing and foreign files: the replica does not start, says which file it is, and never starts empty.
+//! Tests that a replica with damaged, missing or foreign files fails to start, names the file, and never starts empty.
 
 use std::fs;
 use std::path::{Path, PathBuf};

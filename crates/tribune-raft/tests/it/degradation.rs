@@ -1,4 +1,4 @@
-//! What an agent may write about the services of its node with a token for the node alone.
+//! Tests of the writes that an agent may make to its node's services with only a node token.
 
 use std::sync::Arc;
 

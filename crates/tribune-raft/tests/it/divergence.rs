@@ -1,5 +1,5 @@
-//! Servers whose states differ although they have applied the same log: that must never stay unnoticed, and nothing
-//! else may look like it. One thread and a clock that jumps, so the comparisons come at once.
+//! Tests that state divergence between servers is always detected, without false positives. Runs on one thread with a
+//! paused clock, so comparisons happen immediately.
 
 use std::io::Write;
 use std::sync::Arc;

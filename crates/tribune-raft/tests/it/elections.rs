@@ -1,9 +1,9 @@
-//! Networks that are there only in part, in simulated time and over many seeds: how soon somebody leads again, and that
-//! nobody stands for election for nothing.
+//! Tests of elections under partial partitions, in simulated time and over many seeds: how soon a new leader is
+//! elected, and that no needless elections occur.
 //!
-//! A follower keeps to a leader for `election_timeout_max` after its last sign of life, then waits for a chance that is
-//! as long at most. So twice that time is the aim, and what is beyond it has a reason that stands beside it.
-//! `TRIBUNE_SIM_SEEDS` says how many seeds there are.
+//! A follower stays with its leader for `election_timeout_max` after the last contact, then waits a random time of at
+//! most the same length. The target is therefore twice that timeout, and each exception has a comment with its reason.
+//! `TRIBUNE_SIM_SEEDS` sets the number of seeds.
 #![allow(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 
 use std::ops::Range;

@@ -1,5 +1,5 @@
-//! Planted faults that need a scenario of their own; which one is in `Fault::found_by`. The simulation finds the
-//! others. A fault is planted for a whole process, so each scenario runs in a child.
+//! Scenarios for the injected faults that the simulation does not detect (see `Fault::found_by`). A fault affects the
+//! whole process, so each scenario runs in a child process.
 
 use std::process::{Command, Output};
 use std::time::Duration;

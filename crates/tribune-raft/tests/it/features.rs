@@ -1,4 +1,4 @@
-//! Commands that older servers cannot read wait until the last of those is upgraded.
+//! Tests that commands which older servers cannot decode are not written until all servers are upgraded.
 
 use crate::harness::cluster::{Cluster, until};
 use crate::harness::{propose, register};
@@ -26,7 +26,7 @@ async fn nothing_new_is_written_before_all_servers_can_read_it() {
 
     tell(&cluster, CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] }).await;
     let refused = use_something_new(follower).await.unwrap_err().to_string();
-    let expected = "the change needs feature level 6, which these servers do not have yet: old; nothing was written, upgrade them first";
+    let expected = "the change needs feature level 6, which these servers do not support yet: old; nothing was written, upgrade them first";
     assert_eq!(refused, expected);
     propose(follower, register(1, "web")).await;
 

@@ -1,4 +1,4 @@
-//! What happened is told alike by all servers, through restores and restarts.
+//! Tests that all servers report the same history across restores and restarts.
 
 use tribune_core::{Authority, ChangeKind, Index, RecordChange};
 use tribune_core::{Change, CommandOutcome};

@@ -1,4 +1,4 @@
-//! Servers that lack data: new ones, and those that come back under their id with an empty disk.
+//! Tests of servers without data: new ones, and those that return under the same id with an empty disk.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

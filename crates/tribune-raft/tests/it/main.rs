@@ -1,4 +1,4 @@
-//! Tests of whole replicas: one binary, one module per subject. The simulation of a datacenter is a binary of its own.
+//! Replica integration tests, in one binary with a module per subject. The datacenter simulation is a separate binary.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 #[path = "../harness/mod.rs"]

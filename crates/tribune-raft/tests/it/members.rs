@@ -1,5 +1,4 @@
-//! Who belongs to the datacenter: taking servers in, giving and taking votes, letting them go, all without losing
-//! a write; saving and restoring.
+//! Tests of adding, promoting, demoting and removing servers without losing writes, and of backup and restore.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -336,7 +335,7 @@ async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
     let held_back = CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] };
     tell(&new, held_back).await;
     let refused = new.get(1).admin().restore_state(records.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("these servers do not have yet: old"), "{refused}");
+    assert!(refused.contains("these servers do not support yet: old"), "{refused}");
     tell(&new, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: vec![] }).await;
     new.get(1).admin().restore_state(records.clone()).await.unwrap();
     let state = new.get(1).read(ReadConsistency::Default).await.unwrap();

@@ -1,5 +1,5 @@
-//! Bringing back a datacenter whose majority is lost, and what is read again from a directory then. Directories are
-//! written by a thread of their own, so these tests run in real time.
+//! Tests of recovering a datacenter that has lost its quorum, and of the state reloaded from disk afterward. Data
+//! directories are written by a dedicated thread, so these tests run in real time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The replica as its callers see it: what was acknowledged is there after a restart, nothing changes without a
-//! reason, and those who wait are woken exactly when they should be.
+//! Tests of the replica API: acknowledged writes survive a restart, no-op writes change nothing, and waiters are woken
+//! exactly when they should be.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! What clients write stays within bounds in the data directory, however large it is and however often it changes.
+//! Tests that the data directory stays bounded regardless of the size and frequency of client writes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

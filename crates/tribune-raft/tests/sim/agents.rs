@@ -1,4 +1,5 @@
-//! Client agents, to whom the catalog is whatever server they reach, and programs that register with them.
+//! Simulated client agents that use any reachable server as their catalog, and the applications that register with
+//! them.
 
 use std::rc::Rc;
 use std::sync::Arc;

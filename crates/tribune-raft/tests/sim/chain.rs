@@ -1,5 +1,5 @@
-//! A key whose value grows by one link at a time: each client writes what it has read with its own link behind it, on
-//! condition that nobody has written since.
+//! A check-and-set workload: each client reads a key's value, appends its own link, and writes it back only if the key
+//! is unchanged.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! What goes wrong, at random.
+//! Random fault injection.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! A lock that clients hold in turns, each turn by a session of its own. Now and then somebody ends the session of
-//! whoever holds it.
+//! A lock workload: clients take turns holding a lock, each time with a new session. Occasionally the holder's session
+//! is destroyed.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! What the clients know for certain, and one checker per promise.
+//! The test oracle: the outcomes known to clients, and one checker per guarantee.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The datacenter of one seed: servers on simulated disks, clients, and what watches them.
+//! The simulated datacenter for one seed: servers on simulated disks, clients and checkers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Those who wait for changes, one for each topic on each server. What they wait for only grows, so its size says which
-//! answer it is.
+//! Simulated blocking queries, one per topic on each server. The watched data only grows, so its size identifies each
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -1,7 +1,7 @@
-//! The cache of answers from other nodes: which may be given to whom, and which is evicted. Pure; time is an argument.
+//! The cache of responses from other nodes: freshness rules and eviction. Pure: time is an argument.
 //!
-//! An entry that a blocking query keeps fresh is as old as the last contact with its datacenter, any other as old as
-//! its last fetch.
+//! An entry refreshed by a blocking query is as old as the last contact with its datacenter. Any other entry is as old
+//! as its last fetch.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,29 +12,29 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tribune_api::headers::CacheControl;
 
-/// How old an answer may be for those who accept the cache and say no more.
+/// Maximum age of a cached response for clients that specify no `max-age`.
 pub(crate) const DEFAULT_AGE_MAX: Duration = Duration::from_secs(10);
-/// Heartbeats come about once a second: what is not older than this is current.
+/// Maximum age that counts as current, given about one heartbeat per second.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(2);
-/// What an entry costs beside its headers and body.
+/// Per-entry memory overhead, excluding headers and body.
 const ENTRY_BYTES: usize = 1024;
-/// What a header costs beside its text.
+/// Per-header memory overhead, excluding its text.
 const HEADER_BYTES: usize = 160;
 
-/// An answer in full.
+/// A fully buffered response.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ForwardedResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// Where a blocking query goes on from.
+    /// The index for the next blocking query.
     pub(crate) index: Option<u64>,
-    /// How old it was when it came: whoever gave it may have had it kept, because there was nobody to ask.
+    /// Its age on arrival. The sender may have served it from a cache because no server was reachable.
     pub(crate) age: Duration,
 }
 
 impl ForwardedResponse {
-    /// Whether it is only an error that says nothing about what was asked, and may pass.
+    /// Returns whether this is a transient error that carries no information about the resource.
     pub(crate) fn is_unavailable(&self) -> bool {
         self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
     }
@@ -46,26 +46,26 @@ impl ForwardedResponse {
     }
 }
 
-/// Kept answers by question, within a number of bytes; the one unused for longest goes first.
+/// A size-bounded LRU cache of responses, keyed by request.
 #[derive(Debug)]
 pub(crate) struct ForwardCache {
     entries: HashMap<Arc<str>, ForwardCacheEntry>,
-    /// From the one unused for longest to the one used last.
+    /// Keys from least to most recently used.
     by_use: BTreeMap<u64, Arc<str>>,
     uses: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// A kept answer and what is known of it.
+/// A cached response and its metadata.
 #[derive(Debug)]
 pub(crate) struct ForwardCacheEntry {
     answer: Arc<ForwardedResponse>,
-    /// When it was last known to be true.
+    /// The time at which it was last confirmed as current.
     confirmed_at: Instant,
-    /// Whether a blocking query is open on the other side for it.
+    /// Whether a blocking query is open for it.
     is_live: bool,
-    /// Whether a background task keeps it fresh.
+    /// Whether a background task refreshes it.
     has_refresher: bool,
     last_use: Instant,
     use_number: u64,
@@ -81,7 +81,7 @@ impl ForwardCacheEntry {
     }
 }
 
-/// A kept answer with its age.
+/// A cached response with its age.
 pub(crate) type AgedResponse = (Arc<ForwardedResponse>, Duration);
 
 impl ForwardCache {
@@ -89,8 +89,8 @@ impl ForwardCache {
         Self { entries: HashMap::new(), by_use: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
     }
 
-    /// The kept answer, if the client accepts it without asking further. Its age also depends on the last contact with
-    /// the datacenter that it came from.
+    /// Returns the cached response if it is fresh enough for the client. Its age also depends on the last contact with
+    /// its datacenter.
     pub(crate) fn get_fresh(
         &mut self,
         key: &str,
@@ -105,8 +105,8 @@ impl ForwardCache {
         self.get(key, accepted, now, last_contact)
     }
 
-    /// The kept answer for when no newer one can be had: within what the client says, else, unless it is strict
-    /// about the age, within `age_max`.
+    /// Returns the cached response for use when a fetch fails. Its age must be within the client's `stale-if-error` or,
+    /// if the client sets no age limit, within `age_max`.
     pub(crate) fn get_stale(
         &mut self,
         key: &str,
@@ -140,14 +140,14 @@ impl ForwardCache {
         Some(entry)
     }
 
-    /// Keeps an answer that somebody has asked for, unless a younger one is there.
+    /// Caches a response and marks it as used, unless a fresher one is cached.
     pub(crate) fn insert(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
         if self.mark_used(key, now).is_none_or(|kept| answer.age <= kept.age(now, None)) {
             self.store(key, answer, now);
         }
     }
 
-    /// Takes a newer answer for an entry that is kept fresh, which is no use of it.
+    /// Updates an existing entry without marking it as used.
     pub(crate) fn refresh(&mut self, key: &Arc<str>, answer: Arc<ForwardedResponse>, now: Instant) {
         if self.entries.contains_key(key) {
             self.store(key, answer, now);
@@ -187,7 +187,7 @@ impl ForwardCache {
         }
     }
 
-    /// Forgets an answer.
+    /// Removes an entry.
     pub(crate) fn remove(&mut self, key: &str) -> Option<ForwardCacheEntry> {
         let gone = self.entries.remove(key)?;
         self.by_use.remove(&gone.use_number);
@@ -195,12 +195,12 @@ impl ForwardCache {
         Some(gone)
     }
 
-    /// Whether a task keeps an entry fresh.
+    /// Returns whether a task refreshes the entry.
     pub(crate) fn has_refresher(&self, key: &str) -> bool {
         self.entries.get(key).is_some_and(|entry| entry.has_refresher)
     }
 
-    /// Has the caller keep an entry fresh from now on; `false` when a task does already, or when it cannot be.
+    /// Claims an entry for refreshing. Returns `false` if it is already claimed or cannot be refreshed.
     pub(crate) fn claim_refresh(&mut self, key: &str) -> bool {
         match self.entries.get_mut(key) {
             Some(entry) if !entry.has_refresher && entry.answer.index.is_some() => {
@@ -211,8 +211,8 @@ impl ForwardCache {
         }
     }
 
-    /// Where the blocking query for an entry goes on from; `None` when the entry is gone or was not used for
-    /// `idle_max`, and so is not kept fresh any more.
+    /// Returns the index for an entry's next blocking query. Returns `None` and ends refreshing if the entry is gone or
+    /// has been unused for `idle_max`.
     pub(crate) fn next_index(&mut self, key: &str, idle_max: Duration, now: Instant) -> Option<u64> {
         let entry = self.entries.get_mut(key)?;
         let index = entry.answer.index.filter(|_| now.saturating_duration_since(entry.last_use) <= idle_max);
@@ -222,7 +222,7 @@ impl ForwardCache {
         index
     }
 
-    /// Notes that a blocking query for the entry is open, or has failed.
+    /// Records whether the entry's blocking query is open or has failed.
     pub(crate) fn set_live(&mut self, key: &str, is_live: bool, last_contact: Option<Instant>) {
         if let Some(entry) = self.entries.get_mut(key) {
             if entry.is_live && !is_live {
@@ -232,7 +232,7 @@ impl ForwardCache {
         }
     }
 
-    /// How many entries and bytes there are.
+    /// Returns the number of entries and their size in bytes.
     #[cfg(test)]
     pub(crate) fn size(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)

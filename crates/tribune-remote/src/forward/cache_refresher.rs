@@ -1,5 +1,5 @@
-//! Background refresh of hot cache entries: one blocking query per entry to the other side, and one heartbeat a second
-//! per datacenter, which tells how old the entries are.
+//! Background refresh of hot cache entries: one blocking query per entry, and one heartbeat per second per datacenter,
+//! which bounds the age of the entries.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -19,19 +19,18 @@ use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_res
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::target::NodeCall;
 
-/// How long a blocking query waits: within this time it is noticed when a gateway has gone without closing its
-/// connections.
+/// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
 pub(crate) const QUERY_WAIT: Duration = Duration::from_secs(30);
-/// Pause between heartbeats.
+/// Interval between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed query; doubles with each further one.
+/// Initial backoff after a failed query. Doubles with each failure.
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
-/// Longest pause after a failed query.
+/// Maximum backoff after a failed query.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(1500);
-/// Pause between two answers, so that an entry that changes all the time costs little.
+/// Minimum interval between updates, which bounds the cost of a rapidly changing entry.
 pub(crate) const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Owner of the tasks that keep entries fresh; they end with it.
+/// Owns the tasks that refresh entries. Dropping it aborts them.
 pub(crate) struct CacheRefresher {
     transport: Arc<dyn DatacenterTransport>,
     cache: Arc<Mutex<ForwardCache>>,
@@ -43,7 +42,7 @@ pub(crate) struct CacheRefresher {
 #[derive(Default)]
 struct RefreshTasks {
     entries: JoinSet<()>,
-    /// The heartbeats to each datacenter. They end with the last entry of it.
+    /// The heartbeat task of each datacenter. It stops with that datacenter's last refreshed entry.
     heartbeats: HashMap<DatacenterName, Weak<AbortOnDropHandle<()>>>,
 }
 
@@ -57,7 +56,7 @@ impl CacheRefresher {
         Self { transport, cache, tasks: Mutex::default(), entries_max, idle_max }
     }
 
-    /// Has an entry kept fresh from now on, unless it is already or there are too many.
+    /// Starts refreshing an entry, unless it is already being refreshed or the limit is reached.
     pub(crate) fn start_refresh(&self, datacenter: &DatacenterName, forwarded: &ForwardedRequest, key: &Arc<str>) {
         let mut tasks = self.tasks.lock();
         while tasks.entries.try_join_next().is_some() {}
@@ -82,11 +81,11 @@ impl CacheRefresher {
     }
 }
 
-/// Pings a datacenter again and again.
+/// Pings a datacenter periodically.
 async fn send_heartbeats(transport: Arc<dyn DatacenterTransport>, datacenter: DatacenterName) {
     loop {
         let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read);
-        // What matters is whether an answer came, which the transport notes.
+        // Only the contact matters, and the transport records it.
         drop(transport.send(&datacenter, ping).await);
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
@@ -105,7 +104,7 @@ struct EntryRefresher {
 impl EntryRefresher {
     async fn run(self) {
         let mut pause = BACKOFF_MIN;
-        // The answer has just come, and whatever changes from now on answers the query that is sent next.
+        // The entry is fresh, and the next blocking query reports any later change.
         self.cache.lock().set_live(&self.key, true, None);
         loop {
             let index = self.cache.lock().next_index(&self.key, self.idle_max, Instant::now());
@@ -119,7 +118,7 @@ impl EntryRefresher {
                 Ok(answer) if answer.is_unavailable() => pause = self.back_off(pause).await,
                 Err(CollectError::TimedOut | CollectError::Broken(_)) => pause = self.back_off(pause).await,
                 Ok(_) | Err(CollectError::TooLong(_)) => {
-                    // It is no longer answered, or not in a way that can be kept: the last answer is no longer true.
+                    // The query now fails or is uncacheable, so the cached response is invalid.
                     self.cache.lock().remove(&self.key);
                     return;
                 }
@@ -127,7 +126,7 @@ impl EntryRefresher {
         }
     }
 
-    /// The other side does not answer: pauses, and gives the next, longer pause.
+    /// Marks the entry as not live, sleeps for the backoff, and returns the next backoff.
     async fn back_off(&self, pause: Duration) -> Duration {
         let last_contact = self.transport.last_contact(&self.datacenter);
         self.cache.lock().set_live(&self.key, false, last_contact);
@@ -146,7 +145,7 @@ impl EntryRefresher {
         forwarded.query = request::without_parameters(&forwarded.query, &["index", "wait"]);
         forwarded.query = request::with_parameter(&forwarded.query, "index", &index.to_string());
         forwarded.query = request::with_parameter(&forwarded.query, "wait", &format!("{}s", QUERY_WAIT.as_secs()));
-        // While it is open, heartbeats confirm the entry; a silent retry on another node would leave a gap.
+        // While the query is open, heartbeats confirm the entry. A silent retry on another node would leave a gap.
         (forwarded.kind, forwarded.hold) = (RequestKind::Watch(QUERY_WAIT), HoldPolicy::Never);
         let sent = self.transport.send(&self.datacenter, forwarded).await;
         collect_response(sent.map_err(|failure| CollectError::Broken(BodyError::new(failure)))?).await

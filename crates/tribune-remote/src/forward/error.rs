@@ -1,4 +1,4 @@
-//! Why another datacenter did not answer a request, and what its sender is told.
+//! Errors of forwarded requests, and their conversion to responses.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -10,44 +10,45 @@ use tribune_net::{FAILURE_HEADER, NOT_FEDERATED, RemoteBody, RequestKind};
 
 use crate::forward::response_body::full_body;
 
-/// Why a forwarded request has no answer.
+/// The reason a forwarded request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     /// No such datacenter is known.
     #[error("{NO_PATH_TO_DATACENTER}")]
     UnknownDatacenter,
-    /// The datacenter is known, but nobody there answers now. Nothing was done.
+    /// The datacenter is known, but none of its servers responds. The request was not processed.
     #[error("{REMOTE_DC_UNREACHABLE}")]
     Unreachable,
-    /// The datacenter is known, but its servers do not know ours: not yet, when they have just started, or because
-    /// the two were never joined. Nothing was done.
+    /// The datacenter is known, but its servers do not know this one, because they have just started or the two were
+    /// never joined. The request was not processed.
     #[error("datacenter {from} is not federated with {there}: have one of its servers join (`tribune join -wan`)")]
     NotFederated {
-        /// The datacenter that they do not know.
+        /// The calling datacenter.
         from: DatacenterName,
-        /// The datacenter of those servers.
+        /// The remote datacenter.
         there: DatacenterName,
     },
-    /// A client agent reaches none of its servers. Nothing was done.
+    /// A client agent cannot reach any of its servers. The request was not processed.
     #[error("{NO_KNOWN_SERVERS}")]
     NoServers,
-    /// The answer was lost: a write may or may not have been done.
+    /// The response was lost, so a write may or may not have been applied.
     #[error(
-        "rpc error making call: the answer was lost and it is not known whether this was carried out ({0}); look before you repeat it"
+        "rpc error making call: the response was lost and the outcome is unknown ({0}); check the current state \
+         before retrying"
     )]
     OutcomeUnknown(String),
-    /// The other side refused or the request cannot be passed on, with a status and a text.
+    /// The peer rejected the request, or it cannot be forwarded. Holds the status and message.
     #[error("{1}")]
     Refused(StatusCode, String),
 }
 
 impl ForwardError {
-    /// A refusal of what cannot be passed on.
+    /// Creates a rejection with a status and message.
     pub(crate) fn refused(status: StatusCode, text: impl Into<String>) -> Self {
         Self::Refused(status, text.into())
     }
 
-    /// What it means that a balancer has no answer to a request of this kind.
+    /// Maps a balancer error for a request of this kind.
     pub(crate) fn from_call(error: CallError, kind: RequestKind) -> Self {
         match (error, kind) {
             (CallError::Unknown(reason), RequestKind::Write) => Self::OutcomeUnknown(reason),
@@ -55,8 +56,8 @@ impl ForwardError {
         }
     }
 
-    /// The token that is stored in a prepared query no longer exists. Callers drop what they have cached for the query,
-    /// as they do if their own token is unknown.
+    /// Returns the error for a prepared query whose stored token no longer exists. Callers drop their cached results
+    /// for the query, as they do if their own token is unknown.
     pub(crate) fn unknown_query_token() -> Self {
         let text = format!(
             "the token of the prepared query is invalid, update the query with another Token: {}",
@@ -65,7 +66,7 @@ impl ForwardError {
         Self::refused(StatusCode::FORBIDDEN, text)
     }
 
-    /// Whether another node does not know the token of whoever asks.
+    /// Returns whether another node rejected the caller's token as unknown.
     pub(crate) fn is_unknown_token(&self) -> bool {
         let unknown = AuthorizeError::UnknownToken.to_string();
         matches!(self, Self::Refused(StatusCode::FORBIDDEN, text) if text.ends_with(&unknown))
@@ -79,7 +80,7 @@ impl ForwardError {
         }
     }
 
-    /// The code that stands for the failure between nodes.
+    /// Returns the failure code sent between nodes.
     fn wire_code(&self) -> Option<&'static str> {
         match self {
             Self::UnknownDatacenter => Some("unknown"),
@@ -88,7 +89,7 @@ impl ForwardError {
         }
     }
 
-    /// The failure that an answer of another node stands for, if any.
+    /// Returns the failure encoded in another node's response, if any.
     pub(crate) fn from_response<B>(response: &Response<B>) -> Option<Self> {
         match response.headers().get(FAILURE_HEADER)?.as_bytes() {
             b"unknown" => Some(Self::UnknownDatacenter),
@@ -96,19 +97,19 @@ impl ForwardError {
         }
     }
 
-    /// What a gateway answers to a datacenter that it does not know.
+    /// Builds a gateway's response to a datacenter that it does not know.
     pub(crate) fn to_unfederated_peer(&self) -> Response<RemoteBody> {
         let mut response = self.to_response();
         response.headers_mut().insert(FAILURE_HEADER, HeaderValue::from_static(NOT_FEDERATED));
         response
     }
 
-    /// What a client is told.
+    /// Builds the response for a client.
     pub(crate) fn to_response(&self) -> Response<RemoteBody> {
         text_response(self.status(), self.to_string())
     }
 
-    /// What another node is told.
+    /// Builds the response for another node.
     pub(crate) fn to_peer(&self) -> Response<RemoteBody> {
         let mut response = self.to_response();
         if let Some(word) = self.wire_code() {
@@ -125,7 +126,7 @@ impl From<ApiError> for ForwardError {
     }
 }
 
-/// A plain text, as Consul answers with errors.
+/// Builds a plain-text response, the format of Consul's errors.
 pub(crate) fn text_response(status: StatusCode, text: String) -> Response<RemoteBody> {
     let mut response = Response::new(full_body(Bytes::from(text)));
     *response.status_mut() = status;

@@ -1,4 +1,4 @@
-//! Answers to requests of clients: from the cache, fetched once for all who ask the same, or for this request alone.
+//! Obtains responses for client requests: from the cache, through a shared single-flight fetch, or by streaming.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,34 +27,34 @@ use crate::forward::single_flight::{JoinPolicy, SingleFlight};
 
 /// See [`ForwardingConfig::hold_timeout`].
 pub(crate) const HOLD_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
-/// Longest answer that is shared or kept, in bytes; longer ones are streamed to each client.
+/// Maximum size of a shared or cached response, in bytes. Larger ones are streamed to each client.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// Most bytes of all answers that are being collected: beyond it they are streamed to each client, for clients that ask
-/// ever new questions could have any number under way.
+/// Maximum total size of responses being buffered. Beyond it they are streamed, because clients could otherwise have
+/// any number of distinct requests in flight.
 const COLLECTING_BYTES_MAX: usize = 128 << 20;
 const MEMORY_UNIT_BYTES: usize = 16 << 10;
-/// Within this time an answer that has begun must be here in full.
+/// Timeout for receiving a complete response body.
 const COLLECT_MAX: Duration = Duration::from_secs(30);
-/// Questions that may be answered from the cache; for others `?cached` has no meaning.
+/// Endpoints that may be served from the cache. `?cached` has no effect on others.
 const CACHEABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/tribune/"];
-/// Answers that are never shared between clients.
+/// Endpoints whose responses are never shared between clients.
 const UNSHARED_PATHS: [&str; 2] = ["/v1/snapshot", "/v1/agent/"];
-/// What a client accepts that wants an answer without an end.
+/// The media type of an unbounded streaming response.
 const EVENT_STREAM: &str = "text/event-stream";
-/// Parameters that say how to answer, not what.
+/// Parameters that control how a request is served rather than its content.
 const MODE_PARAMETERS: [&str; 4] = ["index", "wait", "cached", "dc"];
 
-/// Sends requests to other datacenters, or to the servers of our own.
+/// Sends requests to other datacenters, or to the servers of the local one.
 #[async_trait]
 pub(crate) trait DatacenterTransport: Send + Sync + 'static {
-    /// Sends the request to a datacenter and gives the answer.
+    /// Sends the request to a datacenter and returns the response.
     async fn send(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError>;
 
-    /// When anything last came from there.
+    /// Returns the time of the last contact with a datacenter.
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant>;
 
     /// Returns a number that changes when a token is deleted or its rights in `datacenter` change, as far as this node
@@ -67,29 +67,27 @@ pub(crate) trait DatacenterTransport: Send + Sync + 'static {
     async fn resolve_token(&self, _secret: &TokenSecret) {}
 }
 
-/// How answers are fetched and kept.
+/// Settings for fetching and caching responses.
 #[derive(Debug, Clone)]
 pub struct ForwardingConfig {
-    /// Memory for kept answers, in bytes (default 64 MiB).
+    /// Memory limit for cached responses, in bytes (default 64 MiB).
     pub cache_bytes_max: usize,
-    /// How old an answer may be that is given because no newer one can be had, to clients that say nothing about it
-    /// (default 10 minutes).
+    /// Maximum age of a stale response served when a fetch fails, for clients that set no limit (default 10 minutes).
     pub stale_max: Duration,
-    /// Whether answers about the catalog and health are kept for such a moment even when nobody asked for the cache:
-    /// for a client agent, which has nothing else.
+    /// Whether to cache catalog and health responses as a fallback even without `?cached`. Used by client agents, which
+    /// have no local state.
     pub keeps_catalog_answers: bool,
-    /// Most entries that are kept fresh at a time (default 256).
+    /// Maximum number of entries refreshed concurrently (default 256).
     pub refreshed_max: usize,
-    /// An entry that nobody uses for this long is no longer kept fresh (default 10 minutes).
+    /// Time after which an unused entry is no longer refreshed (default 10 minutes).
     pub idle_max: Duration,
     /// How long a client agent holds and retries a request while none of its servers responds
     /// (`performance.rpc_hold_timeout`; default 7 seconds).
     pub hold_timeout: Duration,
-    /// With ACLs, how long a cached response is served as fresh without the other side confirming it, whatever the
-    /// client accepts (`acl.token_ttl`). `None` without ACLs, the default.
+    /// With ACLs, the maximum time for which a cached response is served as fresh without confirmation, regardless of
+    /// what the client accepts (`acl.token_ttl`). `None` without ACLs, the default.
     pub token_ttl: Option<Duration>,
-    /// Seed of the random choices: which of several like nodes is asked, and how long one stays ejected. Random by
-    /// default; a simulation sets it.
+    /// Seed for the jitter in node selection and ejection times. Random by default; simulations set it.
     pub seed: u64,
 }
 
@@ -108,44 +106,44 @@ impl Default for ForwardingConfig {
     }
 }
 
-/// Why there is no answer that could be shared.
+/// The reason a shared fetch produced no response.
 #[derive(Debug, Clone, PartialEq)]
 enum SharedFetchError {
     Failure(ForwardError),
-    /// Longer than what is shared: to be streamed to each client.
+    /// The response is too large to share and must be streamed to each client.
     TooLong,
 }
 
 type SharedFetch = Result<Arc<ForwardedResponse>, SharedFetchError>;
 
-/// Fetches answers from other nodes, for all clients of this one.
+/// Fetches responses from other nodes for all clients of this node.
 pub(crate) struct ResponseFetcher {
     transport: Arc<dyn DatacenterTransport>,
     cache: Arc<Mutex<ForwardCache>>,
     single_flight: SingleFlight<Arc<str>, SharedFetch>,
-    /// Room for answers that are being collected, in units of [`MEMORY_UNIT_BYTES`].
+    /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
     refresher: CacheRefresher,
     repeated_reads: RepeatedReads,
     config: ForwardingConfig,
 }
 
-/// What a request asks and which answers its client accepts.
+/// A request's cache key and freshness requirements.
 #[derive(Debug)]
 struct ShareableRequest {
     key: Arc<str>,
-    /// The version of its token, which is a part of the key.
+    /// The token version, which is part of the key.
     token_version: u64,
     mode: FetchMode,
-    /// Whether an answer may be given when no newer one can be had.
+    /// Whether a stale response may be served if the fetch fails.
     allows_stale: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum FetchMode {
-    /// A new answer. One that must show every write before it joins only calls that have not started.
+    /// Fetch a new response. A read that must observe all earlier writes joins only calls that have not started.
     New(JoinPolicy),
-    /// A kept answer will do, within these bounds.
+    /// Accept a cached response within these bounds.
     Cached(CacheControl),
 }
 
@@ -158,8 +156,8 @@ impl ResponseFetcher {
         Self { transport, cache, single_flight, memory_permits: room, refresher, repeated_reads, config }
     }
 
-    /// The answer for a client from `datacenter`. With a fingerprint, the same request may be answered by
-    /// [`ResponseFetcher::answer_repeated`] from now on.
+    /// Returns the response from `datacenter` for a client. With a fingerprint, later identical requests may be served
+    /// by [`ResponseFetcher::answer_repeated`].
     pub(crate) async fn answer(
         &self,
         datacenter: &DatacenterName,
@@ -170,8 +168,8 @@ impl ResponseFetcher {
         self.try_answer(datacenter, forwarded, fingerprint).await.unwrap_or_else(|failure| failure.to_response())
     }
 
-    /// The answer to a request that was answered from the cache before, if nothing else is to be done for it: its token
-    /// has the same version, and a task keeps the answer fresh.
+    /// Fast path for a request that was served from the cache before. Applies only if its token version is unchanged
+    /// and a task is refreshing the entry.
     pub(crate) fn answer_repeated(&self, fingerprint: &RequestFingerprint) -> Option<Response<RemoteBody>> {
         let read = self.repeated_reads.get(fingerprint)?;
         let CachedRead { datacenter, key, token, token_version, control } = &*read;
@@ -189,14 +187,14 @@ impl ResponseFetcher {
         mut forwarded: ForwardedRequest,
         fingerprint: Option<RequestFingerprint>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        // All that waits is in a box, so that an answer from the cache has no room for it.
+        // Box the slow paths to keep the cache-hit future small.
         let Some(question) = self.classify_request(datacenter, &forwarded).await? else {
             return Box::pin(self.stream_response(datacenter, forwarded)).await;
         };
         match question.mode {
             FetchMode::New(join) => Box::pin(self.answer_shared(datacenter, forwarded, question, join)).await,
             FetchMode::Cached(control) => {
-                // What the client accepts is decided here; the other side is asked for what it has.
+                // The client's cache policy is applied here, not by the remote side.
                 forwarded.headers.remove(header::CACHE_CONTROL);
                 let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
                     return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
@@ -213,7 +211,7 @@ impl ResponseFetcher {
         }
     }
 
-    /// For one client alone: the body is streamed.
+    /// Streams a response to a single client.
     async fn stream_response(
         &self,
         datacenter: &DatacenterName,
@@ -225,7 +223,7 @@ impl ResponseFetcher {
         Ok(Response::from_parts(head, response_body::limited_body(body)))
     }
 
-    /// For all who ask the same.
+    /// Serves a request through a fetch shared with identical requests.
     async fn answer_shared(
         &self,
         datacenter: &DatacenterName,
@@ -244,7 +242,7 @@ impl ResponseFetcher {
         }
     }
 
-    /// A kept answer, where the client accepts it.
+    /// Returns the cached response if it is fresh enough for the client.
     fn fresh_answer(
         &self,
         datacenter: &DatacenterName,
@@ -258,13 +256,13 @@ impl ResponseFetcher {
         Some(cache_hit(&answer, age))
     }
 
-    /// Limits the age that a client accepts to `token_ttl`: its permissions may have changed since.
+    /// Limits the age that a client accepts to `token_ttl`, because its permissions may have changed.
     fn fresh_within(&self, control: CacheControl) -> CacheControl {
         let Some(token_ttl) = self.config.token_ttl else { return control };
         CacheControl { max_age: Some(control.max_age.unwrap_or(DEFAULT_AGE_MAX).min(token_ttl)), ..control }
     }
 
-    /// A new answer for a client that accepts kept ones.
+    /// Fetches and caches a response after a cache miss.
     async fn answer_and_keep(
         &self,
         datacenter: &DatacenterName,
@@ -277,7 +275,8 @@ impl ResponseFetcher {
             Ok(answer) if answer.is_unavailable() => Ok(self
                 .last_good_answer(datacenter, &question.key, &control)
                 .unwrap_or_else(|| build_response(&answer))),
-            // The server reached nobody and answered from its cache, not knowing what this client accepts.
+            // The server could not reach the source and responded from its own cache, without knowing this client's
+            // limits.
             Ok(answer) if !answer.age.is_zero() => {
                 self.last_good_answer(datacenter, &question.key, &control).ok_or(ForwardError::Unreachable)
             }
@@ -294,7 +293,7 @@ impl ResponseFetcher {
         }
     }
 
-    /// The last good answer, when no newer one can be had.
+    /// Returns the last good response, for use when a fetch fails.
     fn last_good_answer(
         &self,
         datacenter: &DatacenterName,
@@ -310,13 +309,14 @@ impl ResponseFetcher {
         Some(response)
     }
 
-    /// The cached response that the client accepts if no server responds.
+    /// Returns the cached response that the client accepts if no server responds.
     fn fallback(&self, datacenter: &DatacenterName, key: &str, control: &CacheControl) -> Option<AgedResponse> {
         let (last_contact, age_max) = (self.transport.last_contact(datacenter), self.config.stale_max);
         self.cache.lock().get_stale(key, control, age_max, Instant::now(), last_contact)
     }
 
-    /// Fetches an answer for all who ask the same; it is kept before anybody has it, if it is to be kept.
+    /// Fetches a response once for all identical requests. A cacheable response is stored before any caller receives
+    /// it.
     async fn fetch_shared(
         &self,
         datacenter: &DatacenterName,
@@ -336,7 +336,7 @@ impl ResponseFetcher {
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
         let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
         let (room, fresh) = (self.memory_permits.clone(), accepts.map(|control| self.fresh_within(control)));
-        // Those who wait for something newer wait with others who know as much.
+        // Blocking queries are shared only if they wait on the same index.
         let flight_key: Arc<str> = match forwarded.kind {
             RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query).into(),
             // A caller with a fallback must not join a request that is held.
@@ -366,7 +366,7 @@ impl ResponseFetcher {
         self.single_flight.run(&flight_key, join, call).await
     }
 
-    /// What the request asks, if the answer may be shared at all.
+    /// Classifies a request. Returns `None` if its response must not be shared.
     async fn classify_request(
         &self,
         datacenter: &DatacenterName,
@@ -413,8 +413,8 @@ fn cache_control(headers: &HeaderMap) -> Result<CacheControl, ApiError> {
     }
 }
 
-/// Everything the answer depends on. The order of parameters of different names is none of that. What is kept for a
-/// token is found no more when its version has changed.
+/// Builds a key from every input that the response depends on, ignoring the order of differently named parameters. A
+/// change of the token version invalidates that token's entries.
 fn cache_key(
     datacenter: &DatacenterName,
     token_version: u64,
@@ -426,18 +426,18 @@ fn cache_key(
     pairs.sort_by_key(|(name, _)| *name);
     let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
     let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());
-    // Whoever shows another token gets another answer. A key holds no secret.
+    // Responses are per token. Hash it, so that keys contain no secrets.
     let token = Sha256::digest(forwarded.token().expose_secret());
     let encoding = text(header(header::ACCEPT_ENCODING.as_str()));
     let namespace = text(header(headers::NAMESPACE));
-    // Elsewhere it changes nothing, and clients behind a proxy share their answers.
+    // Include the client address only where it matters, so that clients behind a proxy share responses.
     let path = forwarded.target.path();
     let place = headers::depends_on_client_address(path).then(|| text(header(headers::FORWARDED_FOR)));
     // The origin's node is not needed: it is the same for all requests of an agent, and other datacenters ignore it.
     let EntrySettings { discovery_max_stale, use_cache, translates_addresses, is_pretty, .. } =
         forwarded.entry_settings();
     let settings = (discovery_max_stale, use_cache, translates_addresses, is_pretty);
-    // Answers from a cache on the other side are not mixed with others.
+    // `is_cached` separates responses that may come from a remote cache from all others.
     let caller = format!("{token:x} {token_version:x}");
     format!(
         "{datacenter}\n{path}\n{pairs:?}\n{caller}\n{encoding:?}\n{namespace:?}\n{place:?}\n{settings:?}\n{is_cached}"
@@ -445,7 +445,7 @@ fn cache_key(
     .into()
 }
 
-/// Fetches an answer in full, if there is room for it. A read that breaks off is asked for once more.
+/// Fetches and buffers a response if the memory budget allows. An interrupted read is retried once.
 async fn fetch_response(
     transport: &dyn DatacenterTransport,
     datacenter: &DatacenterName,
@@ -463,18 +463,17 @@ async fn fetch_response(
             Err(CollectError::TooLong(_)) => return Err(SharedFetchError::TooLong),
             Err(reason) if again => {
                 again = false;
-                tracing::debug!(%datacenter, %reason, "an answer broke off");
+                tracing::debug!(%datacenter, %reason, "response body interrupted, retrying");
             }
             Err(reason) => {
-                let text = format!("rpc error making call: the answer broke off ({reason}); ask again");
+                let text = format!("rpc error making call: the response was interrupted ({reason}); retry the request");
                 return Err(SharedFetchError::Failure(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, text)));
             }
         }
     }
 }
 
-/// Takes in an answer. What is kept is a copy: the parts of a message lie in buffers of the connection that are much
-/// larger, and would hold on to them.
+/// Buffers a response. Copies its parts, which would otherwise keep the connection's much larger buffers alive.
 pub(crate) async fn collect_response(
     response: Response<RemoteBody>,
 ) -> Result<ForwardedResponse, CollectError<BodyError>> {
@@ -493,7 +492,7 @@ fn copy_value(value: &HeaderValue) -> HeaderValue {
     copied.unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-/// How old an answer is by its own account.
+/// Returns the value of a response's `Age` header.
 pub(crate) fn read_age(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(headers::AGE).and_then(|value| value.to_str().ok()?.parse().ok());
     Duration::from_secs(seconds.unwrap_or(0))

@@ -1,5 +1,5 @@
-//! What recent requests for the cache amounted to, so that one which comes again, byte for byte, need not be taken apart
-//! to find its answer. Whether that answer may still be given is not decided here.
+//! A cache of parsed `?cached` requests, so that a byte-identical request finds its response without parsing. Freshness
+//! of the response is checked elsewhere.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,33 +12,33 @@ use tribune_api::{EntrySettings, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 
-/// Requests that are known; one more, and all are forgotten. Only a few hundred answers are kept fresh.
+/// Maximum number of entries. The cache is cleared when full; only a few hundred responses are refreshed anyway.
 const READS_MAX: usize = 2048;
 
-/// Longest request that is known, in bytes: with their number this bounds their memory.
+/// Maximum fingerprint size in bytes. Together with the entry limit, it bounds memory use.
 const FINGERPRINT_BYTES_MAX: usize = 768;
 
-/// The URL and the headers of a read, and the settings of the agent at which it entered. No header is left out, so none
-/// can be that changes the answer. It may hold a secret.
+/// A read's URL, all of its headers, and the settings of the agent that received it. Including every header ensures
+/// that none that affects the response is missed. May contain a secret.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct RequestFingerprint(Vec<u8>, Option<EntrySettings>);
 
-/// What a request for the cache amounts to.
+/// A parsed `?cached` request.
 pub(crate) struct CachedRead {
     pub(crate) datacenter: DatacenterName,
-    /// Where its answer is in the cache, for as long as its token has this version.
+    /// The response's cache key, valid while the token has this version.
     pub(crate) key: Arc<str>,
     pub(crate) token: TokenSecret,
     pub(crate) token_version: u64,
     pub(crate) control: CacheControl,
 }
 
-/// The recent requests for the cache.
+/// Recently parsed `?cached` requests, by fingerprint.
 #[derive(Default)]
 pub(crate) struct RepeatedReads(RwLock<HashMap<RequestFingerprint, Arc<CachedRead>>>);
 
 impl RequestFingerprint {
-    /// That of a request which is sent to this datacenter, if it may be for the cache and is short enough.
+    /// Returns the fingerprint of a request for this datacenter, if the request may be cacheable and is short enough.
     pub(crate) fn of(datacenter: &DatacenterName, request: &Request<impl Body>) -> Option<Self> {
         let url = request.uri().path_and_query()?.as_str();
         if request.method() != Method::GET || !request.body().is_end_stream() || !url.contains("cached") {
@@ -50,7 +50,7 @@ impl RequestFingerprint {
             if bytes.len() + part.len() >= FINGERPRINT_BYTES_MAX {
                 return None;
             }
-            // No part can hold a line feed.
+            // No part can contain a line feed.
             bytes.extend_from_slice(part);
             bytes.push(b'\n');
         }
@@ -59,12 +59,12 @@ impl RequestFingerprint {
 }
 
 impl RepeatedReads {
-    /// What this request amounted to when it came before.
+    /// Returns the parsed form of a previously seen request.
     pub(crate) fn get(&self, request: &RequestFingerprint) -> Option<Arc<CachedRead>> {
         self.0.read().get(request).cloned()
     }
 
-    /// Notes what a request amounts to.
+    /// Stores the parsed form of a request.
     pub(crate) fn insert(&self, request: RequestFingerprint, read: CachedRead) {
         let mut reads = self.0.write();
         if reads.len() >= READS_MAX {

@@ -1,4 +1,4 @@
-//! A request as it is forwarded: whether it may be retried, which of its headers go along, how its query is written.
+//! Forwarded requests: their retry semantics, header filtering, and query rewriting.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,47 +22,47 @@ use crate::forward::error::ForwardError;
 use crate::forward::origin_header::write_origin;
 use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
 
-/// The datacenters a request has come through, separated by commas, the first one first.
+/// The datacenters that a request has passed through, comma-separated and in order.
 pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");
-/// The datacenter whose gateway gave an answer.
+/// The datacenter whose gateway responded.
 pub(crate) const FROM_HEADER: HeaderName = HeaderName::from_static("x-tribune-from");
-/// The token of whoever asks.
+/// The caller's token.
 const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
-/// Stands for a token that no header can hold: nobody's, which is not the same as none.
+/// Replaces a token that is not a valid header value. It matches no token, which differs from presenting none.
 const NO_TOKEN: &str = "invalid";
-/// What the headers begin with that only nodes send to one another.
+/// Prefix of the headers reserved for node-to-node requests.
 const INTERNAL_PREFIX: &str = "x-tribune-";
 
-/// Longest request body that is passed on, in bytes. What is too long for its purpose is refused where it arrives.
+/// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Within this time a request body must have arrived.
+/// Timeout for receiving a request body.
 const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Creates a session, by default for the node at which the request entered.
 const SESSION_CREATE_PATH: &str = "/v1/session/create";
-/// Whole states are sent here, in both directions.
+/// The snapshot endpoint, which transfers the full state in either direction.
 const SNAPSHOT_PATH: &str = "/v1/snapshot";
-/// What happened, which is waited for without an index.
+/// The history endpoint, which blocks without an index.
 const HISTORY_PATH: &str = "/v1/tribune/history";
-/// Longest state that is passed on, in bytes; the HTTP server takes no longer ones either.
+/// Maximum size of a forwarded snapshot, in bytes. It matches the HTTP server's limit.
 const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
-/// How long making, sending or restoring a state may take.
+/// Timeout for creating, transferring or restoring a snapshot.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(600);
-/// How long an answer may take from a node that is reachable.
+/// Timeout for a response from a reachable node.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
-/// How long a reachable server may take to resolve a token. Without a leader it gives up after 1.5 seconds.
+/// Timeout for a reachable server to resolve a token. Without a leader it gives up after 1.5 seconds.
 const AUTHORIZE_TIME_MAX: Duration = Duration::from_millis(1800);
-/// What a blocking query may take beyond its wait; servers add up to a sixteenth themselves.
+/// Extra time allowed beyond a blocking query's wait. Servers add up to a sixteenth themselves.
 const WAIT_GRACE: Duration = Duration::from_secs(10);
-/// Most header fields of a request that is passed on.
+/// Maximum number of header fields in a forwarded request.
 pub(crate) const HEADER_FIELDS_MAX: usize = 100;
 
-/// What a client is told whose request is not for the API.
+/// The error for a request path outside the API.
 const NOT_API: &str = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'";
 
-/// Questions whose answers show addresses.
+/// Endpoints whose responses contain addresses.
 const PATHS_WITH_ADDRESSES: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/query/", "/v1/internal/query/"];
 
-/// Headers that concern one connection only (RFC 9110, 7.6.1), or that are written anew for the next.
+/// Hop-by-hop headers (RFC 9110, 7.6.1), and headers that are regenerated for the next hop.
 static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
     header::CONNECTION,
     header::HOST,
@@ -76,18 +76,18 @@ static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
     HeaderName::from_static("keep-alive"),
 ];
 
-/// A request that can be sent, and sent again.
+/// A buffered request that can be sent more than once.
 #[derive(Debug, Clone)]
 pub(crate) struct ForwardedRequest {
     pub(crate) method: Method,
     pub(crate) target: RequestTarget,
-    /// Without the question mark.
+    /// The query string, without the leading `?`.
     pub(crate) query: String,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) kind: RequestKind,
-    /// The agent at which a client's request entered. `None` for calls between nodes, and for requests that a
-    /// datacenter of an earlier version has sent.
+    /// The agent that received the client's request. `None` for node-to-node calls and for requests from a datacenter
+    /// that runs an earlier version.
     pub(crate) origin: Option<Arc<OriginAgent>>,
     pub(crate) hold: HoldPolicy,
 }
@@ -101,15 +101,15 @@ pub(crate) enum HoldPolicy {
     /// silent for the hold timeout. For the agent's own calls, which must not slow down DNS and the agent API during a
     /// long outage.
     WhilePaused,
-    /// The caller has a fallback, or must learn of every gap.
+    /// Never, because the caller has a fallback or must detect every gap.
     Never,
 }
 
 impl ForwardedRequest {
-    /// A request for `target` whose body has been collected.
+    /// Creates a request for `target` from a collected body.
     fn new(target: RequestTarget, head: request::Parts, body: Bytes) -> Result<Self, ForwardError> {
         if head.headers.len() > HEADER_FIELDS_MAX {
-            let text = format!("a request with more than {HEADER_FIELDS_MAX} header fields is not passed on");
+            let text = format!("cannot forward a request with more than {HEADER_FIELDS_MAX} header fields");
             return Err(ForwardError::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
         }
         let raw = head.uri.query().unwrap_or_default();
@@ -117,13 +117,13 @@ impl ForwardedRequest {
         let kind = request_kind(&head, &query)?;
         let origin = head.extensions.get().cloned();
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
-        // The agent has checked which web page sent the request. Ports between nodes reject requests of any page.
+        // The agent has already checked the origin, and node-to-node ports reject requests that have one.
         headers.remove(header::ORIGIN);
         let query = if query.get("token").is_some() { without_parameters(raw, &["token"]) } else { raw.to_owned() };
         Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
     }
 
-    /// A request of our own to another node.
+    /// Creates an internal call to another node.
     pub(crate) fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
         let (target, query) = (RequestTarget::Call(call), String::new());
         Self {
@@ -138,7 +138,7 @@ impl ForwardedRequest {
         }
     }
 
-    /// Sends the token of whoever asks along, and no other.
+    /// Replaces the request's token with the caller's.
     #[must_use]
     pub(crate) fn on_authority_of(mut self, authority: &Authority) -> Self {
         self.headers.remove(TOKEN_HEADER);
@@ -155,13 +155,13 @@ impl ForwardedRequest {
         self.origin.as_ref().map(|origin| origin.settings).unwrap_or_default()
     }
 
-    /// The token that it shows, or that of whoever shows none.
+    /// Returns the request's token, or the anonymous token if it has none.
     pub(crate) fn token(&self) -> TokenSecret {
         let shown = self.headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
         shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
     }
 
-    /// How long its answer may take from a node that is reachable.
+    /// Returns the timeout for a response from a reachable node.
     fn answer_timeout(&self) -> Duration {
         match self.kind {
             RequestKind::Wait(wait) | RequestKind::Watch(wait) => wait + wait / 16 + WAIT_GRACE,
@@ -171,7 +171,7 @@ impl ForwardedRequest {
         }
     }
 
-    /// Notes that the request has come through `datacenter`.
+    /// Appends `datacenter` to the via header.
     #[must_use]
     pub(crate) fn via(mut self, datacenter: &DatacenterName) -> Self {
         let before = self.headers.get(VIA_HEADER).and_then(|value| value.to_str().ok());
@@ -185,7 +185,7 @@ impl ForwardedRequest {
         self
     }
 
-    /// Notes again what the request has come through, which was removed with the headers of nodes.
+    /// Restores the via header, which was stripped with the other internal headers.
     #[must_use]
     pub(crate) fn restore_via(mut self, via: &[String]) -> Self {
         if let Ok(value) = HeaderValue::from_str(&via.join(",")) {
@@ -194,7 +194,7 @@ impl ForwardedRequest {
         self
     }
 
-    /// Addresses the request to `datacenter` in its query, unless it is already.
+    /// Adds `dc=<datacenter>` to the query, unless it already names a datacenter.
     #[must_use]
     pub(crate) fn with_datacenter(mut self, datacenter: &DatacenterName) -> Self {
         if named_datacenter(&self.query).is_none() {
@@ -203,7 +203,8 @@ impl ForwardedRequest {
         self
     }
 
-    /// Replaces `near=_agent`, which only the agent of the client can resolve, by its name; removes it without one.
+    /// Replaces `near=_agent`, which only the client's agent can resolve, with the agent's name. Removes it if `agent`
+    /// is `None`.
     #[must_use]
     pub(crate) fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
         let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some(NEAR_AGENT);
@@ -230,8 +231,8 @@ impl ForwardedRequest {
         self
     }
 
-    /// Asks `datacenter` for WAN addresses, if the response has any, and the request entered in another datacenter at
-    /// an agent that translates addresses.
+    /// Requests WAN addresses from `datacenter` if the response contains addresses and the request entered in another
+    /// datacenter, at an agent that translates addresses.
     #[must_use]
     pub(crate) fn with_wan_addresses(mut self, datacenter: &DatacenterName) -> Self {
         let translates =
@@ -251,13 +252,13 @@ impl ForwardedRequest {
         self
     }
 
-    /// The request to send, with a path as its URI.
+    /// Builds the HTTP request, with a path as its URI.
     pub(crate) fn to_request(&self) -> Result<Request<Bytes>, ForwardError> {
         let target = match self.query.as_str() {
             "" => self.target.path().to_owned(),
             query => format!("{}?{query}", self.target.path()),
         };
-        let unusable = || ForwardError::refused(StatusCode::BAD_REQUEST, "the request has no usable path");
+        let unusable = || ForwardError::refused(StatusCode::BAD_REQUEST, "the request path is invalid");
         let uri: Uri = target.parse().map_err(|_| unusable())?;
         let mut request = Request::new(self.body.clone());
         *request.method_mut() = self.method.clone();
@@ -269,14 +270,14 @@ impl ForwardedRequest {
         Ok(request)
     }
 
-    /// The same for a balancer.
+    /// Builds the request for a balancer.
     pub(crate) fn to_balanced(&self) -> Result<BalancedRequest, ForwardError> {
         let (request, answer_timeout) = (self.to_request()?, self.answer_timeout());
         Ok(BalancedRequest { request, kind: self.kind, answer_timeout, begun: Instant::now(), with_wait })
     }
 }
 
-/// A copy of a blocking query with another `wait` parameter. One that has none is left as it is.
+/// Returns a copy of a blocking query with a new `wait` parameter. A query without one is unchanged.
 fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     let mut request = request.clone();
     let raw = request.uri().query().unwrap_or_default();
@@ -291,14 +292,14 @@ fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     request
 }
 
-/// The ping of a node in datacenter `own`.
+/// Builds the ping request of a node in datacenter `own`.
 pub(crate) fn ping_request(own: &DatacenterName) -> Request<Bytes> {
     let ping = ForwardedRequest::node_call(NodeCall::Ping, Bytes::new(), RequestKind::Read).via(own);
-    // It has a usable path.
+    // Cannot fail, because the path is valid.
     ping.to_request().unwrap_or_default()
 }
 
-/// Makes one of a client's request, whose body is collected within limits. It can only be for the HTTP API.
+/// Buffers a client's request, within size and time limits. Fails unless it targets the HTTP API.
 pub(crate) async fn from_client_request(
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
 ) -> Result<ForwardedRequest, ForwardError> {
@@ -308,7 +309,7 @@ pub(crate) async fn from_client_request(
     }
 }
 
-/// Makes one of a request for `target`, whose body is collected within limits.
+/// Buffers a request for `target`, within size and time limits.
 pub(crate) async fn collect_request(
     target: RequestTarget,
     request: Request<impl Body<Data = Bytes, Error: Error + 'static>>,
@@ -334,7 +335,7 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
         return Ok(RequestKind::Write);
     }
     if head.uri.path() == SNAPSHOT_PATH {
-        // Made for whoever asks, so nobody else is asked as well while it takes its time.
+        // A snapshot is slow and created per request, so do not hedge it.
         return Ok(RequestKind::Wait(SNAPSHOT_TIME_MAX));
     }
     let follows_history = head.uri.path() == HISTORY_PATH && query.get_non_empty("wait").is_some();
@@ -344,12 +345,12 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
     if !waits {
         return Ok(RequestKind::Read);
     }
-    // How long it waits that does not say so is known to the other side only.
+    // Only the destination knows its default wait, so assume the maximum.
     let limits = WaitLimits::default();
     Ok(RequestKind::Wait(query.parse_wait(WaitLimits { default: limits.max, ..limits })?))
 }
 
-/// Removes the headers that concern only one connection, and those that only nodes may send.
+/// Removes hop-by-hop headers and those reserved for nodes.
 pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
@@ -362,19 +363,19 @@ pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-/// The datacenters a request has come through.
+/// Returns the datacenters that a request has passed through.
 pub(crate) fn read_via(headers: &HeaderMap) -> Vec<String> {
     let all = headers.get_all(VIA_HEADER).iter().filter_map(|value| value.to_str().ok());
     all.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
 }
 
-/// The token of a request of a client.
+/// Returns the token of a client's request.
 pub(crate) fn request_token<'a>(query: &'a QueryParameters, headers: &'a HeaderMap) -> Option<&'a str> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     headers::find_token(query, text(headers::TOKEN), text("authorization"))
 }
 
-/// Leaves the token of a request, wherever it stood, in one header that is never logged.
+/// Moves a request's token from any location into a single header that is never logged.
 fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
     let is_unreadable = headers.get(TOKEN_HEADER).is_some_and(|value| value.to_str().is_err());
     let shown = request_token(query, &headers).or(is_unreadable.then_some(NO_TOKEN));
@@ -391,12 +392,12 @@ fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-/// The datacenter that a query names.
+/// Returns the query's `dc` parameter.
 pub(crate) fn named_datacenter(raw: &str) -> Option<String> {
     QueryParameters::parse(raw).ok()?.get_non_empty("dc").map(str::to_owned)
 }
 
-/// The query without the parameters of these names, however they are escaped; the others stay as they are.
+/// Removes the named parameters from a query, however they are escaped. Leaves the others unchanged.
 pub(crate) fn without_parameters(raw: &str, names: &[&str]) -> String {
     let kept = raw.split('&').filter(|part| {
         let decoded = QueryParameters::parse(part).unwrap_or_default();
@@ -405,7 +406,7 @@ pub(crate) fn without_parameters(raw: &str, names: &[&str]) -> String {
     kept.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
 }
 
-/// The query with one parameter more, whose name needs no escapes.
+/// Appends a parameter to a query. `name` must not need escaping.
 pub(crate) fn with_parameter(raw: &str, name: &str, value: &str) -> String {
     let mark = if raw.is_empty() { "" } else { "&" };
     format!("{raw}{mark}{name}={}", PercentEncoded(value))

@@ -1,4 +1,4 @@
-//! Bodies of answers from other nodes: streamed through within limits.
+//! Streaming of response bodies from other nodes, with size and stall limits.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,17 +11,17 @@ use http_body_util::{BodyExt, Full};
 use tribune_net::BodyError;
 pub(crate) use tribune_net::{RemoteBody, remote_body};
 
-/// Longest answer that is passed on, in bytes: several times the largest list of a large datacenter.
+/// Maximum size of a streamed response, in bytes: several times the largest list of a large datacenter.
 pub(crate) const STREAMED_BYTES_MAX: u64 = 1 << 30;
-/// How long an answer that has begun may stall before it is given up.
+/// Maximum time that a response body may stall before it is aborted.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// A body that is in memory already.
+/// Creates a body from bytes in memory.
 pub(crate) fn full_body(bytes: Bytes) -> RemoteBody {
     remote_body(Full::new(bytes))
 }
 
-/// A body that is passed on while it arrives: it must not stall, and end before it has become too long.
+/// Wraps a streamed body so that it fails if it stalls or exceeds the size limit.
 pub(crate) fn limited_body(body: RemoteBody) -> RemoteBody {
     LimitedBody { body, bytes_left: STREAMED_BYTES_MAX, stall: stall_timer() }.boxed_unsync()
 }
@@ -48,13 +48,13 @@ impl Body for LimitedBody {
                 let length = frame.data_ref().map_or(0, |data| data.len() as u64);
                 match this.bytes_left.checked_sub(length) {
                     Some(left) => this.bytes_left = left,
-                    None => return Poll::Ready(Some(Err(BodyError::new("the answer is too long")))),
+                    None => return Poll::Ready(Some(Err(BodyError::new("the response is too large")))),
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
             Poll::Ready(other) => Poll::Ready(other),
             Poll::Pending => match this.stall.as_mut().poll(cx) {
-                Poll::Ready(()) => Poll::Ready(Some(Err(BodyError::new("the answer stalled")))),
+                Poll::Ready(()) => Poll::Ready(Some(Err(BodyError::new("the response stalled")))),
                 Poll::Pending => Poll::Pending,
             },
         }

@@ -1,13 +1,13 @@
-//! Single-flight: equal requests that are made at once are sent once.
+//! Single-flight: concurrent identical requests are sent once.
 //!
 //! ```text
 //!  first caller ─▶ gathering ── the call before has ended, or took too long ──▶ running ─▶ ended
 //!                      ▲ any caller may join                                       ▲ joined by those that accept
-//!                                                                                    what was true before
+//!                                                                                    slightly stale data
 //! ```
 //!
-//! A read that must show every write before it joins only a call that has not started yet. A call ends with the
-//! last of those who wait for it.
+//! A read that must observe all earlier writes joins only a call that has not started. A call is canceled when its last
+//! waiter is dropped.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -21,18 +21,18 @@ use parking_lot::Mutex;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a call that gathers callers waits for the one before it; then it runs beside it.
+/// Maximum time that a gathering call waits for its predecessor before running concurrently with it.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Most rounds of the scheduler in which more callers may join; a round without a new one is the last.
+/// Maximum number of scheduler rounds in which callers may join. Gathering stops after a round with no new caller.
 const ROUNDS_MAX: usize = 64;
 
-/// Which calls a caller may join.
+/// The calls that a caller may join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JoinPolicy {
     /// Only one that has not started yet.
     NotStarted,
-    /// Any.
+    /// Any call, including a running one.
     Any,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct SingleFlight<K, T: Clone> {
 struct CallSlot<T: Clone> {
     gathering: Option<(u64, WeakShared<BoxFuture<'static, T>>)>,
     running: Option<(u64, WeakShared<BoxFuture<'static, T>>)>,
-    /// How many callers have joined any of its calls.
+    /// Total number of callers that have joined its calls.
     callers: u64,
 }
 
@@ -71,7 +71,7 @@ where
         Self { slots: Arc::default(), next_id: AtomicU64::new(0) }
     }
 
-    /// The result of the call for `key`: of one that may be joined, else of a new one.
+    /// Returns the result of a joinable call for `key`, starting a new call if there is none.
     pub(crate) async fn run<F>(&self, key: &K, join: JoinPolicy, call: impl FnOnce() -> F + Send + 'static) -> T
     where
         F: Future<Output = T> + Send + 'static,
@@ -102,7 +102,7 @@ async fn wait_for_call<K: Eq + Hash, T: Clone>(_guard: CallGuard<K, T>, task: Ab
     match task.await.map_err(JoinError::try_into_panic) {
         Ok(answer) => answer,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime ends, and with it whoever waits.
+        // The runtime is shutting down and will drop the waiters.
         Err(Err(_)) => std::future::pending().await,
     }
 }
@@ -123,7 +123,7 @@ where
     call().await
 }
 
-/// Lets all callers join whose tasks are ready to run now.
+/// Yields so that all callers whose tasks are ready can join.
 async fn gather_callers<K: Eq + Hash, T: Clone>(entry: &CallEntry<K, T>) {
     let mut joined = entry.caller_count();
     for _ in 0..ROUNDS_MAX {
@@ -135,7 +135,7 @@ async fn gather_callers<K: Eq + Hash, T: Clone>(entry: &CallEntry<K, T>) {
     }
 }
 
-/// Where a call stands in the table.
+/// A call's location in the table.
 #[derive(Clone)]
 struct CallEntry<K, T: Clone> {
     slots: CallSlots<K, T>,
@@ -143,7 +143,7 @@ struct CallEntry<K, T: Clone> {
     id: u64,
 }
 
-/// Removes a call from the table when it has ended or nobody waits for it any more.
+/// Removes a call from the table when it completes or has no more waiters.
 struct CallGuard<K: Eq + Hash, T: Clone>(CallEntry<K, T>);
 
 impl<K: Eq + Hash, T: Clone> CallEntry<K, T> {

@@ -1,12 +1,12 @@
-//! What one node may ask of another: the HTTP API, or one of a few calls of our own. Both are types, so that no path
-//! that a client writes can ever name a call.
+//! Targets of node-to-node requests: the HTTP API or an internal call. They are distinct types, so that a
+//! client-supplied path can never name an internal call.
 
 use tribune_api::query_parameters::{decode_path_segment, routed_path};
 
-/// What everything in the HTTP API begins with.
+/// Prefix of all HTTP API paths.
 const API_PREFIX: &str = "/v1/";
 
-/// Where a request is to be answered at its destination.
+/// The handler that a request targets at its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RequestTarget {
     /// The HTTP API, on behalf of a client.
@@ -15,38 +15,38 @@ pub(crate) enum RequestTarget {
     Call(NodeCall),
 }
 
-/// A path of the HTTP API, escapes and all, that begins with `/v1/` as it is written.
+/// An HTTP API path, still escaped, that starts with a literal `/v1/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiPath(String);
 
-/// A call between nodes. Bodies are msgpack.
+/// A call between nodes. Bodies are MessagePack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeCall {
-    /// A ping: answered at once, with whether the server knows of a leader.
+    /// A ping. Returns immediately and reports whether the server has a leader.
     Ping,
-    /// The records of a topic, now or when they have changed.
+    /// Reads or watches the records of a topic.
     Slice,
-    /// What a prepared query finds, now or when that has changed.
+    /// Reads or watches the result of a prepared query.
     Query,
-    /// The tallies of services, now or when they have changed.
+    /// Reads or watches the instance counts of services.
     Summary,
-    /// Has a command written.
+    /// Proposes a write command.
     Propose,
-    /// What the bearer of a token may do.
+    /// Resolves a token's permissions.
     Authorize,
-    /// What differs between the primary datacenter's objects of access control and a copy, with hashed secrets. Only the
-    /// gateway between datacenters answers it.
+    /// Fetches the differences between the primary datacenter's ACL objects and a replica, with hashed secrets. Only
+    /// the inter-datacenter gateway serves it.
     AclCopy,
 }
 
 impl RequestTarget {
-    /// What another node asks for; `None` for what no node asks.
+    /// Parses the path of another node's request. Returns `None` for an unknown target.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
         let call = NodeCall::ALL.into_iter().find(|call| call.path() == path);
         call.map(Self::Call).or_else(|| ApiPath::new(path).map(Self::Api))
     }
 
-    /// The call, if it is one.
+    /// Returns the call, if the target is one.
     pub(crate) fn node_call(&self) -> Option<NodeCall> {
         match self {
             Self::Api(_) => None,
@@ -54,7 +54,7 @@ impl RequestTarget {
         }
     }
 
-    /// The path as it stands in a request.
+    /// Returns the request path.
     pub(crate) fn path(&self) -> &str {
         match self {
             Self::Api(ApiPath(path)) => path,
@@ -64,8 +64,8 @@ impl RequestTarget {
 }
 
 impl ApiPath {
-    /// The path of a client's request, if it leads into the API. An escaped `/%761/` is written out, for nodes
-    /// compare the beginning of a path as it stands.
+    /// Parses a client's request path. Returns `None` if it is outside the API. An escaped prefix such as `/%761/` is
+    /// normalized, because nodes compare prefixes literally.
     pub(crate) fn new(path: &str) -> Option<Self> {
         if path.starts_with(API_PREFIX) {
             return Some(Self(path.to_owned()));
@@ -75,18 +75,18 @@ impl ApiPath {
         is_api.then(|| Self(format!("{API_PREFIX}{rest}")))
     }
 
-    /// The path as a router reads it.
+    /// Returns the path as the router matches it.
     pub(crate) fn routed(&self) -> std::borrow::Cow<'_, str> {
         routed_path(&self.0)
     }
 }
 
 impl NodeCall {
-    /// All of them.
+    /// All calls.
     pub const ALL: [Self; 7] =
         [Self::Ping, Self::Slice, Self::Query, Self::Summary, Self::Propose, Self::Authorize, Self::AclCopy];
 
-    /// Where it is answered.
+    /// Returns the call's request path.
     pub const fn path(self) -> &'static str {
         match self {
             Self::Ping => "/rpc/knock",
@@ -99,23 +99,23 @@ impl NodeCall {
         }
     }
 
-    /// Why it is answered for nodes of this datacenter only; `None` when it is for others too.
+    /// Returns the reason why the call is restricted to nodes of this datacenter, or `None` if it is not.
     pub(crate) fn local_reason(self) -> Option<&'static str> {
         match self {
-            Self::Propose => Some("commands are written in the datacenter of their agent only"),
-            Self::Authorize => Some("tokens are judged in the datacenter where they are shown"),
+            Self::Propose => Some("commands can be written only in the agent's own datacenter"),
+            Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
             Self::Ping | Self::Slice | Self::Query | Self::Summary | Self::AclCopy => None,
         }
     }
 
-    /// Whether only servers of other datacenters are answered, whose certificates stand for what they keep to
-    /// themselves.
+    /// Returns whether the call is restricted to servers of other datacenters, which are trusted to keep the data
+    /// confidential.
     pub(crate) fn is_between_datacenters(self) -> bool {
         matches!(self, Self::Summary | Self::AclCopy)
     }
 }
 
-/// Whether a client's request is for the HTTP API; everything else is answered by the node that was asked.
+/// Returns whether a client's request path is in the HTTP API. All other paths are served by the receiving node.
 pub fn is_api_path(path: &str) -> bool {
     path.starts_with(API_PREFIX) || ApiPath::new(path).is_some()
 }

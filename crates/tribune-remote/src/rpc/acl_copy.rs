@@ -1,5 +1,5 @@
-//! The primary datacenter sends its ACL objects to the secondaries that it has admitted. Secrets are sent only as hashes,
-//! whatever the caller claims. Only the gateway between datacenters answers this call: see [`NodeCall::AclCopy`].
+//! ACL replication from the primary datacenter to admitted secondaries. Secrets are always sent as hashes, regardless
+//! of what the caller claims. Only the inter-datacenter gateway serves this call: see [`NodeCall::AclCopy`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,28 +19,28 @@ use crate::forward::target::NodeCall;
 use crate::wan::acl_digests::{self, AclBucket, AclDigests, RedactedTokens};
 use crate::wan::forwarder::Forwarder;
 
-/// Encoded bytes after which an answer has no further bucket; the rest is asked for at once.
+/// Encoded size after which no further bucket is added to a response. The caller requests the rest immediately.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
 
-/// Asks the primary datacenter for what differs from a copy.
+/// A request to the primary datacenter for the objects that differ from a replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AclCopyRequest {
-    /// Up to which change of the primary datacenter the copy was the same: the answer comes when there is a newer one.
-    /// Zero has everything compared at once.
+    /// The primary's index at which the replica last matched. The call blocks until there is a newer one; zero compares
+    /// everything immediately.
     pub known: Index,
-    /// From which bucket on: zero, or what the answer before this one said.
+    /// The first bucket to compare: zero, or the previous response's `next`.
     pub first: u16,
-    /// What the copy consists of.
+    /// The replica's bucket digests.
     pub digests: AclDigests,
-    /// How long to wait for something newer.
+    /// Maximum time to wait for a change, in milliseconds.
     pub wait_ms: u64,
-    /// Whether the caller can store hashed secrets. Older versions cannot and omit this field; they are refused.
+    /// Whether the caller can store hashed secrets. Older versions cannot and omit this field; they are rejected.
     #[serde(default)]
     pub accepts_hashes: bool,
 }
 
 impl AclCopyRequest {
-    /// How it is sent.
+    /// Returns the request's retry semantics.
     pub(super) fn kind(&self) -> RequestKind {
         match self.known {
             Index(0) => RequestKind::Read,
@@ -49,25 +49,25 @@ impl AclCopyRequest {
     }
 }
 
-/// What differs between the primary datacenter and a copy.
+/// The differences between the primary datacenter and a replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AclUpdate {
     /// The index of the primary datacenter's objects.
     pub index: Index,
-    /// The bucket from which there is more to ask for.
+    /// The bucket to continue from, if the update is incomplete.
     pub next: Option<u16>,
     differing: Vec<AclBucket>,
 }
 
 impl AclUpdate {
-    /// What has to be written here, one proposal after the other.
+    /// Returns the changes to apply locally, one proposal each, in order.
     pub fn changes(&self, here: &AclTable, now: Timestamp) -> Result<Vec<AclChange>, RedactedTokens> {
         acl_digests::changes_to_copy(&self.differing, here, now)
     }
 }
 
 impl Forwarder {
-    /// Asks the primary datacenter, on the authority of the replication token if there is one.
+    /// Requests an update from the primary datacenter, using the replication token if there is one.
     pub async fn fetch_acl_update(
         &self,
         primary: &DatacenterName,
@@ -82,7 +82,7 @@ impl Forwarder {
 }
 
 impl RpcService {
-    /// Answers a server of another datacenter, if that datacenter is admitted or presents a replication token.
+    /// Serves a server of another datacenter, if that datacenter is admitted or presents a replication token.
     pub(crate) async fn answer_acl_copy(
         &self,
         forwarded: &ForwardedRequest,
@@ -90,11 +90,12 @@ impl RpcService {
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let own = &self.own;
         if let Some(primary) = &self.primary {
-            let text = format!("datacenter {own} copies access control from {primary}: set primary_datacenter to that");
+            let text =
+                format!("datacenter {own} replicates ACLs from {primary}: set primary_datacenter to that datacenter");
             return Err(forbidden(text));
         }
         if !self.has_access_control() {
-            return Err(forbidden(format!("datacenter {own} has no access control: set acl.enabled on its servers")));
+            return Err(forbidden(format!("datacenter {own} has ACLs disabled: set acl.enabled on its servers")));
         }
         // Only the last hop is verified against a certificate.
         let Some(from) = via.first().filter(|_| via.len() == 1).and_then(|name| DatacenterName::new(name).ok()) else {
@@ -105,7 +106,7 @@ impl RpcService {
         let question: AclCopyRequest = decode_message(&forwarded.body)?;
         let read = self.read_acl(&from, forwarded, &question).await.inspect_err(|refusal| {
             metrics::counter!("tribune.acl.replication_refused", "datacenter" => from.to_string()).increment(1);
-            tracing::debug!(datacenter = %from, %refusal, "refused ACL replication");
+            tracing::debug!(datacenter = %from, %refusal, "rejected ACL replication request");
         });
         match read? {
             Ok(state) => {
@@ -116,8 +117,8 @@ impl RpcService {
         }
     }
 
-    /// Returns a state that is as new as the leader's, because a server that lags would bring back what was removed. The outer
-    /// error is a refusal, the inner one is temporary.
+    /// Returns a state as recent as the leader's, because a lagging server would restore deleted objects. The outer
+    /// error is a rejection; the inner one is transient.
     async fn read_acl(
         &self,
         from: &DatacenterName,
@@ -131,8 +132,8 @@ impl RpcService {
         loop {
             let Ok(state) = read else { return Ok(read) };
             if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
-                // An empty copy would lock everybody out.
-                let text = format!("datacenter {} is only setting up its access control", self.own);
+                // An empty replica would lock out all clients.
+                let text = format!("datacenter {} is still initializing its ACLs", self.own);
                 return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
             }
             match self.authorize_replication(from, forwarded, state.acl()).await? {

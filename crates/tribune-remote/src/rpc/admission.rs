@@ -29,7 +29,8 @@ impl RpcService {
         Self { admission_writer: Some(writer), ..self }
     }
 
-    /// Returns the admission on which `from` may replicate ACLs. The outer error is a refusal, the inner one is temporary.
+    /// Returns the admission under which `from` may replicate ACLs. The outer error is a rejection; the inner one is
+    /// transient.
     pub(super) async fn authorize_replication(
         &self,
         from: &DatacenterName,

@@ -8,7 +8,7 @@ use super::{AclCopyRequest, PreparedQueryRequest, SliceRequest, SummaryRequest, 
 use crate::forward::request::RequestKind;
 use crate::forward::target::NodeCall;
 
-/// The kind of a forwarded call, with how long it may wait.
+/// Returns a forwarded call's kind, including its maximum wait.
 pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
     let wait_ms = match call {
         NodeCall::Slice => {

@@ -18,12 +18,12 @@ use super::{
 use crate::forward::error::ForwardError;
 use crate::forward::response_body::RemoteBody;
 
-/// From so many bytes on a slice is encoded once for all who ask for it.
+/// Minimum size at which a slice is encoded once and shared between callers.
 const SHARED_SLICE_BYTES_MIN: usize = 64 << 10;
-/// How many of those are kept.
+/// Maximum number of shared slices retained.
 const SHARED_SLICES_MAX: usize = 4;
 
-/// The last long slices, so that one that many callers wait for is encoded once.
+/// The most recent large slices, so that one with many waiters is encoded once.
 #[derive(Default)]
 pub(super) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Bytes>>)>>);
 
@@ -43,7 +43,7 @@ impl RpcService {
         caller: Authority,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         if !request.topic.is_of_catalog() {
-            let text = "a slice holds only nodes, services and checks: use the HTTP API";
+            let text = "a slice contains only nodes, services and checks: use the HTTP API";
             return Err(ForwardError::refused(StatusCode::BAD_REQUEST, text));
         }
         let read = match self.read_slice(&request, caller).await {
@@ -113,8 +113,7 @@ impl SharedSlices {
     }
 }
 
-/// Returns the topics that a slice changes with. A name that no node has may be a node's id, which any change of nodes
-/// can affect.
+/// Returns the topics that a slice depends on. An unknown node name may be a node ID, which any node change can affect.
 fn slice_topics(topic: &Topic, view: View<'_>) -> WatchedTopics {
     WatchedTopics::new(match topic {
         Topic::Node(key) if view.node(key.as_str()).is_none() => Topic::Nodes,

@@ -1,9 +1,9 @@
-//! Tells a client agent what the bearer of a token may do: the servers know, and their answers are kept for a while.
+//! Token resolution on a client agent: queries the servers and caches their responses.
 //!
 //! ```text
-//!   known, and younger than token_ttl ─▶ as it is
-//!   else ask a server ─▶ answers in time ─▶ as it says, and kept
-//!                     ─▶ nobody does     ─▶ down_policy
+//!   cached, and younger than token_ttl ─▶ use it
+//!   else query server ─▶ timely response ─▶ use and cache it
+//!                     ─▶ no response     ─▶ down_policy
 //! ```
 //!
 //! Unless `down_policy` extends a cached authority, the request is held while the servers may be paused or electing a
@@ -28,37 +28,38 @@ use crate::forward::target::NodeCall;
 use crate::rpc::{AuthorizeResponse, CallErrorMessage, encode_message, leaderless_error, send_call};
 use crate::uplink::server_transport::{RETRY_PAUSE, ServerTransport};
 
-/// How many tokens are kept. An agent has a few clients, but anybody may show it made-up tokens; those are not kept.
+/// Maximum number of cached tokens. An agent has few clients, and invalid tokens, which anyone can present, are not
+/// cached.
 const TOKENS_MAX: u64 = 4096;
 
-/// How many tokens are asked for behind the backs of their bearers at once.
+/// Maximum number of concurrent background token refreshes.
 const REFRESHES_MAX: usize = 64;
 
-/// Shortest time between two checks of the token of a waiting request, for a very short `token_ttl`.
+/// Minimum interval between token checks for a waiting request, in case `token_ttl` is very short.
 const RECHECK_PAUSE: Duration = Duration::from_millis(500);
 
-/// How often in a minute the log tells that nobody could be asked.
+/// Maximum number of outage log lines per minute.
 const OUTAGE_LINES_MAX: u32 = 2;
 
-/// What decides while no server can be asked (`acl.down_policy`).
+/// The authorization policy while no server is reachable (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DownPolicy {
-    /// What was known last; for a token that was never seen, the default policy.
+    /// Use the cached permissions, or the default policy for an uncached token.
     #[default]
     ExtendCache,
-    /// The same, and what was known last also counts while a server is being asked.
+    /// Like `ExtendCache`, but also use the cached permissions while they are refreshed in the background.
     AsyncCache,
-    /// Nothing is allowed.
+    /// Deny everything.
     Deny,
-    /// Everything is allowed.
+    /// Allow everything.
     Allow,
 }
 
 impl DownPolicy {
-    /// All of them.
+    /// All policies.
     pub const ALL: [Self; 4] = [Self::ExtendCache, Self::AsyncCache, Self::Deny, Self::Allow];
 
-    /// Its name in the configuration.
+    /// Returns the name used in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ExtendCache => "extend-cache",
@@ -69,14 +70,14 @@ impl DownPolicy {
     }
 }
 
-/// How a client agent authorizes.
+/// Authorization settings of a client agent.
 #[derive(Debug, Clone, Copy)]
 pub struct UplinkAuthorizerConfig {
-    /// What holds where no rule does, as long as no server has said so.
+    /// The default policy, used until a server reports its own.
     pub default_policy: DefaultPolicy,
-    /// What decides while no server can be asked.
+    /// The policy while no server is reachable.
     pub down_policy: DownPolicy,
-    /// How long an answer of a server counts.
+    /// Time for which a resolved token is cached.
     pub token_ttl: Duration,
 }
 
@@ -88,11 +89,11 @@ pub(crate) struct UplinkAuthorizer {
     outage_log: Mutex<LogThrottle<Instant>>,
 }
 
-/// What the servers have said.
+/// The cache of tokens resolved by servers.
 struct ServerTokens {
     transport: Arc<ServerTransport>,
     known: Cache<TokenSecret, KnownAuthority>,
-    /// Since when every response has been that there is no leader.
+    /// The time since which every response has reported no leader.
     leaderless_since: Mutex<Option<Instant>>,
     next_version: AtomicU64,
 }
@@ -100,11 +101,11 @@ struct ServerTokens {
 #[derive(Clone)]
 struct KnownAuthority {
     authority: Authority,
-    /// When a server was asked for it.
+    /// The time of the last successful resolution.
     asked: Instant,
-    /// When a server was last asked, whether it responded or not.
+    /// The time of the last resolution attempt.
     attempted: Instant,
-    /// Differs from that of any other rights that the token has had.
+    /// A version that changes whenever the token's permissions change.
     version: u64,
 }
 
@@ -116,9 +117,9 @@ impl KnownAuthority {
 }
 
 impl ServerTokens {
-    /// Resolves a token, and retries during an election: a server needs a leader to decide on a token that it does not
-    /// have. A request is retried for at most the hold timeout, and not at all once every response for that long has
-    /// been that there is no leader.
+    /// Resolves a token, retrying during an election, because a server needs a leader to decide on a token that it does
+    /// not have. Retries last at most the hold timeout, and stop altogether once there has been no leader for that
+    /// long.
     async fn resolve(&self, secret: &TokenSecret, hold: HoldPolicy) -> Result<Authority, AuthorizeError> {
         let started = Instant::now();
         loop {
@@ -184,7 +185,7 @@ impl UplinkAuthorizer {
         Some(known.version)
     }
 
-    /// Asks a server about a token once, without holding the request.
+    /// Tries once to resolve a token, without holding the request.
     pub(crate) async fn try_resolve(&self, secret: &TokenSecret) {
         // After a failure the token has no version, which is all that the caller needs to know.
         let _ = self.servers.ask(secret, HoldPolicy::Never).await;
@@ -201,7 +202,7 @@ impl UplinkAuthorizer {
         }
     }
 
-    /// Asks a server in the background, at most once in `token_ttl`.
+    /// Refreshes a token in the background, at most once per `token_ttl`.
     fn refresh(&self, secret: &TokenSecret, known: &KnownAuthority) {
         if known.attempted.elapsed() < self.config.token_ttl {
             return;
@@ -218,12 +219,12 @@ impl UplinkAuthorizer {
         });
         let (servers, secret) = (Arc::clone(&self.servers), secret.clone());
         refreshes.spawn(async move {
-            // Without a response, the first request after another `token_ttl` asks again.
+            // If this fails, the first request after another `token_ttl` retries.
             let _ = servers.ask(&secret, HoldPolicy::WhilePaused).await;
         });
     }
 
-    /// What counts while no server answers.
+    /// Applies `down_policy` while no server responds.
     fn decide_alone(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
         let policy = match self.config.down_policy {
             DownPolicy::Deny => DefaultPolicy::Deny,
@@ -280,7 +281,7 @@ impl Authorizer for UplinkAuthorizer {
         };
         if self.outage_log.lock().admit((), Instant::now()).is_some() {
             let policy = self.config.down_policy.as_str();
-            warn!(reason = %why, down_policy = policy, "no server could be asked what a token allows");
+            warn!(reason = %why, down_policy = policy, "failed to resolve token on any server, applying down policy");
         }
         self.decide_alone(secret)
     }

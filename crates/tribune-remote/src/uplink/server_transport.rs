@@ -17,12 +17,12 @@ use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, HOLD_TIMEOU
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy};
 use crate::forward::response_body::RemoteBody;
 
-/// Most requests that are held at a time. Further ones fail at once, which bounds memory during an outage.
+/// Maximum number of held requests. Further ones fail immediately, which bounds memory during an outage.
 const HELD_REQUESTS_MAX: usize = 16_384;
-/// Least time between two attempts, for a server that answers pings but no requests.
+/// Minimum delay between attempts, in case a server responds to pings but not to requests.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends requests to any server of our own datacenter, which forwards those for others.
+/// Sends requests to any server of the local datacenter, which forwards those for other datacenters.
 pub(crate) struct ServerTransport {
     pub(crate) own: DatacenterName,
     balancer: Balancer,
@@ -49,8 +49,8 @@ impl ServerTransport {
         }
     }
 
-    /// Sends a request, and again after each `NotSent` for as long as it may be held. A write that may have been
-    /// processed ends with `Unknown` and is never sent again.
+    /// Sends a request and retries after each `NotSent` for as long as it may be held. A write that may have been
+    /// processed fails with `Unknown` and is never resent.
     async fn send_with_hold(
         &self,
         datacenter: &DatacenterName,
@@ -62,7 +62,7 @@ impl ServerTransport {
             let servers = self.discovery.gateways(&self.own);
             let mut contact_timeout = CONTACT_TIMEOUT + self.balancer.latency_allowance(&servers);
             if *datacenter != self.own {
-                // The server has a timeout of its own for the other datacenter, and says when that has expired.
+                // The server has its own timeout for the other datacenter and reports when that expires.
                 contact_timeout += CONTACT_TIMEOUT;
             }
             let sent = Instant::now();
@@ -70,7 +70,7 @@ impl ServerTransport {
                 Err(error @ CallError::NotSent(_)) => error,
                 result => return result,
             };
-            // A blocking query that was open again has met another outage.
+            // A blocking query that had reconnected has hit a new outage, so restart the hold timeout.
             let has_time_left = matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() < wait);
             if has_time_left && sent.elapsed() > contact_timeout {
                 first_failure = None;
@@ -85,7 +85,7 @@ impl ServerTransport {
         }
     }
 
-    /// Until when a request is held that first failed at `failed`.
+    /// Returns the hold deadline of a request that first failed at `failed`.
     fn hold_deadline(&self, hold: HoldPolicy, failed: Instant) -> Option<Instant> {
         let servers = self.discovery.gateways(&self.own);
         let since = match hold {
@@ -115,7 +115,7 @@ impl DatacenterTransport for ServerTransport {
             Ok(response) => match ForwardError::from_response(&response) {
                 Some(failure) => Err(failure),
                 None => {
-                    // A server of our own may have answered for another datacenter from its cache.
+                    // A local server may have responded for another datacenter from its cache.
                     let is_live = response.status().is_success() && read_age(response.headers()).is_zero();
                     if *datacenter == self.own || is_live {
                         self.balancer.note_contact(datacenter);

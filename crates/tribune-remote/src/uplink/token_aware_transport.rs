@@ -1,4 +1,4 @@
-//! Connects a client agent's caches with what it knows about tokens, so that the caches follow `acl.token_ttl` and
+//! Connects a client agent's response caches to its token cache, so that they follow `acl.token_ttl` and
 //! `acl.down_policy` and serve nothing to a token that a server has rejected.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::forward::response_body::{RemoteBody, full_body};
 use crate::uplink::authorizer::UplinkAuthorizer;
 use crate::uplink::server_transport::ServerTransport;
 
-/// How long the few bytes of a rejection may take to arrive after its head.
+/// Timeout for reading the short body of a rejection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The transport of a client agent with ACLs.

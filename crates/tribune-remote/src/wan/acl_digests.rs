@@ -1,11 +1,11 @@
-//! The objects of access control that all datacenters have, compared between the primary datacenter and a copy.
+//! Bucket-based comparison of global ACL objects between the primary datacenter and a replica.
 //!
 //! ```text
-//!  copy: a digest of every bucket ─▶ primary: the buckets that differ, in full ─▶ copy: what to write, what to remove
+//!  replica: a digest per bucket ─▶ primary: differing buckets, in full ─▶ replica: writes and deletions
 //! ```
 //!
-//! Whole buckets are compared, never a list of changes: what was missed once, a deletion above all, is found the next
-//! time. Objects are compared and sent with hashed secrets, however they are stored. Pure; time is an argument.
+//! Whole buckets are compared rather than a change log, so the next round finds any missed change, including deletions.
+//! Objects are compared and sent with hashed secrets, regardless of how they are stored. Pure: time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ use tribune_core::Timestamp;
 use tribune_core::acl::{AclChange, AclKey, AclObject, StoredSecret, TokenSecret};
 use tribune_core::state::AclTable;
 
-/// Buckets per kind of object: a change of one of a hundred thousand tokens sends some hundred of them.
+/// Number of buckets per object kind. With 100,000 tokens, one change sends a few hundred.
 const BUCKETS_PER_KIND: u16 = 256;
 /// Policies, roles and tokens. Admissions share the buckets of policies.
 const KINDS: u16 = 3;
-/// Encoded bytes of one proposal, unless a single object has more. It is far less than a proposal may have, so that
-/// other writes do not wait for it.
+/// Maximum encoded size of one proposal, unless a single object is larger. It is far below the proposal limit, so that
+/// other writes are not delayed.
 const CHANGE_BYTES_MAX: usize = 1 << 20;
-/// What a redacted secret looks like, in Consul's answers to those who may only read.
+/// The placeholder for a redacted secret in Consul's responses to read-only callers.
 const REDACTED: &str = "<hidden>";
 
 /// A digest of every bucket.
@@ -37,19 +37,19 @@ pub(crate) struct AclBucket {
 }
 
 impl AclDigests {
-    /// Those of what this datacenter has.
+    /// Computes the digests of this datacenter's global objects.
     pub fn new(acl: &AclTable) -> Self {
         let mut digests = vec![0; usize::from(KINDS * BUCKETS_PER_KIND)];
         for object in global_objects(acl) {
-            // No order matters, and two equal objects, which would cancel each other out, there are none.
+            // XOR is order-independent, and there are no equal objects that could cancel out.
             digests[usize::from(bucket_of(&object.key()))] ^= digest(&encode(&object.with_hashed_secret()));
         }
         Self(digests)
     }
 
-    /// The buckets from number `first` on whose digests differ from `known`, until they have `bytes_max` encoded bytes;
-    /// and the number from which to go on, if there are more. Policies come first, for no token may be without the one
-    /// that narrows it.
+    /// Returns the buckets from `first` on whose digests differ from `known`, up to about `bytes_max` encoded bytes,
+    /// and the bucket to continue from if more remain. Policies come first, because a token must never exist without a
+    /// policy that restricts it.
     pub(crate) fn differing_buckets(
         &self,
         (known, first): (&Self, u16),
@@ -76,16 +76,16 @@ impl AclDigests {
     }
 }
 
-/// The primary datacenter has sent an object without its secret.
+/// The primary datacenter sent a token with a redacted secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the primary datacenter sent tokens without their secrets: the replication token lacks permission 'acl:write' there"
 )]
 pub struct RedactedTokens;
 
-/// What has to be written so that these buckets are here as they are in the primary datacenter. Each change fits into
-/// one proposal. Tokens that have expired are nobody's any more, and are left to those who clean up.
-/// Secrets stay as they were received: a primary of an older version sends them in plaintext.
+/// Returns the changes that make these buckets match the primary datacenter. Each change fits in one proposal. Expired
+/// tokens are not copied; their removal is left to expiry cleanup. Secrets are stored as received, and an older primary
+/// sends them in plaintext.
 pub(crate) fn changes_to_copy(
     there: &[AclBucket],
     here: &AclTable,
@@ -106,7 +106,7 @@ pub(crate) fn changes_to_copy(
         let held = here.object(&object.key()).map(|held| held.value.with_hashed_secret());
         !is_expired && held != Some(object.with_hashed_secret())
     };
-    // A policy may narrow a token: it comes before the tokens and goes after them.
+    // A policy may restrict a token, so write policies before tokens and remove them after.
     let steps = tokens.into_iter().map(CopyStep::Remove);
     let steps = steps.chain(objects().filter(is_new).map(|object| CopyStep::Put(Box::new(object.clone()))));
     Ok(pack_changes(steps.chain(others.into_iter().map(CopyStep::Remove))))
@@ -144,7 +144,7 @@ fn global_objects(acl: &AclTable) -> impl Iterator<Item = &AclObject> {
     acl.objects().map(|object| &object.value).filter(|object| object.is_global())
 }
 
-/// The number of the bucket that an object is in, by its name alone: it stays there however it changes.
+/// Returns an object's bucket number. It depends only on the key, so an update never moves the object.
 fn bucket_of(key: &AclKey) -> u16 {
     let (kind, id) = match key {
         AclKey::Policy(id) => (0, id.as_str()),
@@ -157,7 +157,7 @@ fn bucket_of(key: &AclKey) -> u16 {
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    // Objects are made of nothing that could not be encoded.
+    // Encoding these objects cannot fail.
     rmp_serde::to_vec_named(message).unwrap_or_default()
 }
 

@@ -1,4 +1,4 @@
-//! Which requests stay and which leave: `?dc` absent or ours passes through untouched, any other is forwarded.
+//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged; all others are forwarded.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use crate::forward::target::ApiPath;
 use crate::wan::forwarder::Forwarder;
 use crate::wan::service_summary::ServiceSummaries;
 
-/// Requests that ignore `?dc`: those about the agent and the events that it has received, and lists of datacenters.
+/// Endpoints that ignore `?dc`: agent state, received events, and datacenter lists.
 const LOCAL_PREFIXES: [&str; 4] =
     ["/v1/agent/", "/v1/event/list", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"];
-/// What the path of a request begins with that asks where a service is alive.
+/// Path prefix of the endpoint that lists the datacenters where a service is healthy.
 const SUMMARY_PREFIX: &str = "/v1/tribune/services/";
-/// What it ends with.
+/// Path suffix of that endpoint.
 const SUMMARY_SUFFIX: &str = "/datacenters";
 
-/// Stands in front of the routes of a node that answer for one datacenter.
+/// A layer in front of a node's single-datacenter routes.
 pub struct DcLayer {
     own: DatacenterName,
     forwarder: Option<Forwarder>,
@@ -34,8 +34,9 @@ pub struct DcLayer {
 }
 
 impl DcLayer {
-    /// A layer for a node in datacenter `own`. Without a forwarder it knows no other; with summaries it answers
-    /// `GET /v1/tribune/services/<name>/datacenters`: where a service is alive, for those who may see it.
+    /// Creates a layer for a node in datacenter `own`. Without a forwarder, all other datacenters are unknown. With
+    /// summaries, it serves `GET /v1/tribune/services/<name>/datacenters`, which shows authorized callers where a
+    /// service is healthy.
     pub fn new(
         own: DatacenterName,
         forwarder: Option<Forwarder>,
@@ -45,13 +46,13 @@ impl DcLayer {
         Self { own, forwarder, summaries, authorizer }
     }
 
-    /// Whether a request concerns other datacenters, and so is for [`DcLayer::answer`].
+    /// Returns whether a request concerns other datacenters and must go to [`DcLayer::answer`].
     pub fn is_remote(&self, request: &Request) -> bool {
         let is_summary = self.summaries.is_some() && summarized_service(request).is_some();
         is_summary || remote_datacenter(&self.own, request.uri()).is_some()
     }
 
-    /// Answers a request that concerns other datacenters.
+    /// Handles a request that concerns other datacenters.
     pub async fn answer(&self, request: Request) -> axum::response::Response {
         if let Some(summaries) = &self.summaries
             && let Some(service) = summarized_service(&request)
@@ -68,7 +69,7 @@ impl DcLayer {
 }
 
 impl DcLayer {
-    /// Nothing behind this layer judges the request, so it is done here.
+    /// Serves a service summary. Checks ACLs here, because no later layer does.
     async fn answer_summary(
         &self,
         summaries: &ServiceSummaries,
@@ -93,15 +94,15 @@ impl DcLayer {
     }
 }
 
-/// The service whose datacenters are asked for.
+/// Returns the service named in a summary request.
 fn summarized_service(request: &Request) -> Option<String> {
     let name = request.uri().path().strip_prefix(SUMMARY_PREFIX)?.strip_suffix(SUMMARY_SUFFIX)?;
     let is_one_name = request.method() == Method::GET && !name.is_empty() && !name.contains('/');
     is_one_name.then(|| decode_path_segment(name).ok()).flatten()
 }
 
-/// The other datacenter that a request is for: only the API is forwarded. A query that cannot be read stays, to be
-/// refused with its reason.
+/// Returns the remote datacenter that an API request targets. A request with a malformed query stays local, where it is
+/// rejected with the reason.
 pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
     let raw = uri.query().filter(|raw| may_name(raw, "dc"))?;
     let path = ApiPath::new(uri.path())?;

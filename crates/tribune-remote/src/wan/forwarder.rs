@@ -26,14 +26,14 @@ use crate::wan::outbound_tokens::OutboundTokens;
 
 /// These routes need no token, so none is sent. `tribune status` and the web UI call them in every datacenter.
 const STATUS_PREFIX: &str = "/v1/status/";
-/// The part of the contact timeout that the direct way gets while there are relays.
+/// The share of the contact timeout given to the direct route when relays are available.
 const DIRECT_TIME_SHARE: f64 = 0.5;
-/// How long a datacenter that could not reach another is not used as a relay to it.
+/// Time for which a datacenter that failed to reach another is not used as a relay to it.
 const FAILED_RELAY_PAUSE: Duration = Duration::from_secs(2);
-/// Most pairs of datacenters remembered as not reaching each other.
+/// Maximum number of remembered failed relay pairs.
 const FAILED_RELAYS_MAX: usize = 1024;
 
-/// Forwards requests to other datacenters. Clones are cheap and share everything.
+/// Forwards requests to other datacenters. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct Forwarder {
     transport: Arc<FederationTransport>,
@@ -41,7 +41,7 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// The forwarder of a server in datacenter `own`, with this catalog.
+    /// Creates the forwarder for a server in datacenter `own`.
     pub fn new(
         (own, catalog): (DatacenterName, Arc<dyn Catalog>),
         transport: Arc<dyn NodeTransport>,
@@ -55,8 +55,8 @@ impl Forwarder {
         Self { transport: route, fetcher: exchange }
     }
 
-    /// Answers a client's request from `datacenter`: from the cache where the client allows it, else from there.
-    /// Failures become answers with Consul's texts.
+    /// Serves a client's request for `datacenter`, from the cache if the client allows it. Failures become responses
+    /// with Consul's error messages.
     pub async fn answer<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
     where
         B: Body<Data = bytes::Bytes>,
@@ -66,7 +66,7 @@ impl Forwarder {
         if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
             return response;
         }
-        // In a box, so that a repeated request has no room for it.
+        // Box the slow path to keep the cache-hit future small.
         Box::pin(async move {
             let forwarded = match request::from_client_request(request).await {
                 // The other datacenter does not know this one's nodes.
@@ -78,13 +78,13 @@ impl Forwarder {
         .await
     }
 
-    /// The datacenters that are known, our own among them.
+    /// Returns all known datacenters, including the local one.
     pub fn datacenters(&self) -> Vec<DatacenterName> {
         self.transport.discovery.datacenters()
     }
 
-    /// The same, each with how far it is, the nearest first: our own at no distance, those of which nothing is known at
-    /// the end.
+    /// Returns all known datacenters with their median round-trip time, nearest first. The local one has zero; those
+    /// without a measurement come last.
     pub fn distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
         let distance = |datacenter: DatacenterName| {
             let there = self.transport.discovery.gateways(&datacenter);
@@ -99,17 +99,17 @@ impl Forwarder {
         all
     }
 
-    /// How the gateways of a datacenter have answered lately, the one that is asked first in front.
+    /// Returns the recent health of a datacenter's gateways, best first.
     pub fn gateway_statuses(&self, datacenter: &DatacenterName) -> Vec<EndpointStatus> {
         self.transport.balancer.statuses(&self.transport.discovery.gateways(datacenter))
     }
 
-    /// When anything last came from a datacenter; `None` when nothing ever did.
+    /// Returns the time of the last contact with a datacenter, or `None` if there was none.
     pub fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
         self.transport.balancer.last_contact(datacenter)
     }
 
-    /// Relays a request of another datacenter, directly and by no further relay.
+    /// Relays another datacenter's request directly, without a further relay.
     pub(crate) async fn relay(
         &self,
         datacenter: &DatacenterName,
@@ -128,7 +128,7 @@ impl Forwarder {
         self.transport.check_response(datacenter, response)
     }
 
-    /// The transport below the cache.
+    /// Returns the underlying uncached transport.
     pub(crate) fn datacenter_transport(&self) -> Arc<dyn DatacenterTransport> {
         self.transport.clone()
     }
@@ -140,7 +140,7 @@ struct FederationTransport {
     tokens: OutboundTokens,
     balancer: Balancer,
     discovery: Arc<dyn EndpointDiscovery>,
-    /// Which datacenter could not reach which, and until when that is believed.
+    /// Maps `(relay, target)` pairs that failed to the time at which the entry expires.
     failed_relays: Mutex<HashMap<(DatacenterName, DatacenterName), Instant>>,
 }
 
@@ -198,7 +198,7 @@ impl DatacenterTransport for FederationTransport {
 }
 
 impl FederationTransport {
-    /// Through the datacenters that may reach it, nearest first, one after the other.
+    /// Sends a request through the relay datacenters, one at a time, nearest first.
     async fn send_by_relay(
         &self,
         datacenter: &DatacenterName,
@@ -221,7 +221,7 @@ impl FederationTransport {
         Err(ForwardError::Unreachable)
     }
 
-    /// The third datacenters that may reach it, as far as known.
+    /// Returns the third datacenters that may be able to relay to `to`.
     fn usable_relays(&self, known: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
         let now = Instant::now();
         let others = known.into_iter().filter(|dc| *dc != self.own && dc != to && self.tokens.may_relay(dc));
@@ -237,7 +237,7 @@ impl FederationTransport {
         }
     }
 
-    /// The answer, unless it says that the other side could not forward the request.
+    /// Returns the response, or an error if the peer reports that it could not forward the request.
     fn check_response(
         &self,
         datacenter: &DatacenterName,
@@ -253,7 +253,7 @@ impl FederationTransport {
     }
 }
 
-/// The datacenter that an answer says it comes from.
+/// Returns the datacenter that a response claims to come from.
 fn answering_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
     let name = response.headers().get(request::FROM_HEADER)?.to_str().ok()?;
     DatacenterName::new(name).ok()

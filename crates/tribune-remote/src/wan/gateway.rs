@@ -1,8 +1,8 @@
-//! Answers requests of other datacenters, as far as their certificates allow.
+//! Serves requests from other datacenters, as permitted by their certificates.
 //!
 //! ```text
-//!  who asks? ─▶ a server ─▶ of a known datacenter ─▶ with no other name ─▶ not in a loop ─▶ for us: answer
-//!                                                                                        └─▶ for others: relay once
+//!  peer cert ─▶ a server ─▶ of a known datacenter ─▶ matches via header ─▶ not in a loop ─▶ local: serve
+//!                                                                                        └─▶ remote: relay once
 //! ```
 
 use std::collections::HashMap;
@@ -26,12 +26,12 @@ use crate::forward::target::RequestTarget;
 use crate::rpc::{RpcService, call_kind};
 use crate::wan::forwarder::Forwarder;
 
-/// Most requests of one other datacenter at a time, those that wait included.
+/// Maximum number of concurrent requests per remote datacenter, including blocking queries.
 const REQUESTS_MAX: usize = 4096;
-/// What concerns one agent only.
+/// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
 
-/// Answers other datacenters, in front of the HTTP service of this one.
+/// The entry point for requests from other datacenters, in front of the local HTTP service.
 pub struct Gateway {
     api: Router,
     own: DatacenterName,
@@ -41,29 +41,29 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// The gateway of datacenter `own`. `api` answers `/v1/…` for this datacenter, `rpc` what nodes ask; requests for
-    /// other datacenters go out through `forwarder`.
+    /// Builds the gateway router of datacenter `own`. `api` serves `/v1/…` locally, `rpc` serves node calls, and
+    /// `forwarder` relays requests for other datacenters.
     pub fn router(own: DatacenterName, api: Router, rpc: RpcService, forwarder: Forwarder) -> Router {
         let gateway = Self { api, own, forwarder, rpc, request_permits: Mutex::default() };
         Router::new().fallback(answer_request).with_state(Arc::new(gateway))
     }
 
-    /// Whether the other side may ask at all.
+    /// Checks that the peer is a server of a known remote datacenter, and returns that datacenter.
     fn authorize_peer(&self, peer: Option<&PeerIdentity>) -> Result<DatacenterName, ForwardError> {
         let forbidden = |text: String| ForwardError::refused(StatusCode::FORBIDDEN, text);
         let Some(peer) = peer else {
-            return Err(forbidden("other datacenters are answered only over TLS with a certificate".to_owned()));
+            return Err(forbidden("requests from other datacenters require TLS with a client certificate".to_owned()));
         };
         let from = &peer.datacenter;
         if peer.role != PeerRole::Server {
             return Err(forbidden(format!(
-                "a client certificate of datacenter {from} may not speak for it: ask through one of its servers"
+                "a client certificate cannot act for datacenter {from}: send the request through one of its servers"
             )));
         }
         if *from == self.own {
             return Err(forbidden(format!(
-                "this is datacenter {from} already; if another datacenter has that name too, one of the two must be \
-                 given a new one (`datacenter`) and new certificates"
+                "this is datacenter {from} already; if another datacenter has the same name, give one of them a new \
+                 name (`datacenter`) and new certificates"
             )));
         }
         if !self.forwarder.datacenters().contains(from) {
@@ -72,7 +72,7 @@ impl Gateway {
         Ok(from.clone())
     }
 
-    /// A permit for one request of that datacenter.
+    /// Acquires a permit for one request from that datacenter.
     fn request_permit(&self, from: &DatacenterName) -> Result<OwnedSemaphorePermit, ForwardError> {
         let places = {
             let mut places = self.request_permits.lock();
@@ -81,15 +81,14 @@ impl Gateway {
         places.try_acquire_owned().map_err(|_| {
             metrics::counter!("tribune.wan.refused", "datacenter" => from.to_string()).increment(1);
             let text = format!(
-                "datacenter {from} has more than {REQUESTS_MAX} requests under way here; try again shortly, or ask \
-                 with ?cached"
+                "datacenter {from} has more than {REQUESTS_MAX} requests in flight here; retry shortly, or use \
+                 ?cached"
             );
             ForwardError::refused(StatusCode::TOO_MANY_REQUESTS, text)
         })
     }
 
-    /// The datacenter that the request is relayed to, given those it says it has come through; `None` when it is for
-    /// this one.
+    /// Validates the via path. Returns the datacenter to relay to, or `None` if the request is for this one.
     fn choose_route(
         &self,
         from: &DatacenterName,
@@ -100,14 +99,14 @@ impl Gateway {
         match via.last() {
             Some(last) if last == from.as_str() => {}
             Some(last) => {
-                return Err(forbidden(format!("a server of datacenter {from} may not speak for datacenter {last}")));
+                return Err(forbidden(format!("a server of datacenter {from} cannot act for datacenter {last}")));
             }
             None => {
-                return Err(forbidden("the request does not say which datacenter it comes from".to_owned()));
+                return Err(forbidden("the request does not specify its source datacenter".to_owned()));
             }
         }
         if via.iter().any(|name| name == self.own.as_str()) {
-            let text = format!("the request went in a circle: {} and back to {}", via.join(", "), self.own);
+            let text = format!("forwarding loop detected: {} and back to {}", via.join(", "), self.own);
             return Err(ForwardError::refused(StatusCode::LOOP_DETECTED, text));
         }
         let Some(named) = request::named_datacenter(&forwarded.query).map(|name| name.to_lowercase()) else {
@@ -115,7 +114,7 @@ impl Gateway {
         };
         match DatacenterName::new(named) {
             Ok(datacenter) if datacenter == self.own => Ok(None),
-            // One relay is enough: a second one would know less than the datacenter that asks.
+            // Relay only once: a second relay would know less than the calling datacenter.
             Ok(_) if via.len() > 1 => Err(ForwardError::Unreachable),
             Ok(datacenter) => Ok(Some(datacenter)),
             Err(_) => Err(ForwardError::UnknownDatacenter),
@@ -144,7 +143,7 @@ impl Gateway {
             (None, None) => {
                 // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
                 let mut request = forwarded.restore_via(&via).to_request()?.map(Body::from);
-                // Each datacenter is a client of its own.
+                // Keep the address, so that each datacenter counts as a separate client.
                 if let Some(client) = client {
                     request.extensions_mut().insert(client);
                 }
@@ -163,7 +162,7 @@ async fn answer_request(State(gateway): State<Arc<Gateway>>, request: Request) -
     };
     let mut response = answered.unwrap_or_else(|failure| {
         let from = peer.map(|peer| peer.datacenter.to_string());
-        tracing::debug!(?from, error = %failure, "a request of another datacenter was not answered");
+        tracing::debug!(?from, error = %failure, "failed to serve request from another datacenter");
         let response = match failure {
             ForwardError::NotFederated { .. } => failure.to_unfederated_peer(),
             _ => failure.to_peer(),
@@ -177,13 +176,13 @@ async fn answer_request(State(gateway): State<Arc<Gateway>>, request: Request) -
     response
 }
 
-/// What other datacenters may ask: the API but for what concerns one agent, and calls that change nothing.
+/// Parses a target that other datacenters may call: the API except agent endpoints, and read-only node calls.
 fn parse_open_target(path: &str) -> Result<RequestTarget, ForwardError> {
     let is_open = |target: &RequestTarget| match target {
         RequestTarget::Api(path) => !path.routed().starts_with(AGENT_PREFIX),
         RequestTarget::Call(call) => call.local_reason().is_none(),
     };
     RequestTarget::from_path(path).filter(is_open).ok_or_else(|| {
-        ForwardError::refused(StatusCode::FORBIDDEN, format!("{path} is not answered for other datacenters"))
+        ForwardError::refused(StatusCode::FORBIDDEN, format!("{path} is not available to other datacenters"))
     })
 }

@@ -1,4 +1,4 @@
-//! What the tokens of this datacenter's clients are worth in other datacenters, as far as that is known here.
+//! Decides which tokens are sent to other datacenters, and estimates their permissions there from local ACL data.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,13 +11,13 @@ use tribune_core::{Authority, Catalog, DatacenterName, State, Timestamp, TokenAu
 
 use crate::forward::error::ForwardError;
 
-/// Looks at the tokens of this datacenter.
+/// A view of this datacenter's tokens for outbound requests.
 pub(crate) struct OutboundTokens {
     catalog: Arc<dyn Catalog>,
 }
 
 impl OutboundTokens {
-    /// The tokens in this catalog.
+    /// Creates a view of the tokens in this catalog.
     pub(crate) fn new(catalog: Arc<dyn Catalog>) -> Self {
         Self { catalog }
     }
@@ -48,8 +48,8 @@ impl OutboundTokens {
         self.state().is_some_and(|state| state.acl().trusts(datacenter))
     }
 
-    /// A number that changes when the token does, or what its bearer may do in `datacenter`: what is kept of answers
-    /// ends with that.
+    /// Returns a token version that changes with the token or its permissions in `datacenter`, which invalidates cached
+    /// responses.
     pub(crate) fn standing(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
         let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
@@ -65,7 +65,8 @@ fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret)
     (token.is_local || !state.acl().trusts(datacenter)) && is_valid()
 }
 
-/// Whether a caller may see a service in another datacenter, by the copies of tokens and policies that are here.
+/// Returns whether a caller may read a service in another datacenter, according to the local replicas of tokens and
+/// policies.
 pub(crate) fn may_read_service_elsewhere(
     state: &State,
     caller: &Authority,
@@ -84,8 +85,8 @@ pub(crate) fn may_read_service_elsewhere(
     }
 }
 
-/// What the bearer of a token may do in a datacenter, by the tokens and policies that are here; `None` when there is no
-/// such token. The policy is what holds there where no rule does.
+/// Resolves a token's permissions in a datacenter from local ACL data, with `default` as that datacenter's default
+/// policy. Returns `None` if the token does not exist.
 pub(crate) fn authorize_in(
     state: &State,
     secret: &TokenSecret,

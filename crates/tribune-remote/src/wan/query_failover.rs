@@ -1,14 +1,14 @@
-//! What a prepared query finds, for those who ask by DNS: the instances of this datacenter, else those of the first
-//! other one that has any.
+//! Prepared query execution for DNS: returns local instances, or else those of the first failover datacenter that has
+//! any.
 //!
 //! ```text
 //!  own state ─ some ─▶ found here
-//!      ╰─ none ─▶ the other datacenters in the order of the query ─▶ cached slice, else asked ─ some ─▶ found there
-//!                      ╰─ without those that did not answer lately, when there is no time to wait
+//!      ╰─ none ─▶ the other datacenters in the order of the query ─▶ cached slice, else fetch ─ some ─▶ found there
+//!                      ╰─ skipping recently unresponsive ones, if the caller cannot wait
 //! ```
 //!
-//! Datacenters are asked a few at a time and never for long: a DNS client does not wait. When one that may have
-//! instances does not answer, it is unknown whether there are any, which is an error and not an empty answer.
+//! Datacenters are queried a few at a time with short timeouts, because DNS clients do not wait long. If a datacenter
+//! that may have instances does not respond, the result is an error rather than an empty answer.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -38,24 +38,24 @@ use crate::wan::forwarder::Forwarder;
 use crate::wan::outbound_tokens::authorize_in;
 use crate::wan::service_summary::ServiceSummaries;
 
-/// How long all other datacenters together may take; less than a client agent waits for its server.
+/// Total timeout for failover. It is shorter than a client agent's timeout for its server.
 const SEARCH_TIME: Duration = Duration::from_millis(2500);
-/// How long one of them may take. A handshake over a long way fits in.
+/// Timeout per datacenter, long enough for a handshake over a high-latency link.
 const DATACENTER_TIME: Duration = Duration::from_millis(1500);
-/// How many of them are asked at the same time.
+/// Number of datacenters queried concurrently.
 const CONCURRENT_DATACENTERS: usize = 4;
-/// How long a datacenter that did not answer is skipped; then one query tries it again.
+/// Time for which an unresponsive datacenter is skipped before one query retries it.
 const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(5);
-/// How soon those who watch a query learn of changes in other datacenters.
+/// Interval at which watched queries check other datacenters for changes.
 const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest time between two results that are sent only because nodes or coordinates have changed.
+/// Minimum interval between results that are sent only because nodes or coordinates changed.
 const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
 
-/// Executes prepared queries. Clones are cheap and share everything.
+/// Executes prepared queries. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct PreparedQueryExecutor(Arc<QueryExecutorInner>);
 
-/// Why a prepared query has no result.
+/// The reason a prepared query failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryFailure {
     /// The caller's token is unknown, or a server or datacenter is unavailable.
@@ -83,17 +83,18 @@ struct RemoteDatacenters {
     forwarder: Forwarder,
     catalog_cache: CatalogCache,
     summaries: ServiceSummaries,
-    /// Which did not answer, and when. Holds only datacenters that are known.
+    /// The time at which each datacenter last failed to respond. Contains only known datacenters.
     unresponsive: Mutex<HashMap<DatacenterName, Instant>>,
 }
 
 impl PreparedQueryExecutor {
-    /// Executes queries in datacenter `own` only.
+    /// Creates an executor without failover, for datacenter `own`.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>) -> Self {
         Self(Arc::new(QueryExecutorInner { own, catalog, remotes: None }))
     }
 
-    /// Fails over to the other datacenters as well. Catalog cache and summaries are those of the forwarder.
+    /// Creates an executor that fails over to other datacenters. The catalog cache and summaries must belong to the
+    /// forwarder.
     pub fn with_failover(
         own: DatacenterName,
         catalog: Arc<dyn Catalog>,
@@ -105,7 +106,7 @@ impl PreparedQueryExecutor {
         Self(Arc::new(QueryExecutorInner { own, catalog, remotes: Some(remotes) }))
     }
 
-    /// What the query of this id or name finds, if that is known already.
+    /// Returns the result of the query with this ID or name, if it is available without a remote call.
     fn peek(&self, name: &str, caller: &Authority) -> Option<FoundRecords> {
         let (local, remotes) = self.0.look_up_locally(name, caller).ok()?;
         let (Some(remotes), Some(query)) = (remotes, &local.query) else { return Some(local) };
@@ -126,13 +127,13 @@ impl PreparedQueryExecutor {
         all_known.then_some(local)
     }
 
-    /// The same; other datacenters are asked when it is not known.
+    /// Executes a query, calling other datacenters if necessary.
     async fn execute(&self, name: &str, caller: &Authority) -> Result<FoundRecords, QueryFailure> {
         let (local, remotes) = self.0.look_up_locally(name, caller)?;
         Ok(self.fail_over(&local, remotes).await?.unwrap_or(local))
     }
 
-    /// Returns what other datacenters have, if the query fails over to them.
+    /// Returns the result from another datacenter, if the query fails over.
     async fn fail_over(
         &self,
         local: &FoundRecords,
@@ -207,7 +208,7 @@ impl PreparedQueryExecutor {
         select_all(changes).await.0.map(drop)
     }
 
-    /// The name of a query that is to be executed here.
+    /// Returns the query's name if it must be executed in this datacenter.
     fn own_query<'s>(&self, datacenter: &DatacenterName, subject: &'s DnsSubject) -> Option<&'s str> {
         match subject {
             DnsSubject::Query(name) if *datacenter == self.0.own => Some(name),
@@ -216,7 +217,7 @@ impl PreparedQueryExecutor {
     }
 }
 
-/// For DNS on a server: it executes the queries of its own datacenter, and asks others about theirs and their catalogs.
+/// DNS lookups on a server: executes local queries, and calls other datacenters for their queries and catalogs.
 #[async_trait]
 impl RemoteLookup for PreparedQueryExecutor {
     fn at_hand(
@@ -255,7 +256,7 @@ impl QueryExecutorInner {
         self.catalog.at_hand(&Topic::Queries, authority).ok_or_else(rpc::leaderless_error)
     }
 
-    /// What is known without asking other datacenters, and these if the query goes on there.
+    /// Executes a query locally. Also returns the remote datacenters if the query fails over.
     fn look_up_locally(
         &self,
         name: &str,
@@ -271,7 +272,7 @@ impl QueryExecutorInner {
         Ok((own(Some(query), state, authority), self.remotes.as_ref().filter(|_| goes_on)))
     }
 
-    /// The bearer of the token that is stored in the query, whoever asks; without one the caller.
+    /// Returns the authority of the token stored in the query, or the caller's if there is none.
     fn executing_authority(
         &self,
         state: &State,
@@ -290,7 +291,7 @@ impl QueryExecutorInner {
 }
 
 impl RemoteDatacenters {
-    /// The datacenters to ask, in this order. One that is known to have nothing is left out.
+    /// Returns the failover datacenters in order, omitting those known to have no instances.
     fn failover_order(&self, own: &DatacenterName, query: &PreparedQueryDefinition) -> Vec<DatacenterName> {
         let mut order = failover_datacenters(&query.service, own, &self.forwarder.distances());
         if !query.service.may_return_critical() {
@@ -312,8 +313,8 @@ impl RemoteDatacenters {
         }
     }
 
-    /// What the first datacenter has that has instances. What is kept of one that does not answer any more is the last
-    /// resort.
+    /// Returns the result from the first datacenter that has instances. Cached data from an unresponsive datacenter is
+    /// the last resort.
     async fn search(
         &self,
         own: &DatacenterName,
@@ -349,13 +350,13 @@ impl RemoteDatacenters {
             }
         }
         if resort.is_none() && is_unsure {
-            let reason = "a datacenter that may have instances does not answer";
+            let reason = "a datacenter that may have instances did not respond";
             return Err(CallError::Unknown(reason.to_owned()));
         }
         Ok(resort)
     }
 
-    /// What one datacenter has of the service.
+    /// Returns one datacenter's records for the service.
     async fn fetch_service(
         &self,
         datacenter: DatacenterName,
@@ -370,7 +371,7 @@ impl RemoteDatacenters {
         let asked = timeout(DATACENTER_TIME, self.catalog_cache.get(key)).await;
         let asked = asked.unwrap_or_else(|_| Err(ForwardError::Unreachable.into()));
         if let Err(error) = &asked {
-            tracing::debug!(%datacenter, %error, "a prepared query skips a datacenter");
+            tracing::debug!(%datacenter, %error, "skipping datacenter in prepared query failover");
         }
         self.note_response(&datacenter, matches!(asked, Err(CallError::NotSent(_) | CallError::Unknown(_))));
         asked.map(|records| CachedRecords { records, is_current: true })
@@ -419,8 +420,8 @@ fn result_version(
 }
 
 impl QueryResultVersion {
-    /// Servers may see the other datacenters differently, so that alone counts only after a wait. A server that is
-    /// behind another has nothing newer.
+    /// Returns whether this version supersedes `known`. Servers may see other datacenters differently, so such a
+    /// difference counts only after a wait. A lagging server's version is never newer.
     fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
         let has_new_context = known.context.is_some() && self.context > known.context;
         let differs = (self.elsewhere != known.elsewhere || has_new_context) && has_waited;

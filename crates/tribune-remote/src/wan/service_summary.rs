@@ -1,5 +1,5 @@
-//! Where services are alive: how many instances each datacenter has of each service, and how healthy they are.
-//! Every other datacenter is followed by one blocking query, which brings what has changed.
+//! Per-datacenter service summaries: instance counts by health status. One blocking query per remote datacenter
+//! delivers the changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,21 +25,21 @@ use crate::rpc::{self, SummaryRequest, SummaryResponse};
 use crate::wan::forwarder::Forwarder;
 use crate::wan::outbound_tokens::may_read_service_elsewhere;
 
-/// How often the list of datacenters is read.
+/// Interval between reads of the datacenter list.
 const DATACENTERS_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a blocking query waits; the other side is then asked again.
+/// Wait time of each blocking query.
 const QUERY_WAIT: Duration = Duration::from_secs(30);
-/// Pause between two answers: what changes more often is reported together.
+/// Minimum interval between updates. More frequent changes are batched.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Longest pause after failed queries.
+/// Maximum backoff after failed queries.
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
-/// Memory for the services of all other datacenters, in bytes: half a million of them.
+/// Memory limit for the services of all other datacenters, in bytes: about half a million services.
 const SERVICES_BYTES_MAX: usize = 64 << 20;
-/// What a service costs beside a name that is stored apart.
+/// Per-service memory overhead, excluding a heap-allocated name.
 const SERVICE_BYTES: usize = 128;
-/// Longest name that is not.
+/// Maximum length of a name that is stored inline.
 const NAME_INLINE_BYTES: usize = 23;
-/// Most datacenters that are followed.
+/// Maximum number of datacenters to follow.
 const DATACENTERS_MAX: usize = 256;
 
 /// A service in one datacenter.
@@ -47,13 +47,13 @@ const DATACENTERS_MAX: usize = 256;
 pub struct ServicePresence {
     /// The datacenter.
     pub datacenter: DatacenterName,
-    /// Its instances there.
+    /// The instance counts in that datacenter.
     pub tally: InstanceCounts,
-    /// How old this knowledge is; zero of our own datacenter.
+    /// The age of this data; zero for the local datacenter.
     pub age: Duration,
 }
 
-/// What is known of all datacenters. Clones are cheap and share everything.
+/// Service summaries of all datacenters. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct ServiceSummaries(Arc<SummariesInner>);
 
@@ -64,27 +64,28 @@ struct SummariesInner {
     remotes: Mutex<HashMap<DatacenterName, DatacenterSummary>>,
 }
 
-/// What is known of one other datacenter.
+/// The summary of one remote datacenter.
 #[derive(Debug)]
 struct DatacenterSummary {
     index: Index,
     confirmed_at: Instant,
     /// Whether a blocking query is open there.
     is_live: bool,
-    /// With each its name as it is written there, by which rights are judged.
+    /// Counts by service, with the name in its original case for ACL checks.
     services: HashMap<FoldedName, (ServiceName, InstanceCounts)>,
     bytes: usize,
-    /// Whether nothing was left out for lack of room.
+    /// Whether all services fit within the memory limit.
     is_complete: bool,
 }
 
 impl DatacenterSummary {
-    /// When it was last known to be true, given when anything last came from there.
+    /// Returns the time at which the summary was last confirmed, given the last contact with its datacenter.
     fn confirmed_at(&self, last_contact: Option<Instant>) -> Instant {
         last_contact.filter(|_| self.is_live).map_or(self.confirmed_at, |contact| contact.max(self.confirmed_at))
     }
 
-    /// Takes one service; `room` is what is left for all datacenters, of which none takes more than it leaves.
+    /// Inserts or updates a service. `room` is the memory left for all datacenters; none may use more than it leaves
+    /// free.
     fn insert(&mut self, name: ServiceName, tally: InstanceCounts, room: usize) {
         let key = name.folded();
         let bytes = service_bytes(&key);
@@ -111,14 +112,14 @@ fn service_bytes(name: &FoldedName) -> usize {
 }
 
 impl ServiceSummaries {
-    /// Nothing is known of others until [`ServiceSummaries::follow`] runs.
+    /// Creates empty summaries. Remote data appears only while [`ServiceSummaries::follow`] runs.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>, forwarder: Forwarder) -> Self {
         Self(Arc::new(SummariesInner { own, catalog, forwarder, remotes: Mutex::default() }))
     }
 
-    /// Where a service is, our own datacenter first, the others by name. Datacenters without an instance are left
-    /// out, and those where the caller may not see the service. `default` holds there where no rule does. Fails as long
-    /// as nothing is known of our own.
+    /// Returns the datacenters that have instances of a service: the local one first, then the others by name. Omits
+    /// those where the caller may not read the service, using `default` as their default policy. Fails until local
+    /// state is available.
     pub fn find_service(
         &self,
         service: &str,
@@ -154,11 +155,11 @@ impl ServiceSummaries {
         Ok(found)
     }
 
-    /// Whether another datacenter is known to have no instance of the service that is passing or warning: it has
-    /// reported so, and a blocking query about changes is open there.
+    /// Returns whether another datacenter is known to have no passing or warning instance of the service: it reported
+    /// so, and a blocking query for changes is open there.
     pub fn lacks(&self, datacenter: &DatacenterName, service: &str) -> bool {
         let remotes = self.0.remotes.lock();
-        // What did not fit is not known to be absent.
+        // A truncated summary does not prove absence.
         let known = remotes.get(datacenter).filter(|it| it.is_live && it.is_complete);
         known.is_some_and(|known| {
             let tally = known.services.get(&FoldedName::new(service));
@@ -166,8 +167,8 @@ impl ServiceSummaries {
         })
     }
 
-    /// Follows all other datacenters; does not end. What it has started ends when this is dropped. With access control
-    /// here, others tell of all their services: who may not see one is not shown it.
+    /// Follows all other datacenters indefinitely. Dropping the future stops its tasks. With ACLs enabled, they report
+    /// all their services, which are then filtered per caller.
     pub async fn follow(&self, has_access_control: bool) {
         let mut followed: HashMap<DatacenterName, AbortOnDropHandle<()>> = HashMap::new();
         loop {
@@ -189,7 +190,7 @@ impl ServiceSummaries {
         }
     }
 
-    /// The answer to `GET /v1/tribune/services/<name>/datacenters` for a caller who may see the service here.
+    /// Serves `GET /v1/tribune/services/<name>/datacenters` for a caller that may read the service locally.
     pub(crate) fn respond(
         &self,
         service: &str,
@@ -240,7 +241,7 @@ async fn follow_datacenter(shared: Arc<SummariesInner>, datacenter: DatacenterNa
                 shared.apply_changes(&datacenter, answer);
             }
             Err(error) => {
-                tracing::debug!(%datacenter, %error, "the summary of a datacenter could not be fetched");
+                tracing::debug!(%datacenter, %error, "failed to fetch datacenter summary");
                 let last_contact = shared.forwarder.last_contact(&datacenter);
                 if let Some(known) = shared.remotes.lock().get_mut(&datacenter) {
                     (known.confirmed_at, known.is_live) = (known.confirmed_at(last_contact), false);
@@ -276,7 +277,7 @@ impl SummariesInner {
             let room = SERVICES_BYTES_MAX.saturating_sub(by_others + known.bytes);
             known.insert(name, tally, room);
         }
-        // Zero asks for everything at once; a datacenter without anything must be waited for all the same.
+        // Index 0 returns everything immediately, so use at least 1 to block on an empty datacenter.
         known.index = answer.index.max(Index(1));
         (known.confirmed_at, known.is_live) = (now, true);
     }

@@ -1,4 +1,4 @@
-//! A client of one datacenter, which asks for others the whole time and knows what it may be told.
+//! A simulated client that continuously sends requests to other datacenters and validates the responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,9 +49,9 @@ const NOWHERE: &str = "nowhere";
 
 const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 const NO_PATH: &str = "No path to datacenter";
-const UNSURE: &str = "it is not known whether this was carried out";
+const UNSURE: &str = "the outcome is unknown";
 const NOT_FEDERATED: &str = "is not federated with";
-const BROKE_OFF: &str = "the answer broke off";
+const BROKE_OFF: &str = "the response was interrupted";
 
 pub(crate) struct Client {
     world: Arc<World>,

@@ -1,5 +1,4 @@
-//! The end of something that several wait for. They are woken in the order in which they came, which a watch channel
-//! does not promise.
+//! A one-shot event that wakes its waiters in FIFO order, which a watch channel does not guarantee.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

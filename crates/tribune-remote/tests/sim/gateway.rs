@@ -1,4 +1,4 @@
-//! One gateway: the pool of all servers, the forwarder and everything around it, put together as `tribune` does.
+//! A simulated gateway: the WAN gossip pool, the forwarder and their dependencies, wired as in `tribune`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,18 +1,18 @@
-//! A federation in one thread, from one seed: ten datacenters of one or two gateways each, which run the whole of this
-//! crate over the real pool of all servers, while links are cut in one direction or both, datacenters are cut off
-//! from everybody, connections break under what is on its way, gateways die and come back without a memory, and
-//! datacenters are slow or have no leader. Clients ask and write all the while, and whatever they are told is held
-//! against the truth. At the end everything is mended, and all must know and answer all again.
+//! A deterministic, single-threaded simulation of a federation. Ten datacenters with one or two gateways each run this
+//! whole crate over the real WAN gossip pool. Faults include one-way and two-way partitions, isolated datacenters,
+//! connections that break with requests in flight, gateways that restart without state, and slow or leaderless
+//! datacenters. Clients read and write throughout, and every response is checked against the true state. Finally all
+//! faults are healed and the federation must converge.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds;
-//! `TRIBUNE_SIM_SEED=17` runs one and prints what happens. `TRIBUNE_SIM_FIRST` is the first seed.
+//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds; `TRIBUNE_SIM_SEED=17`
+//! runs one and prints its trace. `TRIBUNE_SIM_FIRST` is the first seed.
 //!
-//! What the seed fixes: everything that happens, and when. Time is tokio's paused clock, which goes on when nobody has
-//! anything to do; chance in the pools, in the couriers, in the network and in what goes wrong is drawn from the seed;
-//! and what waits is woken in the order in which it came. What it does not fix is the order in which a hash map is
-//! walked and the branch that an unbiased `select!` tries first: nothing that runs here depends on either, which
-//! [`the_same_seed_gives_the_same_trace`] watches over. Not part of it are TLS, HTTP/2 and real sockets (see the tests
-//! of `tribune-net` and `sockets.rs`), and what is inside a datacenter: its truth is a list of versions.
+//! The seed determines every event and its timing. Time is Tokio's paused clock, which advances when all tasks are
+//! idle. All randomness in the pools, the balancers, the network and the faults comes from the seed, and waiters wake
+//! in FIFO order. The seed does not determine hash map iteration order or the first branch that an unbiased `select!`
+//! polls. Nothing here depends on either, as [`the_same_seed_gives_the_same_trace`] verifies. TLS, HTTP/2 and real
+//! sockets are not simulated (see the tests of `tribune-net` and `sockets.rs`), nor are the internals of a datacenter,
+//! whose state is a list of versions.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

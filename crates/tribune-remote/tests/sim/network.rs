@@ -1,5 +1,5 @@
-//! The network between gateways, on paused time: connections that take their time, are cut in either direction, break
-//! under what is on its way, and are found dead only after a while, as those of HTTP/2 over TCP are.
+//! The simulated network between gateways, on paused time. Like HTTP/2 over TCP, connections have latency, can be
+//! partitioned in either direction, break with requests in flight, and are detected as dead only after a delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What must hold, and the trace of all that happened.
+//! The simulation's invariants and event trace.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,5 +1,5 @@
-//! A datacenter's own truth: its state, when each version of it began, and the HTTP service that tells of it. All
-//! gateways of a datacenter answer from it, as if they had agreed.
+//! A datacenter's true state, the start time of each version, and the HTTP service that exposes it. All gateways of a
+//! datacenter serve from it, as if they had reached consensus.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The federation of one seed: ten datacenters with their gateways, clients in each, and what must come true when
-//! everything is mended.
+//! The federation for one seed: ten datacenters with their gateways and clients, and the convergence checks after all
+//! faults are healed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What a client agent goes by when it is shown a token: its servers, and its configuration while none answers.
+//! Tests for token resolution on a client agent, including the down policy.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Kept answers: hits, ages, freshness, and the last good answer while a link is down.
+//! Tests for the response cache: hits, ages, freshness, and stale responses while a link is down.
 
 use std::sync::Arc;
 use std::time::Duration;

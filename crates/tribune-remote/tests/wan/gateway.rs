@@ -1,4 +1,4 @@
-//! The inward side: who is let in, loops, and detours through a third datacenter.
+//! Tests for the gateway: peer authorization, loop detection, and relaying through a third datacenter.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -65,18 +65,18 @@ async fn servers_of_known_datacenters_are_answered() {
 async fn nobody_else_is() {
     let server = PeerRole::Server;
     for (role, from, via, uri, status, text) in [
-        (server, None, "dc1", "/v1/kv/a", 403, "only over TLS"),
-        (PeerRole::Client, Some("dc1"), "dc1", "/v1/kv/a", 403, "client certificate of datacenter dc1"),
+        (server, None, "dc1", "/v1/kv/a", 403, "require TLS"),
+        (PeerRole::Client, Some("dc1"), "dc1", "/v1/kv/a", 403, "client certificate cannot act for datacenter dc1"),
         (server, Some("dc2"), "dc2", "/v1/kv/a", 403, "this is datacenter dc2 already"),
         (server, Some("dc9"), "dc9", "/v1/kv/a", 403, "dc9 is not federated with dc2"),
-        (server, Some("dc1"), "dc3", "/v1/kv/a", 403, "dc1 may not speak for datacenter dc3"),
-        (server, Some("dc1"), "dc1,dc3", "/v1/kv/a", 403, "dc1 may not speak for datacenter dc3"),
-        (server, Some("dc1"), "", "/v1/kv/a", 403, "does not say which datacenter"),
-        (server, Some("dc1"), "dc2,dc1", "/v1/kv/a", 508, "in a circle"),
-        (server, Some("dc1"), "dc1", "/v1/agent/self", 403, "not answered for other datacenters"),
-        (server, Some("dc1"), "dc1", "/v1/%61gent/leave", 403, "not answered for other datacenters"),
-        (server, Some("dc1"), "dc1", "/raft/vote", 403, "not answered for other datacenters"),
-        (server, Some("dc1"), "dc1", "/rpc/propose", 403, "not answered for other datacenters"),
+        (server, Some("dc1"), "dc3", "/v1/kv/a", 403, "dc1 cannot act for datacenter dc3"),
+        (server, Some("dc1"), "dc1,dc3", "/v1/kv/a", 403, "dc1 cannot act for datacenter dc3"),
+        (server, Some("dc1"), "", "/v1/kv/a", 403, "does not specify its source datacenter"),
+        (server, Some("dc1"), "dc2,dc1", "/v1/kv/a", 508, "forwarding loop"),
+        (server, Some("dc1"), "dc1", "/v1/agent/self", 403, "not available to other datacenters"),
+        (server, Some("dc1"), "dc1", "/v1/%61gent/leave", 403, "not available to other datacenters"),
+        (server, Some("dc1"), "dc1", "/raft/vote", 403, "not available to other datacenters"),
+        (server, Some("dc1"), "dc1", "/rpc/propose", 403, "not available to other datacenters"),
         (server, Some("dc1"), "dc1", "/v1/kv/a?dc=dc8", 500, "No path to datacenter"),
         (server, Some("dc1"), "dc3,dc1", "/v1/kv/a?dc=dc3", 500, "no server currently reachable"),
     ] {

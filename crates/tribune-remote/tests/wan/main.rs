@@ -1,4 +1,4 @@
-//! Whole ways between datacenters over roads made of code, on a clock that jumps.
+//! End-to-end forwarding tests over a fake transport with paused time.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

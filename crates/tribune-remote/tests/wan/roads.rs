@@ -1,4 +1,4 @@
-//! Ways there: dead ones, slow ones, detours, and what is never sent twice.
+//! Tests for routing between datacenters: dead links, slow links, relays, and requests that must not be retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,7 +195,7 @@ async fn a_write_that_may_have_been_done_is_not_sent_again() {
     world.link("dc2", Link::OneWay);
     let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), put("/v1/kv/a")).await).await;
     assert_eq!(status, 500);
-    assert!(body.contains("not known whether this was carried out"), "{body}");
+    assert!(body.contains("the outcome is unknown"), "{body}");
     assert_eq!(world.sent().len(), 1);
 }
 
@@ -395,7 +395,7 @@ async fn answers_that_are_long_are_streamed_and_those_that_never_end_are_given_u
     let begun = Instant::now();
     let (status, _, body) = ask(&forwarder, "dc2", "/v1/kv/endless").await;
     assert_eq!(status, 500);
-    assert!(body.contains("broke off"), "{body}");
+    assert!(body.contains("was interrupted"), "{body}");
     assert!(begun.elapsed() <= Duration::from_secs(61));
     let streamed = forwarder.answer(&dc("dc2"), get("/v1/snapshot?endless")).await;
     assert!(streamed.into_body().collect().await.is_err());

@@ -1,4 +1,4 @@
-//! What prepared queries find for DNS: here, in other datacenters, and from a client agent.
+//! Tests for prepared queries over DNS: local, with failover, and from a client agent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

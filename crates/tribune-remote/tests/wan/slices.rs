@@ -1,4 +1,4 @@
-//! Kept slices: what DNS answers from where there is no catalog.
+//! Tests for the slice cache, which serves DNS on nodes without a catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! The same ways over real connections: mutual TLS, HTTP/2, and what comes out of the other end.
+//! End-to-end forwarding tests over real mTLS and HTTP/2 connections.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

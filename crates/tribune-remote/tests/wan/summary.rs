@@ -1,4 +1,4 @@
-//! Where services are alive.
+//! Tests for per-datacenter service summaries.
 
 use std::sync::Arc;
 use std::time::Duration;

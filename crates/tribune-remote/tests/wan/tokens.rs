@@ -1,4 +1,4 @@
-//! What tokens of one datacenter are worth in others, and who is told secrets.
+//! Tests for token permissions across datacenters, and for which datacenters receive secrets.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A client agent and its servers.
+//! Tests for a client agent's requests to its servers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A world of nodes: who can be reached, how long that takes, and what each answers. Everything sent is noted.
+//! A fake network of nodes with configurable reachability, latency and responses. It records all requests.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Where the rights of a token come from: its policies, its roles, and the services and nodes that it speaks for.
+//! The sources of a token's permissions: policies, roles, and service and node identities.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::layout::{Content, Tab};
 use crate::parts::copyable;
 use crate::visit::Visit;
 
-/// What gives a token or a role its rights.
+/// The grants attached to a token or role.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct TokenGrants {
@@ -22,7 +22,7 @@ pub(super) struct TokenGrants {
     templated_policies: Vec<GrantedTemplate>,
 }
 
-/// Whoever has it may register the service, and find all others.
+/// A service identity, which allows registering the service and discovering all others.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct GrantedService {
@@ -30,7 +30,7 @@ struct GrantedService {
     datacenters: Vec<String>,
 }
 
-/// Whoever has it may be the agent of the node.
+/// A node identity, which allows acting as the node's agent.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct GrantedNode {
@@ -60,7 +60,7 @@ struct ListedRole {
     grants: TokenGrants,
 }
 
-/// A token with every rule that it has in the end.
+/// A token with all of its effective policies.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ExpandedToken {
@@ -69,14 +69,14 @@ struct ExpandedToken {
     expanded_policies: Vec<ListedPolicy>,
 }
 
-/// All roles by their names, as far as the reader may see them.
+/// Returns the roles that the user can read, keyed by name.
 pub(super) async fn load_roles(api: &ApiSession) -> BTreeMap<String, TokenGrants> {
     let roles: Vec<ListedRole> = api.get_or_default(ApiTarget::new("/v1/acl/roles")).await;
     roles.into_iter().map(|role| (role.name, role.grants)).collect()
 }
 
 impl TokenGrants {
-    /// One line for each of them; a role says what it consists of.
+    /// Renders one line per grant. A role also lists its own grants.
     pub(super) fn list(&self, visit: &Visit, roles: &BTreeMap<String, Self>) -> Markup {
         html! {
             ul.plain {
@@ -89,7 +89,7 @@ impl TokenGrants {
                 }
                 @for identity in self.identities() { li { (identity) } }
             }
-            @if self.words().is_empty() { span.muted { "only the default policy" } }
+            @if self.words().is_empty() { span.muted { "default policy only" } }
         }
     }
 
@@ -98,7 +98,7 @@ impl TokenGrants {
         policies.chain(self.roles.iter().map(|role| format!("role {}", role.name))).chain(self.identities()).collect()
     }
 
-    /// The services and nodes that it speaks for, and policies made from templates.
+    /// Describes the service identities, node identities and templated policies.
     fn identities(&self) -> Vec<String> {
         let within = |datacenters: &[String]| match datacenters {
             [] => String::new(),
@@ -116,31 +116,31 @@ impl TokenGrants {
     }
 }
 
-/// One token with all its rules.
+/// Renders the page for one token with all of its rules.
 pub(super) async fn content(visit: &Visit, accessor: &str) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/acl/token").segment(accessor).parameter("expanded", "true");
     let (token, roles) = tokio::join!(visit.api.get::<ExpandedToken>(path), load_roles(&visit.api));
     let token = token?.value;
     let body = html! {
-        nav.path aria-label="Where you are" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
+        nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["access"])) { "Access" } }
         div.heading { h1 { (token.token.name()) } p.muted { "Accessor " code { (token.token.accessor_id) } } }
-        section { h2 { "Its rights come from" } (token.token.grants.list(visit, &roles)) }
+        section { h2 { "Permission sources" } (token.token.grants.list(visit, &roles)) }
         (rules(&token))
     };
     Ok(Content::new(Tab::Access, token.token.name(), body))
 }
 
-/// What the reader's own token may do, for those who may not see others.
+/// Renders the permissions of the user's own token, for users who cannot list tokens.
 pub(super) async fn of_reader(visit: &Visit) -> Markup {
     let path = ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true");
     let Ok(own) = visit.api.get::<ExpandedToken>(path).await else { return html! {} };
     html! {
-        section { h2 { "Your rights come from" } (own.value.token.grants.list(visit, &BTreeMap::new())) }
+        section { h2 { "Your permission sources" } (own.value.token.grants.list(visit, &BTreeMap::new())) }
         (rules(&own.value))
     }
 }
 
 fn rules(token: &ExpandedToken) -> Markup {
     let texts: Vec<_> = token.expanded_policies.iter().map(|policy| policy.rules.trim()).collect();
-    html! { @if !texts.is_empty() { section { h2 { "Which means" } (copyable(&texts.join("\n\n"))) } } }
+    html! { @if !texts.is_empty() { section { h2 { "Effective rules" } (copyable(&texts.join("\n\n"))) } } }
 }

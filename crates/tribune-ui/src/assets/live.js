@@ -1,15 +1,15 @@
-// Makes pages live: each is fetched again as soon as its answer has changed, and only what differs is replaced.
-// Without this script every page still shows and does all it can.
+// Live updates: fetches the page again whenever its data changes, and patches only the parts that differ.
+// Every page also works without this script.
 (() => {
   "use strict";
   const body = document.body;
   const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
 
-  // The server's clock, for this one may be wrong.
+  // Offset from the server's clock, because the browser's clock may be wrong.
   let skew = Date.now() - Date.parse(body.dataset.now);
 
-  // As duration_text.rs says it.
+  // Same format as duration_text.rs.
   function durationText(seconds) {
     const two = (large, unit, small, part) => {
       const rest = Math.floor((seconds % large) / small);
@@ -28,12 +28,12 @@
     }
   }, 1000);
 
-  // A page that came while the pointer was on a list, whose lines must not move then.
+  // An update that was deferred because rows must not move while the pointer is over a list.
   let waiting = null;
-  // Whether what is shown next is news. Lines that come and go because somebody types are none.
+  // Whether the next update is a data change. Rows that appear or disappear while filtering are not highlighted.
   let isNews = true;
 
-  // What a line says, without the times that count by themselves.
+  // Returns a row's HTML without the elapsed times, which change every second.
   const said = (line) => line.innerHTML.replace(/<time[^>]*>[^<]*/g, "");
 
   function copyAttributes(old, fresh) {
@@ -46,7 +46,7 @@
     if (!fresh.hasAttribute("class")) old.removeAttribute("class");
   }
 
-  // Makes `old` like `fresh` and keeps what is the same, with its focus, selection and open parts.
+  // Patches `old` to match `fresh`. Unchanged nodes keep their focus, selection and expanded state.
   function morph(old, fresh) {
     if (old.isEqualNode(fresh)) return;
     if (old.nodeType !== Node.ELEMENT_NODE) {
@@ -65,7 +65,7 @@
     const keyOf = (node) => node.dataset?.key;
     const known = new Map([...old.children].filter(keyOf).map((child) => [keyOf(child), child]));
     if (isNews && known.size > 0 && old.matches(":hover")) {
-      // Lines stay where they are until the pointer has left.
+      // Keep rows in place until the pointer leaves.
       for (const child of fresh.children) if (known.has(keyOf(child))) morph(known.get(keyOf(child)), child);
       waiting = fresh.ownerDocument;
       return;
@@ -114,14 +114,14 @@
     if (waiting && !event.target.closest("[data-key]")) show(waiting);
   });
 
-  // The server answers after 50 seconds at the latest.
+  // The server responds within 50 seconds.
   const ANSWER_TIMEOUT = 65000;
 
-  // `signal` ends the request before that.
+  // `signal` aborts the request before the timeout.
   async function load(version, signal, news) {
     const headers = version ? { "X-Tribune-Version": version } : {};
     const ends = [AbortSignal.timeout(ANSWER_TIMEOUT), ...(signal ? [signal] : [])];
-    // Browsers let equal requests that they may keep wait for each other, also one that opens the page anew.
+    // Browsers serialize identical cacheable requests, so without no-store a reload would wait for this one.
     const answer = await fetch(location.href, { headers, cache: "no-store", signal: AbortSignal.any(ends) });
     if (answer.status === 204) return true;
     show(new DOMParser().parseFromString(await answer.text(), "text/html"), news);
@@ -134,7 +134,7 @@
     following = new AbortController();
   }
 
-  // A page that nobody sees keeps no connection: browsers have six for all pages of a server.
+  // Hidden tabs release their connection, because browsers allow only six per server.
   document.addEventListener("visibilitychange", () => {
     if (document.hidden) endFollowing();
   });
@@ -151,18 +151,18 @@
         isWell = await load(version, following.signal);
         body.classList.remove("silent");
       } catch (error) {
-        // It was ended here: nobody looks, or a filter has changed.
+        // Aborted deliberately: the tab is hidden or a filter changed.
         if (error.name === "AbortError") continue;
         body.classList.add("silent");
       }
-      // The next time it is asked what there is, not what is new.
+      // After a failure, request the current state instead of waiting for a change.
       if (!isWell) delete body.dataset.version;
       await sleep(isWell ? 200 : 1000);
     }
   }
   follow();
 
-  // Lists narrow while one types.
+  // Filter lists as the user types.
   let typing;
   let filtering = new AbortController();
   document.addEventListener("input", (event) => {
@@ -171,7 +171,7 @@
     typing = setTimeout(() => {
       const query = new URLSearchParams(new FormData(event.target.form));
       history.replaceState(null, "", `${location.pathname}?${query}`);
-      // Both would show the list as it was filtered before.
+      // Both pending requests would render the list with the previous filter.
       endFollowing();
       filtering.abort();
       filtering = new AbortController();
@@ -190,7 +190,7 @@
     try {
       await navigator.clipboard.writeText(code.textContent);
     } catch {
-      // Browsers allow the way above only over TLS and on this machine.
+      // The Clipboard API is only available over HTTPS and on localhost.
       getSelection().selectAllChildren(code);
       document.execCommand("copy");
     }

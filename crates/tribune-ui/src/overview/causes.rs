@@ -1,5 +1,5 @@
-//! Why services are sick: by checks of their own, or since a node they run on is. A full disk is one trouble, however many
-//! services it reaches.
+//! Attributes unhealthy services to their own checks or to their nodes, so that a full disk is reported once however
+//! many services it affects.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -13,33 +13,33 @@ use crate::health::{CheckEntry, FailingSince, ServiceEntry, null_is_empty};
 use crate::parts::Condition;
 use crate::services::condition_of;
 
-/// Sick nodes that are shown, and asked for what runs on them; the page of all has the rest.
+/// Maximum number of unhealthy nodes that are shown and queried for their services. The nodes page lists the rest.
 const NODES_MAX: usize = 10;
 /// Every server registers itself under this name.
 const SERVERS: &str = "consul";
 
-/// What is behind the sick services of a datacenter.
+/// The causes of a datacenter's unhealthy services.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
-    /// The worst of its own checks, by the name of the service.
+    /// The worst service-level check of each service, keyed by service name.
     pub(super) own: BTreeMap<String, CheckEntry>,
-    /// Those first whose agent is gone.
+    /// Unhealthy nodes, unreachable ones first.
     pub(super) nodes: Vec<SickNode>,
-    /// Sick nodes beyond those.
+    /// Number of unhealthy nodes omitted from `nodes`.
     pub(super) nodes_left_out: usize,
 }
 
-/// A node with a check of its own that fails.
+/// A node with a failing node-level check.
 #[derive(Debug)]
 pub(super) struct SickNode {
-    /// The one that says most.
+    /// The most significant failing check.
     pub(super) check: CheckEntry,
     pub(super) since: Option<Timestamp>,
-    /// Names of what runs on it.
+    /// Names of the services on the node.
     pub(super) services: BTreeSet<String>,
 }
 
-/// What a node has, without what it is.
+/// The services in a catalog node response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ServicesOnNode {
@@ -57,14 +57,14 @@ impl Causes {
         Self { own, nodes: join_all(nodes).await, nodes_left_out }
     }
 
-    /// Whether a sick service needs a line of its own: its own checks fail, or nothing else says why it is sick.
+    /// Returns whether an unhealthy service needs its own row: its own checks fail, or no node explains the failure.
     pub(super) fn is_own_trouble(&self, service: &ServiceSummary) -> bool {
         let is_explained =
             self.nodes_left_out > 0 || self.nodes.iter().any(|node| node.services.contains(&service.name));
         self.own.contains_key(&service.name) || !is_explained
     }
 
-    /// How bad it is, other than through nodes.
+    /// Returns the severity of the service's own checks, falling back to its overall status.
     pub(super) fn urgency_of(&self, service: &ServiceSummary) -> Condition {
         self.own.get(&service.name).map_or_else(|| condition_of(service), CheckEntry::urgency)
     }
@@ -86,7 +86,7 @@ impl SickNode {
         self.check.is_liveness()
     }
 
-    /// What suffers with it. That a server is not there is told in other words.
+    /// Returns the affected services. Excludes `consul`, because failed servers are reported separately.
     pub(super) fn affected(&self) -> Vec<&str> {
         self.services.iter().map(String::as_str).filter(|service| *service != SERVERS).collect()
     }
@@ -96,7 +96,7 @@ impl SickNode {
     }
 }
 
-/// Of each service the worst of its own checks, and of each sick node the check that says most. Critical ones come first.
+/// Returns the worst check of each service and the most significant check of each unhealthy node, critical nodes first.
 fn sort_out(checks: impl Iterator<Item = CheckEntry>) -> (BTreeMap<String, CheckEntry>, Vec<CheckEntry>) {
     let mut own: BTreeMap<String, CheckEntry> = BTreeMap::new();
     let mut nodes: BTreeMap<String, CheckEntry> = BTreeMap::new();

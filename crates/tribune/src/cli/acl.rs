@@ -1,4 +1,4 @@
-//! `tribune acl`: access control. One file per noun; what the kinds of objects have in common stands in `object`.
+//! `tribune acl`: one file per subcommand. Code shared by all object kinds is in `object`.
 
 mod agent_token;
 mod auth_method;
@@ -21,7 +21,7 @@ mod why;
 
 use super::output::CommandResult;
 
-/// Manages access control: who may read and change what.
+/// Manages ACL tokens, policies, roles and auth methods.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum AclCommand {
     #[command(subcommand)]

@@ -1,4 +1,4 @@
-//! `tribune agent`: runs a node until a signal, its API or a failure ends it.
+//! `tribune agent`: runs a node until a signal, an API request or a failure stops it.
 
 mod flags;
 mod notify;
@@ -26,14 +26,13 @@ pub(super) use flags::AgentArguments;
 
 use notify::notify_systemd;
 
-/// How long an orderly end may take before the process ends anyway, which is Consul's time for a graceful leave.
+/// Timeout for a graceful shutdown, after which the process exits anyway. Matches Consul's graceful leave timeout.
 const STOP_WAIT: Duration = Duration::from_secs(15);
 
-/// Open files a busy server needs: one per watcher or client connection.
+/// Open file limit that a busy server needs: one file per watcher or client connection.
 const OPEN_FILES_WANTED: u64 = 65_536;
 
-/// The exit code when the configuration must be changed before the agent can start (`EX_CONFIG`): to start it again as
-/// it is would be in vain.
+/// Exit code for an invalid configuration (`EX_CONFIG`). Restarting without changing it would fail again.
 pub(super) const EXIT_CONFIG: u8 = 78;
 
 pub(super) fn run(arguments: AgentArguments) -> CommandResult {
@@ -52,7 +51,7 @@ pub(super) fn run(arguments: AgentArguments) -> CommandResult {
     code
 }
 
-/// What there is before anything runs.
+/// The resources set up before the daemon starts.
 struct PreparedAgent {
     settings: Settings,
     log: LogHandle,
@@ -60,24 +59,21 @@ struct PreparedAgent {
     pid_file: Option<PidFile>,
 }
 
-/// Reads the configuration, starts the log and writes the file with the process id.
+/// Reads the configuration, starts logging and writes the PID file.
 fn prepare(sources: &ConfigSources) -> anyhow::Result<PreparedAgent> {
-    // Errors of the configuration are printed as Consul prints them.
+    // Configuration errors use Consul's format.
     let (settings, warnings) = Settings::read(sources).map_err(|refused| anyhow!("==> {refused}"))?;
     println!("==> Starting Tribune agent...");
     let open_files = raise_open_files();
-    let (log, thread) = LogHandle::start(&settings.logging).context("the log cannot be written; check log_file")?;
+    let (log, thread) = LogHandle::start(&settings.logging).context("failed to open the log; check log_file")?;
     telemetry::metrics();
-    // Of several providers of cryptography only the one that is installed first counts; this is the first use.
+    // Only the first rustls crypto provider to be installed takes effect, and this precedes any use.
     let _ = rustls::crypto::ring::default_provider().install_default();
     for warning in warnings {
         warn!(place = %warning.place, "{}", warning.text);
     }
     if open_files < OPEN_FILES_WANTED {
-        warn!(
-            limit = open_files,
-            "few files may be open at a time: raise the limit to {OPEN_FILES_WANTED} (LimitNOFILE, ulimit -n)"
-        );
+        warn!(limit = open_files, "open file limit is low: raise it to {OPEN_FILES_WANTED} (LimitNOFILE, ulimit -n)");
     }
     let pid_file = settings.pid_file.clone().map(|path| PidFile::write(path, settings.data_dir.as_deref()));
     Ok(PreparedAgent { pid_file: pid_file.transpose()?, settings, log, thread })
@@ -97,19 +93,19 @@ fn run_daemon(
         let started = tokio::select! {
             started = start => started,
             signal = next_stop_signal(&mut signals) => {
-                info!(%signal, "stopped while starting");
+                info!(%signal, "agent stopped during startup");
                 return Ok(ExitCode::FAILURE);
             }
         };
         let daemon = match started {
             Ok(daemon) => daemon,
             Err(error) => {
-                error!(%error, "the agent could not start");
+                error!(%error, "failed to start agent");
                 return Err(anyhow!("==> {error}"));
             }
         };
         thread.print_banner(&tribune_agent::startup_banner(&settings, &daemon));
-        info!("agent running: it serves HTTP and DNS");
+        info!("agent running: serving HTTP and DNS");
         notify_systemd("READY=1");
         Ok(run_until_shutdown(daemon, &settings, &mut signals).await)
     });
@@ -127,9 +123,9 @@ async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &m
                 _ => break (format!("caught {signal}"), settings.leaving.on_terminate),
             },
             ending = daemon.wait_for_exit() => match ending {
-                DaemonExit::Leave => break ("the API was asked to leave".to_owned(), true),
+                DaemonExit::Leave => break ("leave requested through the API".to_owned(), true),
                 DaemonExit::Failure(why) => {
-                    error!(%why, "the agent cannot go on");
+                    error!(%why, "agent stopping after a fatal error");
                     break (why, false);
                 }
             },
@@ -139,7 +135,7 @@ async fn run_until_shutdown(mut daemon: Daemon, settings: &Settings, signals: &m
     stop_daemon(daemon, &reason, leaves, signals).await
 }
 
-/// Waits for a signal that ends the agent.
+/// Waits for SIGINT or SIGTERM.
 async fn next_stop_signal(signals: &mut HandledSignals) -> Signal {
     loop {
         let signal = signals.next().await;
@@ -150,7 +146,7 @@ async fn next_stop_signal(signals: &mut HandledSignals) -> Signal {
 }
 
 async fn reload_config(daemon: &Daemon) {
-    info!("caught SIGHUP, reading the configuration again");
+    info!("caught SIGHUP, reloading configuration");
     notify_systemd("RELOADING=1");
     if let Err(error) = daemon.reload().await {
         error!(%error, "reload failed");
@@ -158,46 +154,46 @@ async fn reload_config(daemon: &Daemon) {
     notify_systemd("READY=1");
 }
 
-/// Ends in order, at most for [`STOP_WAIT`]; a second signal ends at once.
+/// Shuts down gracefully within [`STOP_WAIT`]. A second signal exits immediately.
 async fn stop_daemon(daemon: Daemon, reason: &str, leaves: bool, signals: &mut HandledSignals) -> ExitCode {
     if leaves {
-        info!(reason, "Gracefully shutting down agent: it leaves its datacenter");
+        info!(reason, "Gracefully shutting down agent: leaving the datacenter");
     } else {
         info!(reason, "Graceful shutdown disabled. Exiting: the node stays in the catalog");
     }
     tokio::select! {
         stopped = tokio::time::timeout(STOP_WAIT, daemon.stop(leaves)) => {
             if stopped.is_err() {
-                warn!(waited = ?STOP_WAIT, "the agent did not stop in time; what was acknowledged is on disk");
+                warn!(waited = ?STOP_WAIT, "shutdown timed out; acknowledged writes are on disk");
                 return ExitCode::FAILURE;
             }
         }
         signal = next_stop_signal(signals) => {
-            warn!(%signal, "caught a second signal, ending at once; what was acknowledged is on disk");
+            warn!(%signal, "caught a second signal, exiting immediately; acknowledged writes are on disk");
             return ExitCode::FAILURE;
         }
     }
     if leaves { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Raises the number of files that may be open to what the system allows, and returns it.
+/// Raises the open file limit to the hard limit and returns the resulting limit.
 fn raise_open_files() -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() { hard } else { soft }
 }
 
-/// A file with the process id, removed at the end.
+/// A PID file, removed on drop.
 struct PidFile(PathBuf);
 
 impl PidFile {
-    /// The file may be in the data directory, which the first start creates.
+    /// Writes the file. If it is inside the data directory, creates that first, because it may not exist yet.
     fn write(path: PathBuf, data_dir: Option<&Path>) -> anyhow::Result<Self> {
         if let Some(data_dir) = data_dir.filter(|data_dir| path.starts_with(data_dir)) {
             create_directory(data_dir)?;
         }
         let text = format!("{}\n", std::process::id());
         std::fs::write(&path, text).with_context(|| {
-            format!("pid_file {} cannot be written; check the path and who may write there", path.display())
+            format!("failed to write pid_file {}; check the path and its permissions", path.display())
         })?;
         Ok(Self(path))
     }
@@ -206,7 +202,7 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
-            eprintln!("pid_file {} could not be removed: {error}", self.0.display());
+            eprintln!("failed to remove pid_file {}: {error}", self.0.display());
         }
     }
 }

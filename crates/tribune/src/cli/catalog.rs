@@ -1,4 +1,4 @@
-//! `tribune catalog`: what is registered in a datacenter.
+//! `tribune catalog`: lists datacenters, nodes and services.
 
 mod nodes;
 mod services;
@@ -11,7 +11,7 @@ use super::output::{CommandResult, succeed_with};
 /// Shows datacenters, nodes and services.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum CatalogCommand {
-    /// Lists all known datacenters, the nearest first.
+    /// Lists all known datacenters, nearest first.
     Datacenters(ScopeArguments),
     Nodes(nodes::CatalogNodesArguments),
     Services(services::CatalogServicesArguments),

@@ -1,14 +1,14 @@
-//! `tribune completion`: a script that teaches a shell to complete commands and flags.
+//! `tribune completion`: generates shell completion scripts.
 
 use clap_complete::Shell;
 
 use super::help::with_one_dash;
 use super::output::{CommandResult, succeed_with};
 
-/// Prints a completion script for a shell: source it from the shell's start-up file.
+/// Prints a shell completion script. Source it from your shell's startup file.
 #[derive(Debug, clap::Args)]
 pub(super) struct CompletionArguments {
-    /// The shell it is for.
+    /// The shell to generate the script for.
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -19,15 +19,15 @@ pub(super) fn run(arguments: &CompletionArguments, mut tree: clap::Command) -> C
     succeed_with(complete_one_dash(arguments.shell, &String::from_utf8(script)?))
 }
 
-/// The script for flags with one dash, as all documentation writes them. The generator knows only two.
+/// Rewrites the script for single-dash flags, as used in the documentation. `clap_complete` only generates two dashes.
 fn complete_one_dash(shell: Shell, script: &str) -> String {
     let script = with_one_dash(script);
     match shell {
-        // Whoever has typed two dashes already is helped on as well.
+        // Also complete flags that were typed with two dashes.
         Shell::Bash => script.replace(r#"-- "${cur}""#, r#"-- "${cur/#--/-}""#),
-        // There -l means two dashes, and -o one.
+        // In fish, -l declares a double-dash flag and -o a single-dash flag.
         Shell::Fish => script.replace(" -l ", " -o "),
-        // With -s the letters behind one dash would be flags of their own.
+        // With -s, zsh would treat each letter after a single dash as a separate flag.
         Shell::Zsh => script.replace("_arguments_options=(-s ", "_arguments_options=("),
         _ => script,
     }

@@ -1,4 +1,4 @@
-//! How a command reaches its agent: flags that all of them share, and the environment variables behind them.
+//! The flags and environment variables that commands use to connect to an agent.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -22,19 +22,19 @@ pub(super) struct ConnectionArguments {
     /// Token to send with requests.
     #[arg(long, env = "CONSUL_HTTP_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// File that holds the token.
+    /// File that contains the token.
     #[arg(long, env = "CONSUL_HTTP_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// File with the CA certificate that the agent's certificate is checked against.
+    /// CA certificate file for verifying the agent's certificate.
     #[arg(long, env = "CONSUL_CACERT", value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Directory of CA certificates that the agent's certificate is checked against.
+    /// Directory of CA certificates for verifying the agent's certificate.
     #[arg(long, env = "CONSUL_CAPATH", value_name = "DIRECTORY")]
     ca_path: Option<PathBuf>,
-    /// File with the client certificate, for an agent that requires one.
+    /// Client certificate file, if the agent requires one.
     #[arg(long, env = "CONSUL_CLIENT_CERT", value_name = "FILE")]
     client_cert: Option<PathBuf>,
-    /// File with the key of the client certificate.
+    /// Private key file for the client certificate.
     #[arg(long, env = "CONSUL_CLIENT_KEY", value_name = "FILE")]
     client_key: Option<PathBuf>,
     /// Name expected in the agent's certificate.
@@ -42,19 +42,19 @@ pub(super) struct ConnectionArguments {
     tls_server_name: Option<String>,
 }
 
-/// Flags of every command that servers answer.
+/// Flags of every command that is served by the servers.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "HTTP API Options")]
 pub(super) struct ScopeArguments {
     #[command(flatten)]
     pub(super) connection: ConnectionArguments,
-    /// Datacenter to ask; without it, that of the agent.
+    /// Datacenter to query. Defaults to the agent's.
     #[arg(long)]
     datacenter: Option<String>,
-    /// Accepts the answer of any server, not only of the leader.
+    /// Allows any server to respond, not only the leader.
     #[arg(long)]
     pub(super) stale: bool,
-    /// Scripts for Consul Enterprise name the one namespace that there is.
+    /// Accepted because scripts for Consul Enterprise specify the default namespace.
     #[arg(long, alias = "partition", hide = true, value_parser = parse_namespace)]
     namespace: Option<()>,
 }
@@ -62,17 +62,17 @@ pub(super) struct ScopeArguments {
 fn parse_namespace(name: &str) -> Result<(), String> {
     match name {
         "" | "default" => Ok(()),
-        _ => Err("there are neither namespaces nor partitions: leave the flag out".to_owned()),
+        _ => Err("namespaces and partitions are not supported: omit this flag".to_owned()),
     }
 }
 
 impl ScopeArguments {
-    /// The datacenter that is named, if one is.
+    /// Returns the datacenter, if one was specified.
     pub(super) fn datacenter(&self) -> Option<&str> {
         self.datacenter.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// The answer of the servers in this scope.
+    /// Runs a query in this scope.
     pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, question: ApiQuery<T>) -> anyhow::Result<T> {
         self.connection.query(failure, self.apply_to(question))
     }
@@ -87,12 +87,12 @@ impl ScopeArguments {
 }
 
 impl ConnectionArguments {
-    /// The agent's answer. `failure` begins the error if there is none.
+    /// Runs a query against the agent. `failure` prefixes any error.
     pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, question: ApiQuery<T>) -> anyhow::Result<T> {
         self.send(failure, async |client| Ok(client.query(&question).await?.value))
     }
 
-    /// Runs requests to the agent on this thread. `failure` begins the error if they fail.
+    /// Runs requests to the agent on this thread. `failure` prefixes any error.
     pub(super) fn send<T>(
         &self,
         failure: &str,
@@ -102,13 +102,13 @@ impl ConnectionArguments {
         block_on(async { requests(client).await.map_err(|error| request_failed(failure, &error)) })
     }
 
-    /// A client with these settings.
+    /// Builds a client with these settings.
     pub(super) fn build_client(&self) -> anyhow::Result<Client> {
         Ok(Client::new(self.build_config()?)?)
     }
 
-    /// The settings of a client. It does not retry: a person at a terminal decides whether to try again.
-    /// Commands that keep running, such as `watch` and `lock`, pace themselves and need no circuit breaker.
+    /// Builds the client configuration. Retries are disabled, because an interactive user decides whether to try again.
+    /// Long-running commands such as `watch` and `lock` pace themselves and need no circuit breaker.
     pub(super) fn build_config(&self) -> anyhow::Result<Config> {
         // A command that is meant for one namespace must not act on everything.
         for variable in ["CONSUL_NAMESPACE", "CONSUL_PARTITION"] {
@@ -131,7 +131,7 @@ impl ConnectionArguments {
 
     fn agent_address(&self, tls: bool) -> anyhow::Result<AgentAddress> {
         let text = self.http_addr.as_deref().filter(|text| !text.is_empty()).unwrap_or("127.0.0.1:8500");
-        // Whoever asks for TLS never gets less, whatever the address says.
+        // If TLS was requested, never downgrade, regardless of the address's scheme.
         let full = match text.split_once("://") {
             None | Some(("http", _)) if tls => format!("https://{}", text.trim_start_matches("http://")),
             _ => text.to_owned(),
@@ -139,7 +139,7 @@ impl ConnectionArguments {
         Ok(full.parse::<AgentAddress>()?)
     }
 
-    /// As in Consul's tools the file wins over the token itself.
+    /// Returns the token. As in Consul's CLI, the token file takes precedence over the token flag.
     fn read_token(&self) -> anyhow::Result<Option<SecretString>> {
         let from_file = match non_empty_path(self.token_file.as_ref()) {
             Some(file) => {
@@ -174,21 +174,21 @@ impl ConnectionArguments {
     }
 }
 
-/// A server on a busy machine may take its time, and a person sees that the command is still running.
+/// Request timeout. It is generous because a busy server can be slow and the user can see that the command is running.
 const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs the asynchronous part of a command on this thread.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Without its type: the code of the runtime is compiled once, and not for each command.
+    // Erase the future's type so that the runtime code is compiled once, not per command.
     let future: Pin<Box<dyn Future<Output = anyhow::Result<T>> + '_>> = Box::pin(future);
     let result = runtime.block_on(future);
-    // A thread may still be waiting for a key.
+    // A thread may still be blocked waiting for a key press.
     runtime.shutdown_background();
     result
 }
 
-/// An empty environment variable is as good as none.
+/// Treats an empty environment variable as unset.
 fn non_empty_path(path: Option<&PathBuf>) -> Option<&PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
@@ -201,7 +201,7 @@ fn is_env_true(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|text| parse_bool(&text) == Some(true))
 }
 
-/// `user:password`, or a user alone.
+/// Parses `user:password`, or just `user`.
 fn parse_credentials(text: Option<&str>) -> Option<(String, SecretString)> {
     let text = text.filter(|text| !text.is_empty())?;
     let (user, password) = text.split_once(':').unwrap_or((text, ""));

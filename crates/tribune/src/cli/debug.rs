@@ -1,4 +1,4 @@
-//! `tribune debug`: captures what helps to find a fault, for a while, into one archive.
+//! `tribune debug`: captures diagnostics over a period of time into an archive.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Write;
@@ -18,31 +18,31 @@ use tribune_client::{ApiQuery, Client, agent};
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, print, request_failed, succeed_with};
 
-/// Most bytes of the log that are kept, so that an archive can be sent to somebody.
+/// Maximum number of log bytes captured, so that the archive stays small enough to share.
 const LOG_BYTES_MAX: usize = 64 << 20;
 
-/// Half the interval of the agent's metrics: none is missed, and more frequent samples would hold nothing new.
+/// Minimum sampling interval. At half the agent's metrics interval no sample is missed, and a shorter one adds nothing.
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-/// What can be captured.
+/// The available capture targets.
 const TARGETS: [&str; 5] = ["agent", "cluster", "host", "logs", "metrics"];
 
-/// Captures an agent's state, log and metrics for a while, into one archive. Read it before you pass it on.
+/// Captures an agent's state, logs and metrics into an archive. Review the archive before sharing it.
 #[derive(Debug, clap::Args)]
 pub(super) struct DebugArguments {
-    /// For how long.
+    /// Duration of the capture.
     #[arg(long, default_value = "2m", value_parser = parse_duration)]
     duration: Duration,
-    /// Time between two samples of the metrics.
+    /// Interval between metrics samples.
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     interval: Duration,
-    /// Only this: agent, cluster, host, logs or metrics. May be given several times.
+    /// Captures only this target: agent, cluster, host, logs or metrics. Can be repeated.
     #[arg(long, value_name = "WHAT", value_parser = TARGETS)]
     capture: Vec<String>,
-    /// The archive to write; .tar.gz is added to its name.
+    /// Path of the archive. The extension .tar.gz is appended.
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Writes one archive; -archive=false writes a folder with its files.
+    /// Writes an archive. Use -archive=false to write a directory instead.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true",
           action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(),
           value_name = "BOOL")]
@@ -67,14 +67,14 @@ pub(super) fn run(arguments: &DebugArguments) -> CommandResult {
         return succeed_with(format!("Saved debug directory: {}\n", base.display()));
     }
     let archive = base.with_added_extension("tar.gz");
-    // Before anything is gathered: it would be in vain if it could not be written.
+    // Create the archive first, so that an unwritable path fails before the capture.
     let file = create_archive(&archive)?;
     let gathered = block_on(capture_files(&client, arguments));
     let written = gathered.and_then(|files| {
         write_archive(file, begun, &files).with_context(|| format!("Error writing {}", archive.display()))
     });
     written.inspect_err(|_| {
-        // Half an archive is of no use; that it cannot be removed changes nothing.
+        // Remove the partial archive on a best-effort basis.
         let _ = fs::remove_file(&archive);
     })?;
     succeed_with(format!("Saved debug archive: {}\n", archive.display()))
@@ -88,7 +88,7 @@ impl DebugArguments {
     }
 }
 
-/// An agent that cannot be reached at the beginning is an error; what it does not answer later is left out.
+/// Captures the requested targets. Fails if the agent is unreachable at the start. Later failed samples are skipped.
 async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::Result<ArchivedFiles> {
     print("Starting debugger and capturing static information...\n")?;
     let mut files = ArchivedFiles::new();
@@ -103,13 +103,13 @@ async fn capture_files(client: &Client, arguments: &DebugArguments) -> anyhow::R
     let figures = capture_metrics(client, arguments, until);
     let log = capture_log(client, arguments.wants("logs"), until);
     tokio::select! {
-        // An agent that refuses its log does so at once.
+        // An agent that denies the log request does so immediately.
         gathered = async { tokio::try_join!(async { Ok(figures.await) }, log) } => {
             let (figures, log) = gathered?;
             files.extend(figures);
             files.extend(log.map(|log| ("agent.log".to_owned(), log)));
         }
-        _ = tokio::signal::ctrl_c() => eprintln!("Interrupted: only what was there at the beginning is saved"),
+        _ = tokio::signal::ctrl_c() => eprintln!("Interrupted: saving only the static information"),
     }
     Ok(files)
 }
@@ -180,7 +180,7 @@ fn unix_seconds() -> u64 {
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
     let span: GoDuration = text.parse().map_err(|error| format!("{error}"))?;
-    span.to_positive_duration().ok_or_else(|| "it must be longer than nothing".to_owned())
+    span.to_positive_duration().ok_or_else(|| "must be greater than zero".to_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `tribune demo`: two federated datacenters on this machine, to look at and to break.
+//! `tribune demo`: runs two federated datacenters locally for experimentation.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,24 +8,24 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use super::output::CommandResult;
 use crate::demo;
 
-/// Starts two federated datacenters on this machine, with services and certificates, to look at and to break; leaves
-/// nothing behind.
+/// Starts two federated datacenters on this machine, with services and certificates, for you to explore and break.
+/// Cleans up on exit.
 #[derive(Debug, clap::Args)]
 pub(super) struct DemoArguments {
-    /// Shows everything by itself and ends: an instance fails, the link is cut and healed, the leader is killed. The
-    /// exit code is 0 if all went as it should.
+    /// Runs a scripted tour and exits: an instance fails, the WAN link is cut and restored, and the leader is killed.
+    /// Exits with 0 if every step succeeds.
     #[arg(long)]
     script: bool,
-    /// Stays after -script until a signal or a key ends it.
+    /// Keeps running after -script until a signal or key press stops it.
     #[arg(long)]
     keep_alive: bool,
-    /// Servers of the first datacenter.
+    /// Number of servers in the first datacenter.
     #[arg(long, value_name = "NUMBER", default_value = "3", value_parser = server_count_parser())]
     servers: u8,
-    /// One of the demo's own agents: the configuration it runs with.
+    /// Runs one of the demo's agents with this configuration file.
     #[arg(long, value_name = "FILE", hide = true, requires = "parent")]
     agent: Option<PathBuf>,
-    /// The process id of the demo.
+    /// Process ID of the parent demo.
     #[arg(long, value_name = "ID", hide = true)]
     parent: Option<u32>,
 }
@@ -41,7 +41,7 @@ pub(super) fn run(arguments: &DemoArguments) -> CommandResult {
     demo::run(servers, script, keep_alive)
 }
 
-/// With an even number the demo could not show that one may fail.
+/// Accepts only odd server counts. With an even count the demo could not show that a server may fail.
 fn server_count_parser() -> impl TypedValueParser<Value = u8> {
     PossibleValuesParser::new(["1", "3", "5"]).try_map(|text| text.parse::<u8>())
 }

@@ -7,19 +7,19 @@ use tribune_client::event::EventFilters;
 use super::connection::ScopeArguments;
 use super::output::{CommandResult, succeed_with};
 
-/// Sends a small message to all agents of a datacenter, or to some of them.
+/// Sends a user event to all agents of a datacenter, or to a subset.
 #[derive(Debug, clap::Args)]
 pub(super) struct EventArguments {
-    /// What it is about.
+    /// Name of the event.
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Only nodes whose name matches this regular expression.
+    /// Targets only nodes whose name matches this regular expression.
     #[arg(long, value_name = "REGEX", default_value = "", hide_default_value = true)]
     node: String,
-    /// Only nodes with a service whose name matches.
+    /// Targets only nodes with a service whose name matches this regular expression.
     #[arg(long, value_name = "REGEX", default_value = "", hide_default_value = true)]
     service: String,
-    /// Of those only where a tag of the service matches.
+    /// Targets only nodes where a tag of that service matches this regular expression.
     #[arg(long, value_name = "REGEX", default_value = "", hide_default_value = true)]
     tag: String,
     /// The payload.

@@ -1,4 +1,4 @@
-//! Values of flags as Consul's users write them.
+//! Parsers for flag values in Consul's syntax.
 
 use std::any::TypeId;
 use std::io::Read;
@@ -9,7 +9,7 @@ use clap::builder::{BoolishValueParser, OsStringValueParser, PossibleValuesParse
 use clap::{ArgAction, Command};
 use tribune_api::hcl::ConfigFormat;
 
-/// The argument of a command that takes one at most.
+/// Returns the optional single argument. Fails if there are several.
 pub(super) fn at_most_one<T>(arguments: &[T]) -> anyhow::Result<Option<&T>> {
     match arguments {
         [] => Ok(None),
@@ -18,13 +18,13 @@ pub(super) fn at_most_one<T>(arguments: &[T]) -> anyhow::Result<Option<&T>> {
     }
 }
 
-/// `key=value`.
+/// Parses `key=value`.
 pub(super) fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or_else(|| format!("Missing \"=\" value in argument: {text}"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// What an argument stands for: the text itself, `@file`, or `-` for standard input. `failure` begins the error.
+/// Reads an argument's data: the text itself, `@file`, or `-` for standard input. `failure` prefixes any error.
 pub(super) fn read_data(failure: &str, argument: &str) -> anyhow::Result<Vec<u8>> {
     if let Some(file) = argument.strip_prefix('@') {
         return std::fs::read(file).with_context(|| format!("{failure} Failed to read file: {file}"));
@@ -37,18 +37,18 @@ pub(super) fn read_data(failure: &str, argument: &str) -> anyhow::Result<Vec<u8>
     Ok(bytes)
 }
 
-/// The same for what must be text.
+/// Like `read_data`, but fails unless the data is UTF-8.
 pub(super) fn read_text(failure: &str, argument: &str) -> anyhow::Result<String> {
-    String::from_utf8(read_data(failure, argument)?).with_context(|| format!("{failure} it is no text"))
+    String::from_utf8(read_data(failure, argument)?).with_context(|| format!("{failure} not valid UTF-8"))
 }
 
-/// `hcl` or `json`.
+/// Returns a parser for `hcl` or `json`.
 pub(super) fn config_format_parser() -> impl TypedValueParser<Value = ConfigFormat> {
     let names = PossibleValuesParser::new(["hcl", "json"]);
     names.map(|name| if name == "json" { ConfigFormat::Json } else { ConfigFormat::Hcl })
 }
 
-/// A whole number as Go reads one: `0x10` and `0b11` are numbers too.
+/// Parses an integer like Go, which also accepts prefixes as in `0x10` and `0b11`.
 pub(super) fn parse_whole_number(text: &str) -> Result<u64, String> {
     let parsed = match text.get(..2).map(str::to_ascii_lowercase).as_deref() {
         Some("0x") => u64::from_str_radix(&text[2..], 16),
@@ -59,11 +59,11 @@ pub(super) fn parse_whole_number(text: &str) -> Result<u64, String> {
     parsed.map_err(|error| error.to_string())
 }
 
-/// The same commands with every switch also taken as `-switch=true` and `-switch=false`, the last of several flags of a
-/// kind counting, and variables of the environment that may be empty, which is as good as none.
+/// Applies Go's flag rules to all commands: switches accept `=true` and `=false`, the last occurrence of a flag wins,
+/// and an empty environment variable counts as unset.
 pub(super) fn with_go_rules(tree: Command) -> Command {
     let tree = tree.args_override_self(true).mut_args(|argument| {
-        // The parser's own kind of path refuses an empty one.
+        // clap's path parser rejects empty values.
         if argument.get_env().is_some() && argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
             return argument.value_parser(OsStringValueParser::new().map(PathBuf::from));
         }
@@ -110,7 +110,7 @@ mod tests {
         std::fs::write(&file, [0, 255]).unwrap();
         let named = format!("@{}", file.display());
         assert_eq!(read_data("Error!", &named).unwrap(), [0, 255]);
-        assert!(read_text("Error!", &named).unwrap_err().to_string().starts_with("Error! it is no text"));
+        assert!(read_text("Error!", &named).unwrap_err().to_string().starts_with("Error! not valid UTF-8"));
         assert_eq!(read_data("Error!", "text").unwrap(), b"text");
         let missing = read_data("Error!", "@/no/such/file").unwrap_err().to_string();
         assert!(missing.starts_with("Error! Failed to read file"), "{missing}");

@@ -1,4 +1,4 @@
-//! `tribune force-leave`: declares a failed member to have left.
+//! `tribune force-leave`: marks a failed member as having left.
 
 use std::process::ExitCode;
 
@@ -7,13 +7,13 @@ use anyhow::bail;
 use super::connection::ConnectionArguments;
 use super::output::CommandResult;
 
-/// Declares a failed member to have left, so that it is no longer waited for.
+/// Marks a failed member as having left, so that the cluster stops waiting for it.
 #[derive(Debug, clap::Args)]
 pub(super) struct ForceLeaveArguments {
-    /// Forgets the member altogether.
+    /// Removes the member from the member list entirely.
     #[arg(long)]
     prune: bool,
-    /// Looks for it among the servers of all datacenters, where its name is node.datacenter.
+    /// Uses the WAN pool, where members are named node.datacenter.
     #[arg(long)]
     wan: bool,
     /// Name of the member.

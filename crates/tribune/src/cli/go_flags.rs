@@ -1,12 +1,12 @@
-//! Flags as Go's `flag` package reads them, for that is how Consul's commands read theirs and what scripts count on:
+//! Flag parsing with the rules of Go's `flag` package, which Consul uses and scripts rely on:
 //!
-//! - `-x`, `--x`, `-x=v` and `-x v` are alike, and a value may begin with a dash;
-//! - a switch takes a value only behind `=`;
-//! - flags end at `--` and at the first word that is none: what follows is data, dashes or not;
-//! - of a flag that is given twice the last counts, and an unknown one is an error;
-//! - an empty value is none where a variable of the environment stands behind the flag.
+//! - `-x`, `--x`, `-x=v` and `-x v` are equivalent, and a value may start with a dash;
+//! - a switch takes a value only after `=`;
+//! - flags end at `--` or at the first non-flag argument, and everything after that is positional;
+//! - the last occurrence of a flag wins, and an unknown flag is an error;
+//! - an empty value counts as unset if the flag is backed by an environment variable.
 //!
-//! The parser knows other rules, so it is given words that both understand alike: `--x=v …  --  data`.
+//! clap has different rules, so arguments are normalized to a form on which both agree: `--x=v …  --  data`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -16,25 +16,25 @@ use tribune_api::hcl::nearest_name;
 
 use super::unknown;
 
-/// What a command line asks for.
+/// The action that a command line requests.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Invocation {
-    /// A command: everything behind the program's name, for the parser.
+    /// Runs a command. Holds the normalized arguments after the binary name.
     Run(Vec<OsString>),
-    /// The help of the command with these names, or of the program if there are none.
+    /// Prints help for the command at this path, or top-level help if the path is empty.
     Help(Vec<String>),
-    /// The version of the program.
+    /// Prints the version.
     Version,
-    /// Help for somebody who named a command that there is not.
+    /// Reports an unknown command.
     Unknown(String),
 }
 
-/// Commands that pass over words they have no use for, as in Consul, where a script may have left some. Only such as
-/// change nothing are listed: with `maint -enable web` somebody means a service, and would stop the node.
+/// Commands that ignore extra arguments, as in Consul, because scripts may pass some. Only harmless commands are
+/// listed: `maint -enable web` is meant for a service but would put the whole node into maintenance.
 const WITHOUT_WORDS: [&str; 9] =
     ["get-config", "info", "keygen", "list", "list-peers", "members", "monitor", "reload", "version"];
 
-/// Reads everything behind the program's name. The error says what is wrong with a flag.
+/// Parses the arguments after the binary name. The error describes the invalid flag.
 pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, String> {
     let mut words = words.into_iter().peekable();
     let (mut command, mut path) = (tree, Vec::new());
@@ -51,7 +51,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
                     command = child;
                 }
                 None if word.as_bytes().starts_with(b"-") => {
-                    return Err(format!("{} stands before the command: flags come behind it", word.display()));
+                    return Err(format!("{} must come after the command", word.display()));
                 }
                 None if path.is_empty() => return Ok(Invocation::Unknown(word.to_string_lossy().into_owned())),
                 None => return Err(unknown::message(command, &word.to_string_lossy()).trim_end().to_owned()),
@@ -61,25 +61,25 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     }
     let Some(flags) = read_flags(command, &mut words)? else { return Ok(Invocation::Help(path)) };
     let mut data: Vec<OsString> = words.collect();
-    // Whoever types half a command and then -h wants to know how it goes on, and not a key with that value.
+    // A trailing -h is a request for help, not a value to store.
     let asks = !runs_a_child(command) && data.iter().take_while(|word| *word != "--").any(|word| is_help(word));
     if wants_help || asks {
         return Ok(Invocation::Help(path));
     }
     if !data.is_empty() && WITHOUT_WORDS.contains(&command.get_name()) {
-        eprintln!("warning: {} takes no words, only flags: {:?} is passed over", path.join(" "), data[0].display());
+        eprintln!("warning: {} takes no arguments, only flags: ignoring {:?}", path.join(" "), data[0].display());
         data.clear();
     }
     let mut all: Vec<OsString> = path.into_iter().map(OsString::from).chain(flags).collect();
     if !data.is_empty() {
-        // The name of a command that there is not is for the parser, which knows those that there are.
+        // Leave an unknown subcommand to clap, which lists the valid ones.
         all.extend((!command.has_subcommands()).then(|| OsString::from("--")));
         all.extend(data);
     }
     Ok(Invocation::Run(all))
 }
 
-/// Takes the flags at the beginning of `words`, each as one word with its value. `None` if one of them asks for help.
+/// Consumes the leading flags and joins each with its value. Returns `None` if one of them requests help.
 fn read_flags(
     command: &Command,
     words: &mut std::iter::Peekable<impl Iterator<Item = OsString>>,
@@ -139,7 +139,7 @@ fn is_help(word: &OsStr) -> bool {
     matches!(word.to_str(), Some("-h" | "-help" | "--help"))
 }
 
-/// Whether what follows the flags is another program's command line.
+/// Returns whether the positional arguments are the command line of a child process.
 fn runs_a_child(command: &Command) -> bool {
     command.get_arguments().any(Arg::is_trailing_var_arg_set)
 }
@@ -209,7 +209,7 @@ mod tests {
         ("kv help", "Help([\"kv\"])"),
         ("operator help raft", "Help([\"operator\", \"raft\"])"),
         ("kv get help", "kv get -- help"),
-        ("-foo members", "-foo stands before the command: flags come behind it"),
+        ("-foo members", "-foo must come after the command"),
     ];
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
         let near = read_line("members -detaild").unwrap_err();
         assert!(near.contains("Did you mean -detailed?"), "{near}");
         let near = read_line("kv gte a").unwrap_err();
-        assert!(near.starts_with("There is no command \"gte\". Did you mean get?\n") && near.contains("\n    import "));
+        assert!(near.starts_with("Unknown command \"gte\". Did you mean get?\n") && near.contains("\n    import "));
     }
 
     #[test]

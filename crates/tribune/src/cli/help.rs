@@ -1,8 +1,8 @@
-//! The help of a command. Flags are shown with one dash, as in all documentation; two are taken as well.
+//! Help output. Flags are shown with one dash, as in the documentation, although two are also accepted.
 
 use clap::Command;
 
-/// The help of the command that `path` names, or of the program if it is empty.
+/// Returns the help for the command at `path`, or the top-level help if it is empty.
 pub(super) fn text(mut tree: Command, path: &[String]) -> String {
     tree.build();
     let mut command = tree;
@@ -13,7 +13,7 @@ pub(super) fn text(mut tree: Command, path: &[String]) -> String {
     with_one_dash(&command.render_help().to_string())
 }
 
-/// The same text with one dash before every flag. What explains a flag stays in the column of its further lines.
+/// Rewrites every flag in `text` with one dash, keeping descriptions aligned.
 pub(super) fn with_one_dash(text: &str) -> String {
     let shorten_line = |line: &str| {
         let indent = line.len() - line.trim_start().len();

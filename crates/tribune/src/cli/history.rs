@@ -1,4 +1,4 @@
-//! `tribune history`: what happened, a line for each change.
+//! `tribune history`: prints the change history, one line per change.
 
 mod change_line;
 
@@ -16,47 +16,47 @@ use super::output::{CommandResult, print, reader_gone, request_failed};
 
 const FAILED: &str = "Error reading the history";
 
-/// Changes that are asked for at a time.
+/// Number of changes requested per page.
 const PAGE: usize = 500;
 
-/// Most changes of the past that are shown: they are in memory before the first one is.
+/// Maximum number of past changes shown. All are held in memory before the first is printed.
 const SHOWN_MAX: usize = 100_000;
 
-/// How long one question waits for the next change.
+/// Wait time of each blocking query.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Time until an agent that does not answer is asked again.
+/// Delay before retrying an unreachable agent.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows what happened in the datacenter, the newest last: services and nodes that came and went, checks that turned, keys
-/// that were written, sessions and leaders.
+/// Shows the datacenter's change history, oldest first: service and node registrations, check transitions, key writes,
+/// sessions and leader elections.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArguments {
-    /// Only instances of this service and their checks.
+    /// Shows only instances of this service and their checks.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// Only what happened on this node.
+    /// Shows only changes on this node.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Only this key.
+    /// Shows only this key.
     #[arg(long)]
     key: Option<String>,
-    /// Only keys that start with this.
+    /// Shows only keys with this prefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Only changes of this kind: node, instance, check, key, session or leader; several with commas.
+    /// Shows only these kinds, separated by commas: node, instance, check, key, session or leader.
     #[arg(long)]
     kind: Option<String>,
-    /// Everything since a time (2026-12-20T08:00:00Z) or for so long (1h30m).
+    /// Shows changes since a time (2026-12-20T08:00:00Z) or within a duration (1h30m).
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// How many changes are shown: 30, or all with -since, up to 100000.
+    /// Number of changes to show, at most 100000. Defaults to 30, or to all with -since.
     #[arg(long, value_name = "NUMBER")]
     limit: Option<usize>,
-    /// Goes on showing what happens, until Ctrl-C.
+    /// Keeps printing new changes until Ctrl-C.
     #[arg(long)]
     follow: bool,
-    /// Output format; json gives one object on each line.
+    /// Output format. The json format prints one object per line.
     #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
     format: String,
     #[command(flatten)]
@@ -96,13 +96,13 @@ impl HistoryArguments {
         }
     }
 
-    /// How many changes of the past are shown.
+    /// Returns the number of past changes to show.
     fn limit(&self) -> usize {
         self.limit.unwrap_or(if self.since.is_some() { SHOWN_MAX } else { 30 }).min(SHOWN_MAX)
     }
 }
 
-/// The last changes, oldest first, and where what comes next is.
+/// Returns the most recent changes, oldest first, and the cursor from which to follow.
 async fn read_past(client: &Client, arguments: &HistoryArguments) -> anyhow::Result<(Vec<PastChangeBody>, String)> {
     let (selection, limit) = (arguments.selection(), arguments.limit());
     let (mut past, mut cursor, mut before) = (Vec::new(), None, None);
@@ -122,7 +122,7 @@ async fn read_past(client: &Client, arguments: &HistoryArguments) -> anyhow::Res
     Ok((past, cursor.unwrap_or_default()))
 }
 
-/// Shows what happens from now on. An agent that does not answer is asked again.
+/// Prints new changes as they happen. Retries if the agent is unreachable.
 async fn follow(
     client: &Client,
     arguments: &HistoryArguments,
@@ -139,21 +139,21 @@ async fn follow(
             }
             Err(error) => {
                 if let Some(oldest) = oldest_known(&error) {
-                    eprintln!("some of what happened since is not known to the server that answers");
+                    eprintln!("some changes were skipped: the responding server does not have them");
                     cursor = oldest;
                     continue;
                 }
                 if matches!(error, Error::Refused { .. }) {
                     return Err(request_failed(FAILED, &error));
                 }
-                eprintln!("{:#}; trying again", request_failed(FAILED, &error));
+                eprintln!("{:#}; retrying", request_failed(FAILED, &error));
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-/// Where to go on when what comes next is gone.
+/// Returns the oldest available cursor if the error says that the requested one has expired.
 fn oldest_known(error: &Error) -> Option<String> {
     let (410, message) = error.error_response()? else { return None };
     let gone: HistoryGoneBody = serde_json::from_str(message).ok()?;

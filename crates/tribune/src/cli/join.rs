@@ -1,14 +1,14 @@
-//! `tribune join`: has the agent join others.
+//! `tribune join`: joins the agent to a gossip pool.
 
 use anyhow::bail;
 
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, request_failed, succeed_with};
 
-/// Has the agent join the datacenter of another agent, or with -wan a server the servers of other datacenters.
+/// Joins the agent to another agent's datacenter, or with -wan joins a server to other datacenters.
 #[derive(Debug, clap::Args)]
 pub(super) struct JoinArguments {
-    /// Joins the servers of other datacenters.
+    /// Joins the WAN pool of servers in other datacenters.
     #[arg(long)]
     wan: bool,
     /// Addresses of members: host or host:port.

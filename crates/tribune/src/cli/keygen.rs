@@ -1,4 +1,4 @@
-//! `tribune keygen`: a new key for the encryption of gossip.
+//! `tribune keygen`: generates a gossip encryption key.
 
 use super::output::{CommandResult, succeed_with};
 

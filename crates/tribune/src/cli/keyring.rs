@@ -1,4 +1,4 @@
-//! `tribune keyring`: the keys that gossip is encrypted with.
+//! `tribune keyring`: manages gossip encryption keys.
 
 use std::fmt::Write;
 use std::process::ExitCode;
@@ -10,32 +10,31 @@ use tribune_client::operator::{self, KeyringChange, KeyringPool};
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, print, succeed_with};
 
-/// Most members that may pass an answer on.
+/// Maximum number of members that may relay a response.
 const RELAY_FACTOR_MAX: u8 = 5;
 
-/// Shows and changes the keys that gossip is encrypted with, on all members of the agent's datacenter. Others have keys
-/// of their own.
+/// Manages the gossip encryption keys of all members of the agent's datacenter. Each datacenter has its own keys.
 #[derive(Debug, clap::Args)]
 pub(super) struct KeyringArguments {
-    /// Lists the keys in use.
+    /// Lists the installed keys.
     #[arg(long)]
     list: bool,
-    /// Lists the keys that packets are written with.
+    /// Lists the primary keys, which are used for encryption.
     #[arg(long)]
     list_primary: bool,
-    /// Adds a key with which packets can be read.
+    /// Installs a key, so that members can decrypt with it.
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     install: String,
-    /// Makes an installed key the one that packets are written with.
+    /// Makes an installed key the primary key.
     #[arg(long = "use", value_name = "KEY", default_value = "", hide_default_value = true)]
     make_primary: String,
-    /// Removes a key that packets are not written with.
+    /// Removes a key. The primary key cannot be removed.
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     remove: String,
-    /// Taken for the sake of scripts, 0 to 5: members answer directly.
+    /// Accepted for compatibility (0 to 5). Members always respond directly.
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     relay_factor: u8,
-    /// Taken for the sake of scripts: only the keys of the agent's datacenter are listed.
+    /// Accepted for compatibility. Only the keys of the agent's datacenter are ever listed.
     #[arg(long)]
     local_only: bool,
     #[command(flatten)]
@@ -54,7 +53,7 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
     let changes: Vec<_> = changes.into_iter().filter(|(key, ..)| !key.is_empty()).collect();
     let KeyringArguments { list, list_primary, relay_factor, local_only, .. } = *arguments;
     match changes.len() + usize::from(list) + usize::from(list_primary) {
-        0 => bail!("Nothing to do: give one of -list, -list-primary, -install, -use or -remove"),
+        0 => bail!("Nothing to do: specify one of -list, -list-primary, -install, -use or -remove"),
         1 => {}
         _ => bail!("Only a single action is allowed"),
     }
@@ -76,7 +75,7 @@ fn format_pool(pool: &KeyringPool, primary: bool) -> String {
     let name = if pool.wan { "WAN".to_owned() } else { format!("{} (LAN)", pool.datacenter) };
     let mut text = format!("\n{name}:\n");
     for (node, message) in &pool.messages {
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "  ===> {node}: {message}");
     }
     for (key, count) in if primary { &pool.primary_keys } else { &pool.keys } {

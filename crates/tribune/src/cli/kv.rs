@@ -1,4 +1,4 @@
-//! `tribune kv`: reads, writes and removes keys, and exports and imports trees of them as JSON.
+//! `tribune kv`: reads, writes and deletes keys, and exports and imports them as JSON.
 
 mod delete;
 mod export;
@@ -10,7 +10,7 @@ use anyhow::anyhow;
 
 use super::output::CommandResult;
 
-/// Reads, writes and removes keys.
+/// Reads, writes and deletes keys.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum KvCommand {
     Delete(delete::KvDeleteArguments),
@@ -30,12 +30,12 @@ pub(super) fn run(command: &KvCommand) -> CommandResult {
     }
 }
 
-/// A key as people write it: a slash before it is habit and no part of it.
+/// Strips a leading slash, which users often type but which is not part of the key.
 fn strip_leading_slash(key: &str) -> &str {
     key.strip_prefix('/').unwrap_or(key)
 }
 
-/// Makes sure that an index comes with `-cas`, and only with it.
+/// Validates that `-cas` and `-modify-index` are used together, and returns the index.
 fn check_cas_index(cas: bool, modify_index: u64) -> anyhow::Result<Option<u64>> {
     match (cas, modify_index) {
         (true, 0) => Err(anyhow!("Must specify -modify-index with -cas!")),

@@ -1,4 +1,4 @@
-//! `tribune leave`: has the agent leave its datacenter and stop.
+//! `tribune leave`: gracefully removes the agent from its datacenter and stops it.
 
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, succeed_with};

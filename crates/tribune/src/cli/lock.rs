@@ -16,26 +16,25 @@ use super::connection::{ScopeArguments, block_on};
 use super::output::CommandResult;
 use crate::signals::HandledSignals;
 
-/// Exit code for a child that failed, with -child-exit-code; Consul's.
+/// Exit code with -child-exit-code if the child failed. Matches Consul.
 const CHILD_FAILED: u8 = 2;
 
-/// Waits for a lock, runs a program while it is held, and releases it afterwards. When the lock is lost the
-/// program is stopped.
+/// Acquires a lock, runs a program while holding it, and then releases it. Stops the program if the lock is lost.
 #[derive(Debug, clap::Args)]
 pub(super) struct LockArguments {
-    /// How many may hold the lock at once; more than one make it a semaphore.
+    /// Maximum number of holders. A value above 1 uses a semaphore.
     #[arg(long = "n", value_name = "COUNT", default_value_t = 1, allow_negative_numbers = true)]
     holders: i64,
-    /// Name of the session, for people; without it, one that tells of the program and the lock.
+    /// Human-readable session name. Defaults to one derived from the program and the prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// How long the lock is waited for, such as 10s; without it, for ever.
+    /// Maximum time to wait for the lock, such as 10s. By default it waits indefinitely.
     #[arg(long, alias = "try", value_name = "DURATION")]
     timeout: Option<String>,
-    /// How often in a row checking the lock may fail before the program is stopped.
+    /// Number of consecutive failed lock checks to tolerate before stopping the program.
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     monitor_retry: u32,
-    /// Gives the program this command's standard input.
+    /// Passes standard input to the program.
     #[arg(long)]
     pass_stdin: bool,
     /// Runs the program with the shell in SHELL; -shell=false runs it directly.
@@ -43,13 +42,13 @@ pub(super) struct LockArguments {
           action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(),
           value_name = "BOOL")]
     shell: bool,
-    /// Ends with code 2 when the program ends with any code but 0.
+    /// Exits with code 2 if the program exits with a nonzero code.
     #[arg(long)]
     child_exit_code: bool,
-    /// Prints what is being done.
+    /// Prints progress messages.
     #[arg(long)]
     verbose: bool,
-    /// Below which prefix the lock keeps its keys, then the program and its arguments.
+    /// The KV prefix for the lock's keys, then the program and its arguments.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "PREFIX CHILD")]
     words: Vec<String>,
     #[command(flatten)]
@@ -79,7 +78,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
     if let Some(name) = arguments.scope.datacenter() {
         let own = arguments.scope.connection.query("Error querying Consul agent", agent::info())?.config.datacenter;
         if own != name {
-            bail!("A lock belongs to the datacenter of its agent, {own}: name an agent of {name} with -http-addr");
+            bail!("Locks are local to the agent's datacenter ({own}): use -http-addr to select an agent in {name}");
         }
     }
     block_on(async {
@@ -89,7 +88,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
         let mut lock = lock.await.map_err(|error| anyhow!("Lock setup failed: {error}"))?;
         arguments.print_verbose("Attempting lock acquisition");
         if let Err(error) = acquire_lock(&mut lock, timeout, &mut stop).await {
-            // What cannot be cleaned up now expires by itself.
+            // Anything that cannot be cleaned up now expires later.
             let _ = lock.stop_waiting().await;
             return Err(error);
         }
@@ -128,8 +127,8 @@ async fn acquire_lock(
     }
 }
 
-/// Runs the program until it ends, the lock is lost or a signal arrives. Returns whether it failed; a program that was
-/// stopped because the lock was lost did.
+/// Runs the program until it exits, the lock is lost or a signal arrives. Returns whether it failed. Losing the lock
+/// counts as a failure.
 async fn run_program(
     arguments: &LockArguments,
     lock: &mut DistributedLock,

@@ -1,4 +1,4 @@
-//! `tribune login`: exchanges the proof of somebody else, such as a JWT, for a token in a file.
+//! `tribune login`: exchanges an external credential, such as a JWT, for a token and writes it to a file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -13,25 +13,25 @@ use super::connection::ScopeArguments;
 use super::flag::parse_pair;
 use super::output::CommandResult;
 
-/// Only the owner reads tokens.
+/// Token files are accessible only to their owner.
 const SECRET_MODE: u32 = 0o600;
 
-/// Exchanges a proof, such as a JWT, for a token, and keeps that in a file. `tribune logout` gives it back.
+/// Exchanges a credential, such as a JWT, for a token and writes it to a file. `tribune logout` destroys the token.
 #[derive(Debug, clap::Args)]
 pub(super) struct LoginArguments {
-    /// The auth method that checks the proof.
+    /// Name of the auth method that validates the credential.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     method: String,
-    /// The file that the token goes to.
+    /// File to write the token to.
     #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
     token_sink_file: String,
-    /// The file with the proof.
+    /// File that contains the credential.
     #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
     bearer_token_file: String,
-    /// Shown in the description of the token; may be given several times.
+    /// Metadata to include in the token's description. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     meta: Vec<(String, String)>,
-    /// The type of the auth method, which the servers know anyway.
+    /// Type of the auth method. Ignored, because the servers know it.
     #[arg(long = "type", value_name = "TYPE", hide = true)]
     _method_type: Option<String>,
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
     }
     let bearer_token = proof.trim().to_owned();
     let login = LoginRequest { auth_method: method.clone(), bearer_token, meta: meta.iter().cloned().collect() };
-    // Before there is a token, so that none is made that nobody could keep.
+    // Open the file first, so that no token is created if it cannot be saved.
     let sink = SecretFile::create(Path::new(token_sink_file))?;
     let token =
         scope.connection.send("Error logging in", async |client| client.log_in(&login, scope.datacenter()).await)?;
@@ -58,7 +58,7 @@ pub(super) fn run(arguments: &LoginArguments) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A file that is written as a whole, beside the old one, which stays until then.
+/// A file that is replaced atomically by writing a temporary file next to it.
 struct SecretFile {
     path: PathBuf,
     draft: PathBuf,
@@ -92,7 +92,7 @@ impl SecretFile {
 
 impl Drop for SecretFile {
     fn drop(&mut self) {
-        // It is there only if nothing came of it.
+        // The temporary file still exists only if the write did not complete.
         let _removed = fs::remove_file(&self.draft);
     }
 }

@@ -1,4 +1,4 @@
-//! `tribune logout`: removes a token that `tribune login` has made.
+//! `tribune logout`: destroys a token created by `tribune login`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `tribune maint`: takes a node or a service out of service for a while, and back.
+//! `tribune maint`: controls maintenance mode for a node or service.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +8,25 @@ use tribune_client::agent::{self, HealthCheck};
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, succeed_with};
 
-/// Check that stands for the maintenance of the node.
+/// ID of the node maintenance check.
 const NODE_CHECK: &str = "_node_maintenance";
-/// Prefix of checks that stand for the maintenance of a service.
+/// ID prefix of service maintenance checks.
 const SERVICE_CHECK: &str = "_service_maintenance:";
 
-/// Takes the agent's node or one of its services out of service, or brings it back. Without a flag it shows what
-/// is out of service.
+/// Enables or disables maintenance mode for the agent's node or one of its services. Without flags, lists what is in
+/// maintenance.
 #[derive(Debug, clap::Args)]
 pub(super) struct MaintArguments {
-    /// Takes it out of service.
+    /// Enables maintenance mode.
     #[arg(long)]
     enable: bool,
-    /// Brings it back.
+    /// Disables maintenance mode.
     #[arg(long)]
     disable: bool,
-    /// The reason, which others are shown.
+    /// Reason for the maintenance, shown to other users.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// The service it is about; without it, the whole node.
+    /// ID of the service. Defaults to the whole node.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     service: String,
     #[command(flatten)]

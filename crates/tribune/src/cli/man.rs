@@ -1,4 +1,4 @@
-//! `tribune man`: manual pages, made from what the commands say of themselves, for packages and for those without one.
+//! `tribune man`: generates manual pages from the command help, for packaging or direct reading.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,10 @@ use tribune_agent::version;
 
 use super::output::{CommandResult, succeed_with};
 
-/// Prints the manual page of the program, or writes those of all commands into a folder, as tribune.1, tribune-kv.1 and
-/// so on.
+/// Prints the main manual page, or writes the pages of all commands to a directory (tribune.1, tribune-kv.1 and so on).
 #[derive(Debug, clap::Args)]
 pub(super) struct ManArguments {
-    /// The folder; it is made if it is not there.
+    /// Output directory. Created if it does not exist.
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
 }
@@ -23,12 +22,12 @@ pub(super) struct ManArguments {
 pub(super) fn run(arguments: &ManArguments, mut tree: Command) -> CommandResult {
     tree.build();
     let Some(folder) = &arguments.folder else { return succeed_with(page(&tree)?) };
-    fs::create_dir_all(folder).with_context(|| format!("cannot make the folder {}", folder.display()))?;
+    fs::create_dir_all(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
     let count = write_pages(&tree, folder)?;
     succeed_with(format!("Wrote {count} manual pages to {}\n", folder.display()))
 }
 
-/// Writes the pages of a command and of all below it; returns how many.
+/// Writes the pages of a command and its subcommands. Returns the number of pages.
 fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<usize> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());
     let file = folder.join(format!("{name}.1"));
@@ -37,7 +36,7 @@ fn write_pages(command: &Command, folder: &Path) -> anyhow::Result<usize> {
     children.map(|child| write_pages(child, folder)).sum::<anyhow::Result<usize>>().map(|below| below + 1)
 }
 
-/// One page. Flags have one dash there too.
+/// Renders one page, with single-dash flags.
 fn page(command: &Command) -> anyhow::Result<String> {
     let mut page = Vec::new();
     let source = format!("Tribune {}", version::TRIBUNE);
@@ -46,10 +45,10 @@ fn page(command: &Command) -> anyhow::Result<String> {
     Ok(String::from_utf8(page)?.replace(r"\-\-", r"\-"))
 }
 
-/// The day of the source, so that pages of one version are alike whenever they are made.
+/// Returns the source date, so that the pages of a version are reproducible.
 fn page_date(source_date: Option<&str>) -> String {
     let time = source_date.and_then(|seconds| Timestamp::from_second(seconds.parse().ok()?).ok());
-    // An empty date would be left out, and the version stand in its place.
+    // An empty date would be omitted, and the version would shift into its place.
     time.map_or_else(|| " ".to_owned(), |time| time.strftime("%Y-%m-%d").to_string())
 }
 

@@ -1,4 +1,4 @@
-//! `tribune members`: who belongs to the datacenter.
+//! `tribune members`: lists the members of a gossip pool.
 
 use std::process::ExitCode;
 
@@ -11,7 +11,7 @@ use tribune_gossip::MemberStatus;
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, align_columns, row, succeed_with};
 
-/// Nobody matched.
+/// Exit code if no member matches.
 const NO_MATCH: u8 = 2;
 
 /// Lists the members of a datacenter.
@@ -20,10 +20,10 @@ pub(super) struct MembersArguments {
     /// Shows all tags.
     #[arg(long)]
     detailed: bool,
-    /// Only members whose status matches this regular expression.
+    /// Lists only members whose status matches this regular expression.
     #[arg(long, default_value = ".*", value_name = "REGEX")]
     status: String,
-    /// Segment of the network; there is only one.
+    /// Network segment. Only the default segment exists.
     #[arg(long, hide = true, value_parser = parse_segment)]
     segment: Option<()>,
     /// Lists the servers of all datacenters instead.
@@ -36,7 +36,7 @@ pub(super) struct MembersArguments {
 fn parse_segment(name: &str) -> Result<(), String> {
     match name {
         "" | "_all" => Ok(()),
-        _ => Err("the whole datacenter is one segment: leave the flag out".to_owned()),
+        _ => Err("network segments are not supported: omit this flag".to_owned()),
     }
 }
 
@@ -46,7 +46,7 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
     let mut members = arguments.connection.query("Error retrieving members", question)?;
     if arguments.wan && members.iter().all(|member| member.tags.contains_key(ALONE_TAG)) {
         eprintln!(
-            "This agent takes no part in a federation: ask a server (-http-addr=IP:8500) that has a certificate \
+            "This agent is not part of a federation: query a server (-http-addr=IP:8500) that has a certificate \
              (ca_file, cert_file, key_file)."
         );
     }
@@ -58,7 +58,7 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
     succeed_with(format_members(members, arguments.detailed) + &refusals)
 }
 
-/// A sentence about each member to which the agent that was asked has no connection.
+/// Describes each member that the queried agent cannot connect to.
 fn format_refusals(members: &[MemberBody]) -> String {
     let refused = members.iter().map(|member| (&member.name, tag_value(member, REFUSED_TAG)));
     let refused = refused.filter(|(_, why)| !why.is_empty());
@@ -89,7 +89,7 @@ fn plain_row(member: &MemberBody) -> Vec<String> {
         "consul" => "server",
         _ => "unknown",
     };
-    // Ours say which Tribune they are; a Consul says its build.
+    // Tribune members advertise their version, and Consul members their build.
     let build = match (tag_value(member, "tribune"), tag_value(member, "build")) {
         ("", "") => "< 0.3",
         ("", build) => build.split(':').next().unwrap_or(build),

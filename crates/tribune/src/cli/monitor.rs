@@ -1,4 +1,4 @@
-//! `tribune monitor`: follows the agent's log.
+//! `tribune monitor`: streams the agent's log.
 
 use std::pin::pin;
 use std::process::ExitCode;
@@ -9,10 +9,10 @@ use tribune_client::Error;
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, print, reader_gone, request_failed};
 
-/// Follows the agent's log, at a finer level than it writes itself if that is wanted.
+/// Streams the agent's log, optionally at a more verbose level than it is configured with.
 #[derive(Debug, clap::Args)]
 pub(super) struct MonitorArguments {
-    /// Lowest level that is shown: trace, debug, info, warn or error.
+    /// Log level: trace, debug, info, warn or error.
     #[arg(long, default_value = "INFO", value_name = "LEVEL")]
     log_level: String,
     /// Shows log lines as JSON.
@@ -35,7 +35,7 @@ pub(super) fn run(arguments: &MonitorArguments) -> CommandResult {
     })
 }
 
-/// Prints what comes until the agent ends it.
+/// Prints the log stream until the agent closes it.
 async fn print_log(log: impl Stream<Item = Result<impl AsRef<[u8]>, Error>>) -> CommandResult {
     let mut log = pin!(log);
     while let Some(Ok(piece)) = log.next().await {

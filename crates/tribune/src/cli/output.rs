@@ -1,5 +1,4 @@
-//! What commands print: columns, JSON, and the words for what went wrong. Data goes to standard output, the rest
-//! to standard error.
+//! Command output: columns, JSON and error messages. Data goes to standard output, everything else to standard error.
 
 use std::future;
 use std::io::{self, Write};
@@ -13,16 +12,16 @@ use tribune_client::{AttemptFailure, Error};
 
 pub(super) use crate::columns::align_columns;
 
-/// How a command ends: with an exit code, or with an error that is still to be printed.
+/// The result of a command: an exit code, or an error that has not been printed yet.
 pub(super) type CommandResult = anyhow::Result<ExitCode>;
 
-/// Prints the result of a command that did what it was asked to.
+/// Prints a command's output and returns success.
 pub(super) fn succeed_with(result: impl AsRef<[u8]>) -> CommandResult {
     print(result).map(|()| ExitCode::SUCCESS)
 }
 
-/// Writes data to standard output. A reader that has seen enough (`| head`) is no error, and the command does the rest of
-/// its work; one without an end of its own also waits for [`reader_gone`].
+/// Writes data to standard output. A broken pipe (`| head`) is not an error, so the command finishes its work. Commands
+/// that run indefinitely also wait for [`reader_gone`].
 pub(super) fn print(data: impl AsRef<[u8]>) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(data.as_ref()).and_then(|()| out.flush()) {
@@ -31,9 +30,9 @@ pub(super) fn print(data: impl AsRef<[u8]>) -> anyhow::Result<()> {
     }
 }
 
-/// Resolves when nobody reads standard output any more, also while there is nothing to write.
+/// Resolves when the reader closes standard output, even if there is nothing to write.
 pub(super) async fn reader_gone() {
-    // A file has no reader who goes, and cannot be watched.
+    // A regular file cannot be polled and has no reader to close it.
     let output = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     if let Ok(output) = output
         && output.ready(Interest::ERROR).await.is_ok()
@@ -43,12 +42,12 @@ pub(super) async fn reader_gone() {
     future::pending().await
 }
 
-/// A row of [`align_columns`].
+/// Builds a row for [`align_columns`].
 pub(super) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.iter().map(|&cell| cell.to_owned()).collect()
 }
 
-/// JSON text laid out in lines with four blanks per level, values as they are and in their order.
+/// Indents JSON text by four spaces per level, preserving values and field order.
 pub(super) fn indent_json(json: &str) -> String {
     let mut text = String::with_capacity(json.len() * 2);
     let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
@@ -96,12 +95,12 @@ pub(super) fn indent_json(json: &str) -> String {
     text
 }
 
-/// The error of a command whose request failed: `Error listing nodes: …` for the `failure` "Error listing nodes".
+/// Builds the error for a failed request, prefixed with `failure`, as in `Error listing nodes: …`.
 pub(super) fn request_failed(failure: &str, error: &Error) -> anyhow::Error {
     anyhow!("{failure}: {}", error_text(error))
 }
 
-/// An error in the words that scripts look for.
+/// Formats an error with the wording that scripts match on.
 pub(super) fn error_text(error: &Error) -> String {
     if let Some((status, message)) = error.error_response() {
         return format!("Unexpected response code: {status} ({message})");
@@ -121,27 +120,27 @@ pub(super) fn error_text(error: &Error) -> String {
     }
 }
 
-/// What to do about a connection that could not be made.
+/// Returns a hint for a failed connection attempt.
 fn explain_failed_connection(reason: &str) -> &'static str {
     let hints = [
-        ("UnknownIssuer", "name the CA of the agent's certificate with -ca-file or CONSUL_CACERT"),
-        ("BadSignature", "-ca-file or CONSUL_CACERT names another CA than that of the agent's certificate"),
-        ("not valid for name", "name one that it is valid for with -tls-server-name or CONSUL_TLS_SERVER_NAME"),
-        ("corrupt message", "if that port serves plain HTTP, write http:// before the address"),
+        ("UnknownIssuer", "specify the agent's CA with -ca-file or CONSUL_CACERT"),
+        ("BadSignature", "the CA in -ca-file or CONSUL_CACERT did not issue the agent's certificate"),
+        ("not valid for name", "specify a name in the certificate with -tls-server-name or CONSUL_TLS_SERVER_NAME"),
+        ("corrupt message", "if that port serves plain HTTP, prefix the address with http://"),
     ];
     let hint = hints.into_iter().find(|(part, _)| reason.contains(part)).map(|(_, hint)| hint);
-    hint.unwrap_or("is an agent running there? -http-addr or CONSUL_HTTP_ADDR names another")
+    hint.unwrap_or("is an agent running there? Use -http-addr or CONSUL_HTTP_ADDR to select another")
 }
 
-/// What is usually behind a connection that the agent closes at once.
+/// Returns a hint for a connection that the agent closed immediately.
 fn explain_broken_connection(failure: &AttemptFailure) -> &'static str {
     match failure {
         AttemptFailure::ConnectionLost { address, .. } if address.starts_with("https") => {
-            "; if the agent asks for a certificate (verify_incoming_https), name one with -client-cert and -client-key \
-             (`tribune tls cert create -cli`)"
+            "; if the agent requires a client certificate (verify_incoming_https), pass one with -client-cert and \
+             -client-key (`tribune tls cert create -cli`)"
         }
         AttemptFailure::ConnectionLost { reason, .. } if reason.contains("HTTP version") => {
-            "; if that port serves HTTPS, write https:// before the address"
+            "; if that port serves HTTPS, prefix the address with https://"
         }
         _ => "",
     }
@@ -189,7 +188,7 @@ mod tests {
         );
         assert!(
             said("invalid peer certificate: UnknownIssuer")
-                .ends_with("UnknownIssuer; name the CA of the agent's certificate with -ca-file or CONSUL_CACERT")
+                .ends_with("UnknownIssuer; specify the agent's CA with -ca-file or CONSUL_CACERT")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! `tribune reload`: has the agent read its configuration again.
+//! `tribune reload`: reloads the agent's configuration.
 
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, succeed_with};

@@ -12,10 +12,10 @@ use super::output::{CommandResult, succeed_with};
 /// Estimates the round trip time between two nodes.
 #[derive(Debug, clap::Args)]
 pub(super) struct RttArguments {
-    /// Between servers of any datacenters, whose names are node.datacenter.
+    /// Uses WAN coordinates. Servers are named node.datacenter.
     #[arg(long)]
     wan: bool,
-    /// One node, or two; the second is the agent's unless it is given.
+    /// One or two node names. The second defaults to the agent's node.
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -44,15 +44,15 @@ pub(super) fn run(arguments: &RttArguments) -> CommandResult {
     let place = |name: &str| {
         coordinates.get(name).with_context(|| {
             format!(
-                "Could not find a coordinate for node {name:?}; a new node has one after its first measurements, and \
-                 none with disable_coordinates"
+                "Could not find a coordinate for node {name:?}; a new node has none until its first measurements, \
+                 and disable_coordinates turns them off"
             )
         })
     };
     succeed_with(format_estimate(first, place(first)?, &second, place(&second)?, which)?)
 }
 
-/// The coordinates of the servers of all datacenters, by `node.datacenter`.
+/// Returns the coordinates of the servers of all datacenters, keyed by `node.datacenter`.
 fn query_servers(connection: &ConnectionArguments) -> anyhow::Result<BTreeMap<String, CoordinateBody>> {
     let mut servers = BTreeMap::new();
     for map in connection.query("Error getting coordinates", coordinate::datacenters())? {

@@ -1,4 +1,4 @@
-//! `tribune services`: registers services with the local agent and removes them.
+//! `tribune services`: registers and deregisters services with the local agent.
 
 mod definitions;
 mod deregister;
@@ -6,7 +6,7 @@ mod register;
 
 use super::output::CommandResult;
 
-/// Registers services with the local agent and removes them.
+/// Registers and deregisters services with the local agent.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ServicesCommand {
     Register(register::ServicesRegisterArguments),

@@ -1,4 +1,4 @@
-//! `tribune snapshot`: the state of a datacenter as a file, and back.
+//! `tribune snapshot`: saves, inspects and restores snapshots of a datacenter's state.
 
 mod inspect;
 mod restore;
@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow};
 use super::flag::at_most_one;
 use super::output::CommandResult;
 
-/// Saves the state of a datacenter to a file, and restores it from one.
+/// Saves, inspects and restores snapshots of a datacenter's state.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum SnapshotCommand {
     Inspect(inspect::SnapshotInspectArguments),
@@ -27,7 +27,7 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     }
 }
 
-/// Why a file could not be opened, in the words of Consul's tool.
+/// Builds the error for a file that cannot be opened, with Consul's wording.
 fn open_failed(file: &Path, error: &std::io::Error) -> anyhow::Error {
     let why = match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
@@ -37,7 +37,7 @@ fn open_failed(file: &Path, error: &std::io::Error) -> anyhow::Error {
     anyhow!("Error opening snapshot file: open {}: {why}", file.display())
 }
 
-/// The one file that a command is about.
+/// Returns the command's single file argument.
 fn single_file(files: &[PathBuf]) -> anyhow::Result<&PathBuf> {
     at_most_one(files)?.context("Missing FILE argument")
 }

@@ -1,7 +1,7 @@
-//! `tribune status`: whether a cluster is well, what is wrong with it and what to do next, on one screen.
+//! `tribune status`: a one-screen summary of cluster health, with problems and suggested fixes.
 //!
 //! ```text
-//!   cluster_status (asks the agent) ─▶ problem (judges) ─▶ report (shows, 80 columns)
+//!   cluster_status (queries the agent) ─▶ problem (diagnoses) ─▶ report (renders, 80 columns)
 //! ```
 
 mod cluster_status;
@@ -28,17 +28,17 @@ use super::output::{CommandResult, print, reader_gone};
 use crate::demo::KeyPresses;
 use crate::signals::HandledSignals;
 
-/// Something is wrong; 1 means that the agent could not be asked.
+/// Exit code if the cluster has problems. Exit code 1 means that the agent could not be queried.
 const NOT_WELL: u8 = 2;
 
-/// Time between two looks with `-watch`.
+/// Refresh interval of `-watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shows whether the cluster is well: what is wrong and what to do next, then servers, datacenters and critical checks.
-/// The exit code is 0 if all is well, 2 if something is wrong, and 1 if the agent does not answer.
+/// Shows cluster health: problems and suggested fixes, then servers, datacenters and critical checks. Exits with 0 if
+/// the cluster is healthy, 2 if it has problems, and 1 if the agent does not respond.
 #[derive(Debug, clap::Args)]
 pub(super) struct StatusArguments {
-    /// Shows it again every two seconds, until q or Ctrl-C.
+    /// Refreshes every two seconds until q or Ctrl-C.
     #[arg(long)]
     watch: bool,
     /// Output format.
@@ -60,7 +60,7 @@ pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(NOT_WELL) })
 }
 
-/// One look, as text or as JSON on one line.
+/// Formats one status sample as text or as a single line of JSON.
 fn describe(status: &ClusterStatus, as_json: bool) -> String {
     let now = Timestamp::now();
     let problems = problem::find(status, now);
@@ -77,8 +77,8 @@ fn report_style() -> ReportStyle {
     ReportStyle { columns: columns.max(COLUMNS_MIN), has_colours }
 }
 
-/// Shows the status again and again until a key or a signal ends it, or nobody reads it any more. An agent that cannot
-/// be asked at the start is an error; later that is what is shown.
+/// Refreshes the status until `q`, a signal, or standard output is closed. Fails if the first query fails. Later errors
+/// are displayed instead.
 async fn watch(client: &Client, as_json: bool) -> CommandResult {
     let mut signals = HandledSignals::listen(&[Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP])?;
     let mut text = describe(&ClusterStatus::query(client).await?, as_json);
@@ -87,7 +87,7 @@ async fn watch(client: &Client, as_json: bool) -> CommandResult {
     loop {
         match &screen {
             Some(screen) => screen.show(&text)?,
-            // JSON has a line for each look.
+            // JSON output has one line per sample.
             None if as_json => print(&text)?,
             None => print(format!("{text}\n"))?,
         }
@@ -109,17 +109,17 @@ async fn wait_for_quit(keys: &mut KeyPresses) {
     while keys.next_key().await != 'q' {}
 }
 
-/// The terminal's second screen. Dropping it gives the first one back as it was.
+/// The terminal's alternate screen. Dropping it restores the main screen.
 struct FullScreen;
 
 impl FullScreen {
     fn open() -> Self {
-        // Whoever cannot read this will not read what follows either.
+        // If this write fails, the following ones fail too.
         let _ = print("\x1b[?1049h\x1b[?25l");
         Self
     }
 
-    /// Replaces what is shown, line by line, so that nothing flickers. What does not fit below is left out.
+    /// Overwrites the screen line by line to avoid flicker. Omits lines that do not fit.
     fn show(&self, text: &str) -> anyhow::Result<()> {
         let rows = terminal_size().map_or(24, |(_, Height(rows))| usize::from(rows));
         let shown = text.lines().take(rows.saturating_sub(1)).map(|line| format!("{line}\x1b[K\r\n"));

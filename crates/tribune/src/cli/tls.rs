@@ -1,4 +1,4 @@
-//! `tribune tls`: makes a CA and certificates for nodes and people.
+//! `tribune tls`: creates a CA and certificates for nodes and users.
 
 mod ca;
 mod cert;
@@ -6,7 +6,7 @@ mod files;
 
 use super::output::CommandResult;
 
-/// Makes a CA, and certificates for nodes and people.
+/// Creates a CA and certificates for nodes and users.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TlsCommand {
     #[command(subcommand)]

@@ -1,23 +1,23 @@
-//! What is said to a command that does not exist, with everything that does.
+//! The error message for an unknown command, which lists the available ones.
 
 use clap::Command;
 use tribune_api::hcl::nearest_name;
 
-/// Consul's exit code for it, as a shell's for a program it does not find.
+/// Exit code for an unknown command, as in Consul and in shells.
 pub(super) const EXIT_CODE: u8 = 127;
 
-/// Consul's commands for parts that this version does not have.
+/// Consul commands for features that this version does not support.
 const UNSUPPORTED: [&str; 8] =
     ["config", "connect", "exec", "intention", "peering", "resource", "troubleshoot", "license"];
 
-/// The message for `name`, which is no command of the program, or of the group of commands that `tree` is.
+/// Returns the message for `name`, which is not a subcommand of `tree`.
 pub(super) fn message(tree: &Command, name: &str) -> String {
     let mut text = if UNSUPPORTED.contains(&name) {
-        format!("{:?} is not part of this version of Tribune.\n", name)
+        format!("{:?} is not supported in this version of Tribune.\n", name)
     } else {
         let nearest = nearest_name(name, tree.get_subcommands().map(Command::get_name));
         let hint = nearest.map(|nearest| format!(" Did you mean {nearest}?")).unwrap_or_default();
-        format!("There is no command {name:?}.{hint}\n")
+        format!("Unknown command {name:?}.{hint}\n")
     };
     text.push_str("\nAvailable commands are:\n");
     let commands: Vec<_> = tree.get_subcommands().collect();
@@ -45,9 +45,9 @@ mod tests {
             .subcommand(Command::new("watch").about("Follows"))
             .subcommand(Command::new("members").about("Lists"));
         let text = message(&tree, "connect");
-        assert!(text.starts_with("\"connect\" is not part of this version of Tribune.\n"));
+        assert!(text.starts_with("\"connect\" is not supported in this version of Tribune.\n"));
         assert!(text.ends_with("are:\n    members    Lists\n    watch      Follows\n"), "{text}");
-        assert!(message(&tree, "foo").starts_with("There is no command \"foo\".\n"));
-        assert!(message(&tree, "memebers").starts_with("There is no command \"memebers\". Did you mean members?\n"));
+        assert!(message(&tree, "foo").starts_with("Unknown command \"foo\".\n"));
+        assert!(message(&tree, "memebers").starts_with("Unknown command \"memebers\". Did you mean members?\n"));
     }
 }

@@ -1,4 +1,4 @@
-//! `tribune validate`: says what is wrong with configuration files, without starting anything.
+//! `tribune validate`: checks configuration files without starting an agent.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,22 +10,22 @@ use tribune_api::hcl::ConfigFormat;
 use super::flag::config_format_parser;
 use super::output::{CommandResult, align_columns, print, succeed_with};
 
-/// Checks configuration files and folders as the agent would read them.
+/// Validates configuration files and directories as the agent would read them.
 #[derive(Debug, clap::Args)]
 pub(super) struct ValidateArguments {
-    /// Says nothing when all is well.
+    /// Prints nothing if the configuration is valid.
     #[arg(long)]
     quiet: bool,
-    /// Format of all files, whatever their names.
+    /// Format of all files, regardless of their extension.
     #[arg(long, value_parser = config_format_parser())]
     config_format: Option<ConfigFormat>,
-    /// Looks at the text alone, and not at the certificates and keys that it names: for machines that do not have them.
+    /// Checks only the text, not the certificates and keys that it references. Use this on machines that lack them.
     #[arg(long)]
     text_only: bool,
-    /// Lists every key that is acted on, with its default; checks nothing.
+    /// Lists every supported key with its default, instead of validating.
     #[arg(long)]
     keys: bool,
-    /// Files and folders in the order in which the agent would be given them.
+    /// Files and directories, in the order in which the agent would load them.
     #[arg(required_unless_present = "keys", value_name = "PATH")]
     paths: Vec<PathBuf>,
 }

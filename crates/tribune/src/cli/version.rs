@@ -1,13 +1,13 @@
-//! `tribune version`: which build this is.
+//! `tribune version`: prints the version.
 
 use serde_json::json;
 
 use super::output::{CommandResult, succeed_with};
 
-/// Prints the version of the program.
+/// Prints the Tribune version.
 #[derive(Debug, clap::Args)]
 pub(super) struct VersionArguments {
-    /// How to print it.
+    /// Output format.
     #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
     format: String,
 }

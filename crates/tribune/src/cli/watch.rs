@@ -14,10 +14,10 @@ use self::handler::ChildCommand;
 use super::connection::{ScopeArguments, block_on};
 use super::output::{CommandResult, indent_json, request_failed, succeed_with};
 
-/// How the error begins when the agent does not answer.
+/// Error prefix for a failed query.
 const QUERY_FAILED: &str = "Error querying Consul agent";
 
-/// Shows a view once, or runs a program with the view on its standard input now and whenever it changes.
+/// Prints a view once, or runs a program with the view on its standard input, initially and on every change.
 #[derive(Debug, clap::Args)]
 pub(super) struct WatchArguments {
     #[command(flatten)]
@@ -27,26 +27,26 @@ pub(super) struct WatchArguments {
           action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(),
           value_name = "BOOL")]
     shell: bool,
-    /// Program and arguments, run at each change.
+    /// Program and arguments to run on every change.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "CHILD")]
     child: Vec<String>,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
-/// What is watched.
+/// The subject of the watch.
 #[derive(Debug, Default, clap::Args)]
 struct SubjectArguments {
-    /// What to watch: key, keyprefix, services, nodes, service, agent_service, checks or event.
+    /// Watch type: key, keyprefix, services, nodes, service, agent_service, checks or event.
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// The service: needed by type service, possible with type checks.
+    /// Service name. Required for type service, optional for type checks.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// The id of a service of the agent, for type agent_service.
+    /// ID of a local service, for type agent_service.
     #[arg(long, value_name = "ID")]
     service_id: Option<String>,
-    /// Only instances with this tag, for type service; may be given several times.
+    /// Only instances with this tag, for type service. Can be repeated.
     #[arg(long)]
     tag: Vec<String>,
     /// Only instances whose checks pass, for type service: true or false.
@@ -55,13 +55,13 @@ struct SubjectArguments {
     /// Only checks in this state, for type checks: any, passing, warning or critical.
     #[arg(long)]
     state: Option<String>,
-    /// Only events of this name, for type event.
+    /// Only events with this name, for type event.
     #[arg(long)]
     name: Option<String>,
     /// The key, for type key.
     #[arg(long)]
     key: Option<String>,
-    /// What the keys start with, for type keyprefix.
+    /// The key prefix, for type keyprefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
 }
@@ -103,8 +103,7 @@ impl SubjectArguments {
     }
 }
 
-/// Runs the program at each change. An agent that cannot be reached at the start is an error; later it is
-/// waited for.
+/// Runs the program on every change. Fails if the first query fails, and retries later failures.
 async fn run_on_changes(
     client: &Client,
     question: RawQuery,
@@ -117,11 +116,11 @@ async fn run_on_changes(
         match change {
             Ok(answer) => handler.run(answer.index, &format.format_answer(answer.value.get())?).await?,
             Err(error) if is_first => return Err(request_failed(QUERY_FAILED, &error)),
-            Err(error) => eprintln!("{:#}; trying again", request_failed(QUERY_FAILED, &error)),
+            Err(error) => eprintln!("{:#}; retrying", request_failed(QUERY_FAILED, &error)),
         }
         is_first = false;
     }
-    Err(anyhow!("the watch has ended; start it again"))
+    Err(anyhow!("the watch stopped unexpectedly; restart it"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! Certificates of the agents: a CA that exists for this one demo, and a certificate for each server. The key of the
-//! CA is never written anywhere.
+//! A throwaway CA and a certificate for each server. The CA key is never written to disk.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,7 +11,7 @@ use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
 use super::plan::{DemoPlan, PlannedNode};
 
-/// How long certificates are valid: long enough that no agent warns of their end.
+/// Validity period in days, long enough that no agent warns about expiry.
 const DAYS: u32 = 90;
 
 /// Creates a CA and a certificate for each server, and writes `ca.pem`, `<server>.pem` and `<server>-key.pem` into
@@ -34,7 +33,7 @@ pub(super) fn create(plan: &DemoPlan, folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes a file that nobody else may read.
+/// Writes a file that only its owner can read.
 fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     let written: io::Result<()> = File::options()
         .write(true)

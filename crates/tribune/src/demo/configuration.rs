@@ -1,4 +1,4 @@
-//! The configuration of each agent: Consul's keys, nothing else, so that it can serve as an example.
+//! The configuration of each agent. It uses only Consul's keys, so that it can serve as an example.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::plan::{DemoPlan, PlannedInstance, PlannedNode};
 
-/// The configuration of `node`, which keeps its data and finds its certificate in `folder`.
+/// Returns the configuration of `node`, with its data and certificate in `folder`.
 pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Value {
     let peers = plan.servers(node.datacenter).filter(|peer| peer.name != node.name);
     let peers: Vec<String> = peers.map(|peer| format!("{}:{}", peer.address, plan.serf_lan_port)).collect();

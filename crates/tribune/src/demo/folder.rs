@@ -1,22 +1,22 @@
-//! The folder that holds everything the demo writes: configurations, data, logs, certificates with their keys. It is
-//! readable by nobody else, and gone when the demo is.
+//! The private temporary directory for the demo's configuration, data, logs, certificates and keys. It is removed when
+//! the demo exits.
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often removing it is tried.
+/// Maximum number of removal attempts.
 const REMOVALS_MAX: u32 = 10;
-/// Pause before it is tried again.
+/// Delay between removal attempts.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(50);
 
-/// A folder that is removed with all it holds when this is dropped.
+/// A directory that is removed recursively on drop.
 #[derive(Debug)]
 pub(super) struct DemoFolder(PathBuf);
 
 impl DemoFolder {
-    /// Makes a folder of a new name where temporary files are kept.
+    /// Creates a uniquely named directory under the system's temporary directory.
     pub(super) fn new() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("tribune-demo-{}", uuid::Uuid::new_v4().simple()));
         std::fs::DirBuilder::new().mode(0o700).create(&path)?;
@@ -30,7 +30,7 @@ impl DemoFolder {
 
 impl Drop for DemoFolder {
     fn drop(&mut self) {
-        // An agent that is being killed may still write a file while its folder is emptied.
+        // An agent that is being killed may still write a file during removal.
         for _ in 1..REMOVALS_MAX {
             if std::fs::remove_dir_all(&self.0).is_ok() {
                 return;
@@ -38,7 +38,7 @@ impl Drop for DemoFolder {
             std::thread::sleep(REMOVAL_PAUSE);
         }
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("The folder {} could not be removed: {error}", self.0.display());
+            eprintln!("failed to remove directory {}: {error}", self.0.display());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What to try while the demo runs: commands with the ports that were chosen, ready to be copied.
+//! Commands to try while the demo runs, filled in with the chosen ports.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use super::plan::{BILLING, DemoPlan, PlannedNode, WEB};
 use super::view::dns_name;
 use crate::columns::align_columns;
 
-/// How old a cached answer may be that is taken when the other datacenter cannot be reached.
+/// Maximum age of a cached response to accept while the other datacenter is unreachable.
 pub(super) const STALE_MAX: Duration = Duration::from_secs(600);
 
-/// Width of a terminal that shows everything.
+/// Terminal width that the output fits in.
 const COLUMNS: usize = 80;
 
-/// The path of the healthy instances of a service, with parameters to narrow it.
+/// Returns the API path for a service's healthy instances, with extra query parameters.
 fn health_path(service: &str, parameters: &str) -> String {
     format!("/v1/health/service/{service}?passing{parameters}")
 }
 
-/// Which agent is where.
+/// Renders the addresses and instances of each server.
 pub(super) fn server_table(plan: &DemoPlan) -> String {
     let mut rows = vec![["  Server", "HTTP", "DNS", "Cluster", "WAN"].map(str::to_owned).to_vec()];
     let mut running = vec![["  Server", "Instances"].map(str::to_owned).to_vec()];
@@ -37,12 +37,12 @@ pub(super) fn server_table(plan: &DemoPlan) -> String {
     format!("{}\n{}", align_columns(&rows), align_columns(&running))
 }
 
-/// Where to look at everything.
+/// Returns the URL of the web UI.
 pub(super) fn web_address(plan: &DemoPlan) -> String {
     plan.nodes.first().map(|here| format!("http://{}/ui/", here.http)).unwrap_or_default()
 }
 
-/// Commands for another terminal; `program` is how this one is called.
+/// Renders commands for another terminal. `program` is the path of this binary.
 pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
     let (Some(here), Some(there)) = (plan.nodes.first(), plan.nodes.last()) else { return String::new() };
     let (local, remote) = (dns_name(WEB, None), dns_name(BILLING, Some(there.datacenter)));
@@ -50,11 +50,11 @@ pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
     let stale_max = STALE_MAX.as_secs();
     let http = here.http;
     let lines = [
-        ("instances near you, address and port", dig_command(here, &local)),
-        ("instances of the other datacenter, asked here", dig_command(here, &remote)),
+        ("look up local instances, with address and port", dig_command(here, &local)),
+        ("look up instances in the other datacenter", dig_command(here, &remote)),
         ("the same over HTTP", curl_command("", http, &health_path(BILLING, &dc))),
         (
-            "from the cache, also with the link cut: see X-Cache and Age",
+            "from the cache, even with the link cut: see X-Cache and Age",
             curl_command(
                 &format!("-i -H 'Cache-Control: stale-if-error={stale_max}' "),
                 http,
@@ -62,9 +62,9 @@ pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
             ),
         ),
         ("note X-Consul-Index …", curl_command("-i ", http, &health_path(WEB, ""))),
-        ("… and wait for the answer to change", curl_command("", http, &health_path(WEB, "&wait=5m&index=INDEX"))),
-        ("who is there", format!("{program} members -http-addr={http}")),
-        ("and in all datacenters", format!("{program} members -wan -http-addr={http}")),
+        ("… and block until the result changes", curl_command("", http, &health_path(WEB, "&wait=5m&index=INDEX"))),
+        ("list the members of this datacenter", format!("{program} members -http-addr={http}")),
+        ("list the servers of all datacenters", format!("{program} members -wan -http-addr={http}")),
     ];
     lines.map(|(about, command)| format!("  # {about}\n  {command}\n")).concat()
 }
@@ -79,13 +79,13 @@ fn curl_command(options: &str, http: SocketAddr, target: &str) -> String {
     if line.len() + 2 > COLUMNS { format!("curl {options}\\\n    '{http}{target}'") } else { line }
 }
 
-/// What the keys do.
+/// The key bindings and their descriptions.
 pub(super) const KEYS: [(char, &str); 5] = [
-    ('w', "cut the link between the datacenters, or heal it"),
-    ('i', "stop an instance of web, or start it again"),
-    ('l', "kill the leader of dc1, see who follows, and start it again"),
-    ('h', "show this again"),
-    ('q', "end"),
+    ('w', "cut or restore the link between the datacenters"),
+    ('i', "stop or restart an instance of web"),
+    ('l', "kill the leader of dc1, watch the election, and restart it"),
+    ('h', "show this help"),
+    ('q', "quit"),
 ];
 
 #[cfg(test)]

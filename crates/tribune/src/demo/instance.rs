@@ -1,5 +1,4 @@
-//! What the services are made of: HTTP servers of a few lines, each at an address of its own, that can be stopped
-//! and started again.
+//! The demo's service instances: minimal HTTP servers, each on its own address, that can be stopped and restarted.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,27 +10,27 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Connections served at a time: checks and a person with curl need two.
+/// Maximum number of concurrent connections. A check and a user with curl need two.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a client may take.
+/// Timeout for serving one connection.
 const CLIENT_WAIT: Duration = Duration::from_secs(2);
-/// Longest request that is read, in bytes. Of all that it says only its end matters.
+/// Maximum request size in bytes. The request is only scanned for the end of its headers.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// An instance; dropping it stops it.
+/// A service instance. Dropping it stops it.
 #[derive(Debug)]
 pub(super) struct DemoInstance {
     pub(super) id: String,
     pub(super) address: SocketAddr,
     greeting: Arc<str>,
-    /// Its one task, while it runs.
+    /// The accept task, while the instance runs.
     running: JoinSet<()>,
 }
 
 impl DemoInstance {
-    /// An instance that greets with its name and its datacenter. It does not run yet.
+    /// Creates a stopped instance that responds with its ID and datacenter.
     pub(super) fn new(id: &str, datacenter: &str, address: SocketAddr) -> Self {
-        let greeting = format!("{id} of {datacenter} at {address}\n").into();
+        let greeting = format!("{id} in {datacenter} at {address}\n").into();
         Self { id: id.to_owned(), address, greeting, running: JoinSet::new() }
     }
 
@@ -39,7 +38,7 @@ impl DemoInstance {
         !self.running.is_empty()
     }
 
-    /// Listens and answers from now on.
+    /// Starts listening and serving.
     pub(super) async fn start(&mut self) -> io::Result<()> {
         if !self.is_running() {
             let listener = TcpListener::bind(self.address).await?;
@@ -50,13 +49,13 @@ impl DemoInstance {
         Ok(())
     }
 
-    /// Stops as a process does that is killed: connections break, and nobody listens any more.
+    /// Stops abruptly, like a killed process: closes the listener and all connections.
     pub(super) async fn stop(&mut self) {
         self.running.shutdown().await;
     }
 }
 
-/// Serves every connection in a task of its own, so many at a time. They end with this.
+/// Serves each connection in its own task, at most `connections_max` at a time. Dropping the future aborts them.
 pub(super) async fn accept_connections<F>(
     listener: TcpListener,
     connections_max: usize,
@@ -69,7 +68,7 @@ pub(super) async fn accept_connections<F>(
         tokio::select! {
             accepted = listener.accept(), if connections.len() < connections_max => match accepted {
                 Ok((stream, from)) => drop(connections.spawn(serve(stream, from))),
-                // The system is short of something that others give back in time.
+                // Accept errors indicate temporary resource exhaustion.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
             Some(_) = connections.join_next() => {}
@@ -77,7 +76,7 @@ pub(super) async fn accept_connections<F>(
     }
 }
 
-/// Answers one request of whatever kind.
+/// Responds to one request, regardless of its method and path.
 async fn answer_request(mut stream: TcpStream, greeting: Arc<str>) -> io::Result<()> {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {

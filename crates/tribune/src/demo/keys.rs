@@ -1,4 +1,4 @@
-//! Key presses: from a terminal one by one without Enter, from anything else as its bytes come.
+//! Reads key presses: unbuffered from a terminal, or byte by byte from any other input.
 
 use std::io::{self, IsTerminal};
 
@@ -6,7 +6,7 @@ use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp};
 use tokio::io::{AsyncReadExt, Stdin};
 
-/// Standard input. Dropping it gives the terminal back as it was.
+/// Standard input as a source of key presses. Dropping it restores the terminal's settings.
 #[derive(Debug)]
 pub(crate) struct KeyPresses {
     input: Option<Stdin>,
@@ -14,8 +14,8 @@ pub(crate) struct KeyPresses {
 }
 
 impl KeyPresses {
-    /// Takes the terminal, if there is one and it is this program's turn: one that was started in the background
-    /// would be stopped for touching it.
+    /// Opens standard input. Leaves the terminal alone if this process is in the background, where accessing it would
+    /// stop the process.
     pub(crate) fn open() -> Self {
         let stdin = io::stdin();
         if !stdin.is_terminal() {
@@ -28,18 +28,18 @@ impl KeyPresses {
         if let Some(before) = &before {
             let mut single = before.clone();
             single.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO);
-            // A terminal that refuses gives its keys after Enter, which will do.
+            // If this fails, keys arrive after Enter, which is acceptable.
             let _ = tcsetattr(&stdin, SetArg::TCSANOW, &single);
         }
         Self { input: Some(tokio::io::stdin()), before }
     }
 
-    /// Whether somebody sits at a terminal.
+    /// Returns whether the input is an interactive terminal.
     pub(crate) fn is_terminal(&self) -> bool {
         self.before.is_some()
     }
 
-    /// The next key. When there are no more, none ever comes.
+    /// Returns the next key. Never resolves after the end of input.
     pub(crate) async fn next_key(&mut self) -> char {
         let mut byte = [0];
         while let Some(input) = &mut self.input {
@@ -55,7 +55,7 @@ impl KeyPresses {
 impl Drop for KeyPresses {
     fn drop(&mut self) {
         if let Some(before) = &self.before {
-            // Nothing more can be done for a terminal that has gone.
+            // Nothing can be restored if the terminal is gone.
             let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, before);
         }
     }

@@ -1,8 +1,7 @@
-//! The link between the datacenters: a TCP proxy at each address that a server advertises to other datacenters, which
-//! forwards to where the server listens. Cutting it needs nothing of the servers: every connection is closed, and new
-//! ones are closed as soon as they come.
+//! The WAN link between the datacenters: a TCP proxy on each server's advertised WAN address that forwards to the
+//! server. Cutting the link needs no cooperation from the servers: the proxies close all existing and new connections.
 //!
-//! Connections that come from the server's own datacenter are left alone; that is seen from their address.
+//! Connections from the server's own datacenter, identified by source address, are not affected.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -17,12 +16,12 @@ use tokio::time::timeout;
 use super::instance::accept_connections;
 use super::plan::DemoPlan;
 
-/// Connections through one proxy at a time: servers keep one for each pair.
+/// Maximum number of concurrent connections per proxy. Each pair of servers keeps one.
 const CONNECTIONS_MAX: usize = 256;
-/// How long a server may take to accept.
+/// Timeout for connecting to a server.
 const CONNECT_WAIT: Duration = Duration::from_secs(2);
 
-/// All proxies; dropping it closes them.
+/// The proxies of all servers. Dropping it closes them.
 #[derive(Debug)]
 pub(super) struct DemoLink {
     is_cut: watch::Sender<bool>,
@@ -67,29 +66,29 @@ impl DemoLink {
         *self.is_cut.borrow()
     }
 
-    /// Breaks every connection between the datacenters, now and until it is healed.
+    /// Closes all connections between the datacenters and rejects new ones until the link is healed.
     pub(super) fn cut(&self) {
         self.is_cut.send_replace(true);
     }
 
-    /// Lets connections through again.
+    /// Allows connections again.
     pub(super) fn heal(&self) {
         self.is_cut.send_replace(false);
     }
 }
 
-/// Copies bytes both ways until one side ends or, if the link can be cut for it, until it is.
+/// Copies bytes in both directions until one side closes or `cut` becomes true.
 async fn forward_connection(mut stream: TcpStream, to: SocketAddr, cut: Option<watch::Receiver<bool>>) {
     let broken = async {
         match cut {
-            // When the link itself is gone, so is its end; that breaks connections as well.
+            // Dropping the link closes the channel, which also ends the connection.
             Some(mut cut) => drop(cut.wait_for(|is_cut| *is_cut).await),
             None => std::future::pending().await,
         }
     };
     let carried = async {
         let mut server = timeout(CONNECT_WAIT, TcpStream::connect(to)).await??;
-        // Without this, small messages would wait for the answer to those before them.
+        // Disable Nagle's algorithm, which would delay small messages.
         server.set_nodelay(true)?;
         stream.set_nodelay(true)?;
         copy_bidirectional(&mut stream, &mut server).await
@@ -97,7 +96,7 @@ async fn forward_connection(mut stream: TcpStream, to: SocketAddr, cut: Option<w
     tokio::select! {
         biased;
         () = broken => {}
-        // However it ends, both sides see their connection end.
+        // Whatever the outcome, both connections are closed.
         _ = carried => {}
     }
 }

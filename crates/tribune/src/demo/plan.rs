@@ -1,16 +1,16 @@
-//! What the demo consists of: two datacenters, their servers with addresses and ports, and what runs on them.
+//! The demo's topology: two datacenters, their servers' addresses and ports, and their service instances.
 //!
-//! Every server is a machine of its own: it has a loopback address for all that happens in its datacenter, and a
-//! second one that it advertises to other datacenters, at which the [link](super::link) listens and forwards.
+//! Each server simulates a separate machine. It has one loopback address for traffic within its datacenter, and a
+//! second one that it advertises to other datacenters, on which the [link](super::link) listens.
 //!
 //! ```text
 //!   dc1  127.0.1.1  127.0.1.2  127.0.1.3        dc2  127.0.2.1         cluster, gossip, instances
 //!        127.0.11.1 127.0.11.2 127.0.11.3            127.0.12.1        advertised to the other datacenter
-//!        127.0.0.1, ports of their own                                 HTTP and DNS
+//!        127.0.0.1, on distinct ports                                  HTTP and DNS
 //! ```
 //!
-//! The second number of the addresses is that of the demo, if several run; all but HTTP and DNS is then apart, and
-//! their ports are one higher for each.
+//! The second octet is the number of the demo, so that several can run at once. HTTP and DNS always use 127.0.0.1, so
+//! their ports are offset by that number instead.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,35 +21,35 @@ use tribune_client::{Client, Config};
 
 /// The two datacenters.
 pub(super) const DATACENTERS: [&str; 2] = ["dc1", "dc2"];
-/// The service that both datacenters have.
+/// The service that runs in both datacenters.
 pub(super) const WEB: &str = "web";
-/// The service that only the second datacenter has.
+/// The service that runs only in the second datacenter.
 pub(super) const BILLING: &str = "billing";
 
-/// All of it.
+/// The complete topology.
 #[derive(Debug, Clone)]
 pub(super) struct DemoPlan {
     pub(super) nodes: Vec<PlannedNode>,
-    /// Ports between nodes are alike on all of them.
+    /// The cluster ports are the same on all nodes.
     pub(super) server_port: u16,
     pub(super) serf_lan_port: u16,
     pub(super) serf_wan_port: u16,
 }
 
-/// A server with what runs on its machine.
+/// A server and its service instances.
 #[derive(Debug, Clone)]
 pub(super) struct PlannedNode {
     pub(super) name: String,
     pub(super) datacenter: &'static str,
-    /// For traffic inside its datacenter.
+    /// The address for traffic within its datacenter.
     pub(super) address: Ipv4Addr,
-    /// Advertised to other datacenters.
+    /// The address advertised to other datacenters.
     pub(super) wan_address: Ipv4Addr,
     pub(super) http: SocketAddr,
-    /// Asks the agent at `http`.
+    /// A client for the agent at `http`.
     pub(super) client: Client,
     pub(super) dns: SocketAddr,
-    /// The key of the gossip in its datacenter.
+    /// The gossip key of its datacenter.
     pub(super) gossip_key: String,
     pub(super) instances: Vec<PlannedInstance>,
 }
@@ -63,8 +63,8 @@ pub(super) struct PlannedInstance {
 }
 
 impl DemoPlan {
-    /// A first datacenter of so many servers and a second one of one, in the demo of this number. `choose` gives a
-    /// port that is free at all the addresses, if possible the one it is asked for.
+    /// Plans demo number `demo`, with `servers` servers in the first datacenter and one in the second. `choose` returns
+    /// a port that is free on all given addresses, preferably the requested one.
     pub(super) fn new(
         demo: u8,
         servers: u8,
@@ -98,7 +98,7 @@ impl DemoPlan {
         Ok(plan)
     }
 
-    /// One instance of `web` on each machine of the first datacenter, and on the last machine two of each service.
+    /// Adds one `web` instance to each server of the first datacenter, and two instances of each service to the second.
     fn add_instances(&mut self, choose: &mut impl FnMut(u16, &[Ipv4Addr]) -> io::Result<u16>) -> io::Result<()> {
         let mut webs = 0;
         for node in &mut self.nodes {
@@ -119,12 +119,12 @@ impl DemoPlan {
         Ok(())
     }
 
-    /// The servers of a datacenter.
+    /// Returns the servers of a datacenter.
     pub(super) fn servers(&self, datacenter: &str) -> impl Iterator<Item = &PlannedNode> {
         self.nodes.iter().filter(move |node| node.datacenter == datacenter)
     }
 
-    /// The ports at which the instances of a service in a datacenter answer, in order.
+    /// Returns the sorted ports of a service's instances in a datacenter.
     pub(super) fn service_ports(&self, service: &str, datacenter: &str) -> Vec<u16> {
         let instances = self.servers(datacenter).flat_map(|node| &node.instances);
         let of_service = instances.filter(|instance| instance.service == service);
@@ -133,7 +133,7 @@ impl DemoPlan {
         ports
     }
 
-    /// The node whose address for traffic in the cluster this is.
+    /// Returns the node with this cluster address.
     pub(super) fn node_at(&self, address: SocketAddr) -> Option<&PlannedNode> {
         self.nodes.iter().find(|node| address.ip() == node.address)
     }
@@ -146,7 +146,7 @@ fn client_socket(
     Ok((Ipv4Addr::LOCALHOST, choose(favourite, &[Ipv4Addr::LOCALHOST])?).into())
 }
 
-/// A client that asks once and remembers nothing: whoever watches the demo is to see what fails.
+/// Builds a client without retries, circuit breaker or fallback cache, so that failures are visible in the demo.
 fn agent_client(http: SocketAddr) -> Result<Client, tribune_client::Error> {
     Client::new(Config {
         addresses: vec![http.to_string().parse()?],

@@ -1,19 +1,19 @@
-//! Ports for the agents: the usual ones where they are free, others where they are not. Demos that run at the same
-//! time have addresses and favourite ports of their own, so that they need not race for them.
+//! Port allocation for the agents, preferring the standard ports. Concurrent demos use different addresses and
+//! preferred ports, so that they do not race.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// How many ports are tried before giving up. On a machine with any port left the first few will do.
+/// Maximum number of ports to try. If any port is free, the first few attempts suffice.
 const DRAWS_MAX: usize = 64;
 
-/// A demo holds this port at its first address for as long as it runs.
+/// The port that a demo holds on its first address while it runs.
 const CLAIM_PORT: u16 = 8299;
-/// Demos that can run at a time.
+/// Maximum number of concurrent demos.
 const CLAIMS_MAX: u8 = 10;
 
-/// Which of the demos on this machine this is. The number is nobody else's until this is dropped.
+/// An exclusive claim to a demo number on this machine, released on drop.
 #[derive(Debug)]
 pub(super) struct DemoClaim {
     pub(super) number: u8,
@@ -21,7 +21,7 @@ pub(super) struct DemoClaim {
 }
 
 impl DemoClaim {
-    /// Takes the first number that is free.
+    /// Claims the lowest free number.
     pub(super) fn take() -> io::Result<Self> {
         for number in 0..CLAIMS_MAX {
             match TcpListener::bind((Ipv4Addr::new(127, number, 0, 1), CLAIM_PORT)) {
@@ -30,20 +30,20 @@ impl DemoClaim {
                 Err(error) => return Err(error),
             }
         }
-        let why = format!("{CLAIMS_MAX} demos run on this machine already, or something else has port {CLAIM_PORT}");
+        let why = format!("{CLAIMS_MAX} demos are already running on this machine, or port {CLAIM_PORT} is in use");
         Err(io::Error::new(io::ErrorKind::AddrInUse, why))
     }
 }
 
-/// Chooses ports, none twice at the same address.
+/// Allocates ports, never the same one twice on an address.
 #[derive(Debug, Default)]
 pub(super) struct PortAllocator {
     chosen: BTreeSet<(Ipv4Addr, u16)>,
 }
 
 impl PortAllocator {
-    /// A port that is free at all `addresses`, over TCP and UDP: `favourite` if it can be had. Whoever listens
-    /// there later may still find that somebody else was faster, and says so.
+    /// Returns a port that is free for TCP and UDP on all `addresses`, preferably `favourite`. Another process may
+    /// still take it first, in which case binding it fails later.
     pub(super) fn choose(&mut self, favourite: u16, addresses: &[Ipv4Addr]) -> io::Result<u16> {
         let mut candidate = favourite;
         for _ in 0..DRAWS_MAX {
@@ -55,7 +55,7 @@ impl PortAllocator {
             }
             candidate = system_port(addresses)?;
         }
-        Err(io::Error::new(io::ErrorKind::AddrInUse, "no port is free at all addresses that the demo uses"))
+        Err(io::Error::new(io::ErrorKind::AddrInUse, "no port is free on all of the demo's addresses"))
     }
 }
 
@@ -63,7 +63,7 @@ fn is_free(address: Ipv4Addr, port: u16) -> bool {
     TcpListener::bind((address, port)).is_ok() && UdpSocket::bind((address, port)).is_ok()
 }
 
-/// A port that the system gives.
+/// Returns a port assigned by the OS.
 fn system_port(addresses: &[Ipv4Addr]) -> io::Result<u16> {
     let address = addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST);
     Ok(TcpListener::bind((address, 0))?.local_addr()?.port())

@@ -1,7 +1,7 @@
-//! An agent as a process of its own: this same program with its own configuration, its log in a file.
+//! Runs an agent as a child process of this binary, with its own configuration and log file.
 //!
-//! Agents are a group of their own, so that Ctrl-C reaches the demo alone, which then ends them in order. When the
-//! demo is killed the system ends them.
+//! Agents run in separate process groups, so that Ctrl-C reaches only the demo, which then stops them gracefully. If
+//! the demo is killed, the kernel signals them.
 
 use std::fs::File;
 use std::io;
@@ -15,10 +15,10 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// How long an agent may take to end in order.
+/// Timeout for an agent's graceful shutdown.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// An agent, running or not.
+/// An agent process, running or stopped.
 #[derive(Debug)]
 pub(super) struct AgentProcess {
     pub(super) name: String,
@@ -28,14 +28,14 @@ pub(super) struct AgentProcess {
 }
 
 impl AgentProcess {
-    /// Writes the agent's configuration. It does not run yet.
+    /// Writes the agent's configuration without starting it.
     pub(super) fn new(name: &str, folder: &Path, configuration: &Value) -> io::Result<Self> {
         let file = folder.join("agent.json");
         std::fs::write(&file, format!("{configuration:#}\n"))?;
         Ok(Self { name: name.to_owned(), configuration: file, log: folder.join("agent.log"), child: None })
     }
 
-    /// Starts it. What it writes is added to its log.
+    /// Starts the agent and appends its output to its log file.
     pub(super) fn start(&mut self) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -60,14 +60,14 @@ impl AgentProcess {
         self.child.is_some()
     }
 
-    /// Its exit status, if it has ended by itself.
+    /// Returns the exit status if the agent has exited.
     pub(super) fn try_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
         self.child = None;
         Some(status)
     }
 
-    /// Ends it as a power cut would.
+    /// Kills the agent with SIGKILL.
     pub(super) async fn kill(&mut self) -> io::Result<()> {
         match self.child.take() {
             Some(mut child) => child.kill().await,
@@ -79,23 +79,23 @@ impl AgentProcess {
     pub(super) fn request_stop(&self) {
         let id = self.child.as_ref().and_then(Child::id).and_then(|id| i32::try_from(id).ok());
         if let Some(id) = id {
-            // It may have ended meanwhile; the child has not been waited for, so the id is nobody else's yet.
+            // It may have exited already, but it has not been reaped, so its PID cannot have been reused.
             let _ = kill(Pid::from_raw(id), Signal::SIGTERM);
         }
     }
 
-    /// Waits until it has ended, and kills it when that takes too long.
+    /// Waits for the agent to exit, and kills it after a timeout.
     pub(super) async fn wait_or_kill(&mut self) {
         if let Some(child) = &mut self.child
             && timeout(STOP_WAIT, child.wait()).await.is_err()
         {
-            // If even this fails, dropping the child tries once more.
+            // If this fails, dropping the child tries again.
             let _ = child.kill().await;
         }
         self.child = None;
     }
 
-    /// The last lines of its log.
+    /// Returns the last `count` lines of the agent's log.
     pub(super) fn last_lines(&self, count: usize) -> io::Result<Vec<String>> {
         let bytes = std::fs::read(&self.log)?;
         let text = String::from_utf8_lossy(&bytes);
@@ -104,18 +104,18 @@ impl AgentProcess {
     }
 }
 
-/// Makes this process end when its parent does, however that ends.
+/// Makes this process exit when its parent exits for any reason.
 #[cfg(target_os = "linux")]
 pub(crate) fn end_with_parent(parent: u32) -> io::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
-    // The parent may have ended before that: then no signal comes any more.
+    // No signal is sent if the parent exited before the call above.
     if nix::unistd::getppid().as_raw().unsigned_abs() != parent {
-        return Err(io::Error::other("the demo that started this agent has ended"));
+        return Err(io::Error::other("the demo that started this agent has exited"));
     }
     Ok(())
 }
 
-/// Other systems cannot do this: there, agents stay when the demo is killed.
+/// Does nothing. Only Linux has a parent-death signal, so elsewhere agents outlive a killed demo.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn end_with_parent(_parent: u32) -> io::Result<()> {
     Ok(())

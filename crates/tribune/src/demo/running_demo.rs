@@ -1,5 +1,4 @@
-//! Everything that runs while the demo does: agents, instances, the link between the datacenters, and the last view
-//! of all of them. It ends as a whole.
+//! The running demo: its agents, instances and WAN link, and the latest view of them. They are all stopped together.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
@@ -17,13 +16,13 @@ use super::process::AgentProcess;
 use super::screen::{Screen, format_list};
 use super::view::DemoView;
 
-/// Pause between two views.
+/// Interval between view refreshes.
 const TICK: Duration = Duration::from_millis(100);
-/// Lines that are shown of the log of an agent that failed.
+/// Number of log lines shown for a failed agent.
 const LOG_LINES: usize = 12;
 
-/// All that runs. Dropping it ends everything at once and removes the folder; [`RunningDemo::stop_agents`] lets agents end in
-/// order first.
+/// Owns everything that runs. Dropping it kills everything and removes the directory. Call [`RunningDemo::stop_agents`]
+/// for a graceful shutdown.
 #[derive(Debug)]
 pub(super) struct RunningDemo {
     pub(super) plan: DemoPlan,
@@ -31,29 +30,29 @@ pub(super) struct RunningDemo {
     pub(super) view: DemoView,
     pub(super) link: DemoLink,
     pub(super) instances: Vec<DemoInstance>,
-    /// Whether changes between two views are shown.
+    /// Whether to print the changes between views.
     pub(super) shows_events: bool,
-    /// What was not as it should be.
+    /// The unexpected results so far.
     pub(super) problems: Vec<String>,
     pub(super) began: Instant,
     processes: Vec<AgentProcess>,
-    /// These are last, because agents use both until they have ended.
+    /// Declared last so that they are dropped last, because agents use both until they exit.
     _folder: DemoFolder,
     _claim: DemoClaim,
 }
 
 impl RunningDemo {
-    /// Sets everything up and starts it. Nothing has to be ready when this returns.
+    /// Sets up and starts everything, without waiting for readiness.
     pub(super) async fn start(servers: u8, mut screen: Screen) -> anyhow::Result<Self> {
         let began = Instant::now();
         has_loopback_network()?;
-        let claim = DemoClaim::take().context("the demo finds no addresses for its agents")?;
+        let claim = DemoClaim::take().context("failed to allocate addresses for the demo's agents")?;
         let mut ports = PortAllocator::default();
         let plan = DemoPlan::new(claim.number, servers, |favourite, addresses| ports.choose(favourite, addresses))
-            .context("the demo finds no ports for its agents")?;
+            .context("failed to allocate ports for the demo's agents")?;
         let names: Vec<&str> = plan.nodes.iter().map(|node| node.name.as_str()).collect();
-        screen.done("starting", &format!("the agents {}", format_list(&names)), None);
-        let folder = DemoFolder::new().context("the demo cannot make a folder for its files")?;
+        screen.done("starting", &format!("agents {}", format_list(&names)), None);
+        let folder = DemoFolder::new().context("failed to create the demo's temporary directory")?;
         certificates::create(&plan, folder.path())?;
         let mut instances = Vec::new();
         for node in &plan.nodes {
@@ -64,14 +63,14 @@ impl RunningDemo {
                 instances.push(instance);
             }
         }
-        let link = DemoLink::open(&plan).await.context("the link between the datacenters cannot be set up")?;
+        let link = DemoLink::open(&plan).await.context("failed to set up the link between the datacenters")?;
         let mut processes = Vec::new();
         for node in &plan.nodes {
             let home = folder.path().join(&node.name);
             std::fs::create_dir(&home)?;
             let configuration = configuration::for_node(&plan, node, folder.path());
             let mut process = AgentProcess::new(&node.name, &home, &configuration)?;
-            process.start().with_context(|| format!("the agent {} cannot be started", node.name))?;
+            process.start().with_context(|| format!("failed to start agent {}", node.name))?;
             processes.push(process);
         }
         let (view, problems) = (DemoView::default(), Vec::new());
@@ -90,32 +89,32 @@ impl RunningDemo {
         })
     }
 
-    /// A running server of the first datacenter, the one whose ports are shown if it runs.
+    /// Returns the first running server of the first datacenter. Normally that is the one whose ports are shown.
     pub(super) fn first_running_node(&self) -> &PlannedNode {
         let mut nodes = self.plan.servers(DATACENTERS[0]);
         nodes.find(|node| self.is_running(&node.name)).unwrap_or(&self.plan.nodes[0])
     }
 
-    /// The process of a server.
+    /// Returns the process of a server.
     pub(super) fn process(&mut self, name: &str) -> anyhow::Result<&mut AgentProcess> {
         let found = self.processes.iter_mut().find(|process| process.name == name);
-        found.with_context(|| format!("there is no server {name}"))
+        found.with_context(|| format!("unknown server {name}"))
     }
 
     fn is_running(&self, name: &str) -> bool {
         self.processes.iter().any(|process| process.name == name && process.is_running())
     }
 
-    /// Takes a new view, and shows what has changed. An agent that has ended by itself is an error.
+    /// Refreshes the view and prints the changes. Fails if an agent has exited unexpectedly.
     pub(super) async fn refresh_view(&mut self) -> anyhow::Result<()> {
         if self.screen.is_unread() {
-            bail!("nobody reads what the demo shows");
+            bail!("standard output was closed");
         }
         for number in 0..self.processes.len() {
             if let Some(status) = self.processes[number].try_exit_status() {
                 let name = self.processes[number].name.clone();
                 self.show_log(number);
-                bail!("the agent {name} has ended by itself ({status}); above is the end of its log");
+                bail!("agent {name} exited unexpectedly ({status}); see the end of its log above");
             }
         }
         let view = DemoView::query_agents(&self.plan, |name| self.is_running(name)).await;
@@ -128,7 +127,7 @@ impl RunningDemo {
         Ok(())
     }
 
-    /// Takes views until `is_so`, and returns how long that took; `None` if it was not so within `limit`.
+    /// Refreshes the view until `is_so` holds. Returns the elapsed time, or `None` if `limit` is reached first.
     pub(super) async fn wait_until(
         &mut self,
         what: &str,
@@ -150,7 +149,7 @@ impl RunningDemo {
         }
     }
 
-    /// Takes views until this is dropped or fails.
+    /// Refreshes the view until the future is dropped or a refresh fails.
     pub(super) async fn keep_refreshing(&mut self) -> anyhow::Result<()> {
         loop {
             self.refresh_view().await?;
@@ -158,7 +157,7 @@ impl RunningDemo {
         }
     }
 
-    /// Shows what came of something, and remembers it if it should not be.
+    /// Prints a result, and records it as a problem unless `is_right`.
     pub(super) fn report_result(&mut self, is_right: bool, subject: &str, text: &str, took: Option<Duration>) {
         if is_right {
             self.screen.done(subject, text, took);
@@ -168,19 +167,19 @@ impl RunningDemo {
         }
     }
 
-    /// Shows the end of every log: the reason why something does not happen is likely to be there.
+    /// Prints the end of every agent's log to help diagnose a failure.
     pub(super) fn show_logs(&mut self) {
         (0..self.processes.len()).for_each(|number| self.show_log(number));
     }
 
     fn show_log(&mut self, number: usize) {
         let process = &self.processes[number];
-        self.screen.heading(&format!("The end of the log of {}", process.name));
+        self.screen.heading(&format!("Last log lines of {}", process.name));
         let lines = process.last_lines(LOG_LINES).unwrap_or_else(|error| vec![error.to_string()]);
         self.screen.text(&lines.join("\n"));
     }
 
-    /// Ends all agents in order, all at the same time.
+    /// Stops all agents gracefully and concurrently.
     pub(super) async fn stop_agents(mut self) {
         self.processes.iter().for_each(AgentProcess::request_stop);
         for process in &mut self.processes {
@@ -189,14 +188,14 @@ impl RunningDemo {
     }
 }
 
-/// Every machine of the demo has loopback addresses of its own.
+/// Checks that additional loopback addresses are available, because each simulated machine needs its own.
 fn has_loopback_network() -> anyhow::Result<()> {
     let address = Ipv4Addr::new(127, 0, 1, 1);
     TcpListener::bind((address, 0)).map(drop).with_context(|| {
         format!(
-            "the demo needs the whole network 127.0.0.0/8 on the loopback interface, as Linux has it, but {address} \
-             cannot be used (macOS: `sudo ifconfig lo0 alias {address}`, and so on for 127.0.1.2, 127.0.1.3, \
-             127.0.2.1, 127.0.11.1, 127.0.11.2, 127.0.11.3 and 127.0.12.1)"
+            "the demo needs all of 127.0.0.0/8 on the loopback interface, as on Linux, but {address} is unavailable \
+             (macOS: run `sudo ifconfig lo0 alias {address}`, and likewise for 127.0.1.2, 127.0.1.3, 127.0.2.1, \
+             127.0.11.1, 127.0.11.2, 127.0.11.3 and 127.0.12.1)"
         )
     })
 }

@@ -1,5 +1,4 @@
-//! What people see: aligned lines, times as they are read, colours where there is a terminal, and one line that
-//! shows what is being waited for.
+//! The demo's output: aligned columns, readable durations, colors on a terminal, and a progress line.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -13,7 +12,7 @@ const YELLOW: &str = "33";
 
 /// Width of the first column of a line.
 const SUBJECT_WIDTH: usize = 11;
-/// Width of the second, and of the time that may follow; all of it fits into 80 columns.
+/// Widths of the text and duration columns. A whole line fits in 80 columns.
 const TEXT_WIDTH: usize = 54;
 const TIME_WIDTH: usize = 10;
 
@@ -22,9 +21,9 @@ const TIME_WIDTH: usize = 10;
 pub(super) struct Screen {
     is_terminal: bool,
     colours: bool,
-    /// Whether the line that shows what is waited for stands on the screen now.
+    /// Whether the progress line is currently displayed.
     is_waiting: bool,
-    /// Whether whoever read the output has gone.
+    /// Whether the reader has closed standard output.
     is_unread: bool,
 }
 
@@ -35,40 +34,39 @@ impl Screen {
         Self { is_terminal, colours, is_waiting: false, is_unread: false }
     }
 
-    /// Plain text, in as many lines as it has.
+    /// Prints plain text, which may have several lines.
     pub(super) fn text(&mut self, text: &str) {
         let clear = if std::mem::take(&mut self.is_waiting) { "\r\x1b[K" } else { "" };
         self.print_raw(&format!("{clear}{text}\n"));
     }
 
-    /// A heading.
+    /// Prints a heading.
     pub(super) fn heading(&mut self, text: &str) {
         let text = self.coloured(BOLD, text);
         self.text(&format!("\n{text}"));
     }
 
-    /// Something that was done or seen, and when or how fast.
+    /// Prints a successful step and its duration.
     pub(super) fn done(&mut self, subject: &str, text: &str, took: Option<Duration>) {
         let subject = self.coloured(GREEN, &format!("{subject:SUBJECT_WIDTH$}"));
         let took = took.map(|took| format!("{:>TIME_WIDTH$}", format_duration(took)));
         self.two_columns(&subject, text, took.as_deref());
     }
 
-    /// Something that happened by itself, at this time of day.
+    /// Prints an observed event with the current time.
     pub(super) fn event(&mut self, text: &str) {
         let now = jiff::Zoned::now().strftime("%H:%M:%S").to_string();
         let now = self.coloured(DIM, &format!("{now:SUBJECT_WIDTH$}"));
         self.two_columns(&now, text, None);
     }
 
-    /// Something that is not as it should be.
+    /// Prints an unexpected result.
     pub(super) fn trouble(&mut self, subject: &str, text: &str) {
         let subject = self.coloured(YELLOW, &format!("{subject:SUBJECT_WIDTH$}"));
         self.two_columns(&subject, text, None);
     }
 
-    /// A subject that is as wide as its column, and text beside it in as many lines as it needs. A time stands behind the
-    /// last of them.
+    /// Prints a padded subject with wrapped text beside it. An optional time follows the last line.
     fn two_columns(&mut self, subject: &str, text: &str, time: Option<&str>) {
         let width = if time.is_some() { TEXT_WIDTH } else { TEXT_WIDTH + 1 + TIME_WIDTH };
         let mut lines = wrap_text(text, width);
@@ -79,7 +77,7 @@ impl Screen {
         self.text(&format!("  {subject} {}", lines.join(&format!("\n{indent}"))));
     }
 
-    /// What is waited for, and for how long already. Only a terminal shows it, and the next line replaces it.
+    /// Shows a progress line with the elapsed time, on a terminal only. The next output replaces it.
     pub(super) fn waiting(&mut self, what: &str, since: Duration) {
         if !self.is_terminal {
             return;
@@ -89,7 +87,7 @@ impl Screen {
         self.print_raw(&line);
     }
 
-    /// Whether nobody reads the output any more (`| head`), so that there is no point in going on.
+    /// Returns whether standard output was closed (`| head`), in which case the demo should stop.
     pub(super) fn is_unread(&self) -> bool {
         self.is_unread
     }
@@ -104,7 +102,7 @@ impl Screen {
     }
 }
 
-/// A time as people read it: `0.42 ms`, `85 ms`, `1.3 s`, `2 min 5 s`.
+/// Formats a duration, for example `0.42 ms`, `85 ms`, `1.3 s` or `2 min 5 s`.
 pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs_f64();
     match seconds {
@@ -115,16 +113,16 @@ pub(super) fn format_duration(time: Duration) -> String {
     }
 }
 
-/// A number of things.
+/// Formats a count with its noun.
 pub(super) fn format_count(count: usize, one: &str) -> String {
     match count {
-        0 => format!("no {one}"),
+        0 => format!("no {one}s"),
         1 => format!("1 {one}"),
         _ => format!("{count} {one}s"),
     }
 }
 
-/// Words as people list them.
+/// Formats items as `a, b and c`.
 pub(super) fn format_list<T: ToString>(items: &[T]) -> String {
     let items: Vec<String> = items.iter().map(T::to_string).collect();
     match items.as_slice() {
@@ -161,7 +159,7 @@ mod tests {
         assert_eq!(format_list(&["a", "b", "c"]), "a, b and c");
         assert_eq!(
             [0, 1, 2].map(|count| format_count(count, "instance")),
-            ["no instance", "1 instance", "2 instances"]
+            ["no instances", "1 instance", "2 instances"]
         );
     }
 

@@ -1,5 +1,5 @@
-//! The steps of the demo: each changes one thing, waits until the effect can be seen, and shows how long that took.
-//! Keys run them one by one; the script runs them all.
+//! The steps of the demo. Each changes one thing, waits for the effect, and prints how long it took. Keys run single
+//! steps, and the script runs all of them.
 
 use std::cell::Cell;
 use std::future::ready;
@@ -18,19 +18,19 @@ use super::screen::{format_count, format_duration, format_list};
 use super::view::{DemoView, dns_name, on_ports};
 use crate::dns_client;
 
-/// How long everything may take to be ready. A small machine that is busy needs some of it.
+/// Timeout for startup, with room for a small, busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a step waits for its effect.
+/// Timeout for a step's effect.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one DNS query may take.
+/// Timeout for one DNS query.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request that cannot be answered must fail within this time.
+/// A request to an unreachable datacenter must fail within this time.
 const FAILURE_MAX: Duration = Duration::from_secs(2);
-/// How often it is tried until it does: a busy machine may take longer now and then.
+/// Number of attempts at meeting that limit, because a busy machine is occasionally slower.
 const FAILURES: usize = 5;
-/// How long the link is left alone after it was cut, to see cached answers grow old.
+/// Delay after cutting the link, to show cached responses aging.
 const CUT_WAIT: Duration = Duration::from_secs(3);
-/// Pause between two requests while the link comes back.
+/// Interval between requests while the link recovers.
 const PAUSE: Duration = Duration::from_millis(50);
 
 const FIRST: &str = DATACENTERS[0];
@@ -38,10 +38,10 @@ const SECOND: &str = DATACENTERS[1];
 
 /// A query for the instances of a service.
 type InstancesQuery = ApiQuery<Vec<HealthEntry>>;
-/// Its answer, and how long that took.
+/// A query's result and latency.
 type TimedAnswer = (Result<ApiQueryResponse<Vec<HealthEntry>>, Error>, Duration);
 
-/// Something that has to be there before the demo is ready: its name, and what is seen of it once it is.
+/// A readiness condition: its name, and a function that describes it once it is met.
 type Milestone = (&'static str, fn(&DemoPlan, &DemoView) -> Option<String>);
 
 const MILESTONES: [Milestone; 4] = [
@@ -59,7 +59,7 @@ const MILESTONES: [Milestone; 4] = [
         let ports = plan.service_ports(BILLING, SECOND);
         let is_found = view.dns_ports(FIRST, &dns_name(BILLING, Some(SECOND))) == ports;
         (view.is_joined() && is_found)
-            .then(|| format!("{FIRST} and {SECOND} have joined; billing of {SECOND} is found from {FIRST}"))
+            .then(|| format!("{FIRST} and {SECOND} are federated; billing in {SECOND} resolves from {FIRST}"))
     }),
 ];
 
@@ -68,9 +68,9 @@ fn describe_cluster(plan: &DemoPlan, view: &DemoView, datacenter: &'static str) 
     let count = plan.servers(datacenter).count();
     let all = match count {
         1 => String::new(),
-        _ => format!("; all {count} servers are there"),
+        _ => format!("; all {count} servers are alive"),
     };
-    (view.alive_count(plan, datacenter) == count).then(|| format!("{leader} leads{all}"))
+    (view.alive_count(plan, datacenter) == count).then(|| format!("{leader} is the leader{all}"))
 }
 
 /// Waits until everything is ready, and reports each part as soon as it is.
@@ -98,9 +98,9 @@ pub(super) async fn wait_until_ready(demo: &mut RunningDemo) -> anyhow::Result<(
     Ok(())
 }
 
-/// All steps one after the other. What is not as it should be is among the demo's problems afterwards.
+/// Runs all steps in order. Unexpected results are recorded in the demo's problems.
 pub(super) async fn run_script(demo: &mut RunningDemo) -> anyhow::Result<()> {
-    demo.screen.heading("Questions");
+    demo.screen.heading("Queries");
     query_services(demo).await;
     toggle_instance(demo).await?;
     toggle_instance(demo).await?;
@@ -115,20 +115,20 @@ async fn query_services(demo: &mut RunningDemo) {
     let agent = demo.first_running_node().client.clone();
     let (webs, billings) = (expected_count(demo, WEB, FIRST), expected_count(demo, BILLING, SECOND));
     let answer = query_until_count(&agent, &healthy(WEB), webs).await;
-    report_answer(demo, "HTTP", &format!("web of {FIRST}"), answer, webs);
+    report_answer(demo, "HTTP", &format!("web in {FIRST}"), answer, webs);
     check_dns(demo, BILLING, SECOND).await;
     let answer = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND), billings).await;
-    report_answer(demo, "HTTP", &format!("billing of {SECOND}"), answer, billings);
+    report_answer(demo, "HTTP", &format!("billing in {SECOND}"), answer, billings);
     let there = demo.plan.servers(SECOND).next().map(|node| node.client.clone());
     if let Some(there) = there {
         let answer = query_until_count(&there, &healthy(WEB).datacenter(FIRST), webs).await;
-        report_answer(demo, "HTTP", &format!("web of {FIRST}, asked in {SECOND}"), answer, webs);
+        report_answer(demo, "HTTP", &format!("web in {FIRST}, queried from {SECOND}"), answer, webs);
     }
     let query = healthy(BILLING).datacenter(SECOND).cached();
-    // The first one fills the cache, if nobody has asked before.
+    // The first query fills the cache if it is still empty.
     let _ = query_until_count(&agent, &query, billings).await;
     let answer = query_until_count(&agent, &query, billings).await;
-    report_answer(demo, "HTTP cached", &format!("billing of {SECOND}"), answer, billings);
+    report_answer(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, billings);
 }
 
 fn healthy(service: &str) -> InstancesQuery {
@@ -140,8 +140,8 @@ async fn query_timed(agent: &Client, query: &InstancesQuery) -> TimedAnswer {
     (agent.query(query).await, began.elapsed())
 }
 
-/// Repeats a request until it finds so many instances: a check that a busy machine made fail passes again soon. Returns
-/// the last answer in any case.
+/// Repeats a query until it returns the expected number of instances, because a check that fails on a busy machine soon
+/// passes again. Returns the last result on timeout.
 async fn query_until_count(agent: &Client, query: &InstancesQuery, expected: usize) -> TimedAnswer {
     let began = Instant::now();
     loop {
@@ -170,7 +170,7 @@ fn report_answer(demo: &mut RunningDemo, subject: &str, what: &str, (answer, too
     demo.report_result(is_right, subject, &format!("{what}: {text}"), Some(took));
 }
 
-/// The agent's own words, if it has answered.
+/// Returns the agent's error response if there is one, and otherwise the client error.
 fn failure_text(error: &Error) -> String {
     match error.error_response() {
         Some((status, message)) => format!("{status} {message}"),
@@ -185,7 +185,7 @@ async fn check_dns(demo: &mut RunningDemo, service: &str, datacenter: &str) {
     match dns_client::query_srv(demo.first_running_node().dns, &name, REQUEST_TIMEOUT).await {
         Ok(found) if found.code == ResponseCode::NoError => {
             let text = format!("{name} {}", on_ports(&found.ports));
-            // Some of the instances may be down because somebody pressed a key.
+            // The user may have stopped some instances.
             demo.report_result(found.ports.iter().all(|port| expected.contains(port)), "DNS", &text, Some(found.took));
         }
         Ok(found) => demo.report_result(false, "DNS", &format!("{name}: code {}", u16::from(found.code)), None),
@@ -193,7 +193,7 @@ async fn check_dns(demo: &mut RunningDemo, service: &str, datacenter: &str) {
     }
 }
 
-/// Stops the first instance of web, or starts it again, and waits until DNS and a blocking query show it.
+/// Stops or restarts the first instance of web, and waits until DNS and a blocking query reflect that.
 pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let mut changes = demo.first_running_node().client.watch(healthy(WEB));
     let before = next_count(&mut changes, None).await;
@@ -206,21 +206,21 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
         web.start().await?;
         ("started", "back in")
     };
-    demo.screen.heading(&format!("{id} at {address} is {verb}"));
+    demo.screen.heading(&format!("{id} at {address} {verb}"));
     let name = dns_name(WEB, None);
     let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name).contains(&address.port()) != stops;
     let what = format!("waiting for {id} to be {seen} DNS");
     let (woken, waited) = tokio::join!(next_change(changes, before), demo.wait_until(&what, STEP_TIMEOUT, is_so));
     report_wait(demo, "DNS", waited?, &format!("{id} is {seen} {name}"), &format!("{id} is not {seen} {name}"));
     let (is_right, told, took) = match woken {
-        Ok((count, took)) => (true, format!("told: {}", format_count(count, "instance")), Some(took)),
-        Err(error) => (false, format!("not told: {error}"), None),
+        Ok((count, took)) => (true, format!("returned {}", format_count(count, "instance")), Some(took)),
+        Err(error) => (false, format!("failed: {error}"), None),
     };
-    demo.report_result(is_right, "HTTP", &format!("a program that waited for a change was {told}"), took);
+    demo.report_result(is_right, "HTTP", &format!("a blocking query {told}"), took);
     Ok(())
 }
 
-/// Reports whether something came within [`STEP_TIMEOUT`], and after how long.
+/// Reports whether an effect appeared within [`STEP_TIMEOUT`], and how long it took.
 fn report_wait(demo: &mut RunningDemo, subject: &str, waited: Option<Duration>, came: &str, missing: &str) {
     match waited {
         Some(_) => demo.report_result(true, subject, came, waited),
@@ -231,7 +231,7 @@ fn report_wait(demo: &mut RunningDemo, subject: &str, waited: Option<Duration>, 
     }
 }
 
-/// The first number of instances that is not `before`, and how long it took to come.
+/// Returns the first instance count that differs from `before`, and how long it took to arrive.
 async fn next_change(
     mut changes: Watch<Vec<HealthEntry>>,
     before: anyhow::Result<usize>,
@@ -245,7 +245,7 @@ async fn next_change(
 async fn next_count(changes: &mut Watch<Vec<HealthEntry>>, before: Option<usize>) -> anyhow::Result<usize> {
     let counts = changes.map_ok(|answer| answer.value.len());
     let mut others = counts.try_filter(|count| ready(Some(*count) != before));
-    others.try_next().await?.context("the watch has ended")
+    others.try_next().await?.context("the watch stopped unexpectedly")
 }
 
 /// Cuts the link between the datacenters, or heals it.
@@ -256,13 +256,13 @@ pub(super) async fn toggle_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
 async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let agent = demo.first_running_node().client.clone();
     let expected = expected_count(demo, BILLING, SECOND);
-    // Nobody may have asked yet, and what was never asked is in no cache.
+    // Fill the cache first, in case nothing has queried this service yet.
     let _ = query_until_count(&agent, &healthy(BILLING).datacenter(SECOND).cached(), expected).await;
     demo.link.cut();
     demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is cut"));
     let (answer, took) = query_until_failure(&agent, &healthy(BILLING).datacenter(SECOND)).await;
     let (is_right, text) = match answer {
-        Ok(_) => (false, format!("?dc={SECOND} still answers")),
+        Ok(_) => (false, format!("?dc={SECOND} still responds")),
         Err(error) => {
             let is_told = error.error_response().is_some_and(|(status, _)| status >= 500);
             (is_told && took <= FAILURE_MAX, format!("?dc={SECOND} fails: {}", failure_text(&error)))
@@ -271,14 +271,14 @@ async fn cut_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.report_result(is_right, "HTTP", &text, Some(took));
     check_dns(demo, BILLING, SECOND).await;
     check_dns(demo, WEB, FIRST).await;
-    demo.wait_until("waiting for the cached answer to grow older", CUT_WAIT, |_, _| false).await?;
+    demo.wait_until("waiting for the cached response to age", CUT_WAIT, |_, _| false).await?;
     let query = healthy(BILLING).datacenter(SECOND).cached_if_error(STALE_MAX);
     let answer = query_timed(&agent, &query).await;
-    report_answer(demo, "HTTP cached", &format!("billing of {SECOND}"), answer, expected);
+    report_answer(demo, "HTTP cached", &format!("billing in {SECOND}"), answer, expected);
     Ok(())
 }
 
-/// Repeats a request that cannot be answered until it fails in time. Returns the last answer in any case.
+/// Repeats a query that is expected to fail until it completes within the limit. Returns the last result regardless.
 async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedAnswer {
     let mut last = query_timed(agent, query).await;
     for _ in 1..FAILURES {
@@ -292,7 +292,7 @@ async fn query_until_failure(agent: &Client, query: &InstancesQuery) -> TimedAns
 
 async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
     demo.link.heal();
-    demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is healed"));
+    demo.screen.heading(&format!("The link between {FIRST} and {SECOND} is restored"));
     let began = Instant::now();
     let agent = demo.first_running_node().client.clone();
     let answered = loop {
@@ -305,29 +305,29 @@ async fn heal_link(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.waiting(&format!("waiting for {SECOND}"), began.elapsed());
         tokio::time::sleep(PAUSE).await;
     };
-    let (came, missing) = (format!("?dc={SECOND} answers again"), format!("?dc={SECOND} does not answer"));
+    let (came, missing) = (format!("?dc={SECOND} responds again"), format!("?dc={SECOND} does not respond"));
     report_wait(demo, "HTTP", answered, &came, &missing);
-    let what = "waiting for the datacenters to see each other";
+    let what = "waiting for the datacenters to reconnect";
     let joined = demo.wait_until(what, STEP_TIMEOUT, |_, view| view.is_joined()).await?;
     let took = joined.map(|_| began.elapsed());
-    report_wait(demo, "federation", took, "both see each other again", "they do not see each other");
+    report_wait(demo, "federation", took, "the datacenters have reconnected", "still disconnected");
     Ok(())
 }
 
-/// Kills the leader of the first datacenter, waits for another one, and starts it again.
+/// Kills the leader of the first datacenter, waits for a new one, and restarts the killed server.
 pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let leads = |_: &DemoPlan, view: &DemoView| view.leaders.contains_key(FIRST);
     demo.wait_until(&format!("waiting for a leader of {FIRST}"), STEP_TIMEOUT, leads).await?;
     let Some(killed) = demo.view.leaders.get(FIRST).cloned() else {
-        demo.report_result(false, FIRST, "has no leader that could be killed; try again", None);
+        demo.report_result(false, FIRST, "has no leader to kill; try again", None);
         return Ok(());
     };
     demo.process(&killed)?.kill().await?;
-    demo.screen.heading(&format!("{killed}, which leads {FIRST}, is killed"));
+    demo.screen.heading(&format!("Killed {killed}, the leader of {FIRST}"));
     if demo.plan.servers(FIRST).count() > 1 {
         wait_for_successor(demo, &killed).await?;
     } else {
-        demo.screen.trouble(FIRST, "has no other server that could lead");
+        demo.screen.trouble(FIRST, "has no other server to take over");
     }
     demo.process(&killed)?.start()?;
     let (name, expected) = (dns_name(WEB, None), running_webs(demo));
@@ -335,13 +335,13 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
         let is_offered = view.dns_ports(FIRST, &name) == expected;
         describe_cluster(plan, view, FIRST).is_some() && view.informed.contains(&killed) && is_offered
     };
-    let waited = demo.wait_until(&format!("waiting for {killed} to be back"), STEP_TIMEOUT, is_so).await?;
-    let came = format!("{killed} was started again and is back, with its instance");
-    report_wait(demo, FIRST, waited, &came, &format!("{killed} is not back"));
+    let waited = demo.wait_until(&format!("waiting for {killed} to rejoin"), STEP_TIMEOUT, is_so).await?;
+    let came = format!("{killed} restarted and rejoined with its instance");
+    report_wait(demo, FIRST, waited, &came, &format!("{killed} has not rejoined"));
     Ok(())
 }
 
-/// The ports of the instances of web in the first datacenter that have not been stopped.
+/// Returns the ports of the running web instances in the first datacenter.
 fn running_webs(demo: &RunningDemo) -> Vec<u16> {
     let mut ports = demo.plan.service_ports(WEB, FIRST);
     ports
@@ -349,14 +349,14 @@ fn running_webs(demo: &RunningDemo) -> Vec<u16> {
     ports
 }
 
-/// The ports of all instances on the machine of a server.
+/// Returns the ports of all instances on a server.
 fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
     let node = demo.plan.nodes.iter().find(|node| node.name == server);
     let instances = node.into_iter().flat_map(|node| &node.instances);
     instances.map(|instance| instance.address.port()).collect()
 }
 
-/// Waits for another leader, counting what DNS does meanwhile, and until the killed one is given up.
+/// Waits for a new leader while counting successful DNS lookups, then until the killed server is marked as failed.
 async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     let (looks, answers) = (Cell::new(0), Cell::new(0));
@@ -366,17 +366,17 @@ async fn wait_for_successor(demo: &mut RunningDemo, killed: &str) -> anyhow::Res
         answers.set(answers.get() + u32::from(!view.dns_ports(FIRST, &name).is_empty()));
         view.leaders.get(FIRST).is_some_and(|leader| leader != killed)
     };
-    let waited = demo.wait_until(&format!("waiting for {FIRST} to choose another leader"), STEP_TIMEOUT, is_so).await?;
+    let waited = demo.wait_until(&format!("waiting for {FIRST} to elect a new leader"), STEP_TIMEOUT, is_so).await?;
     let leader = demo.view.leaders.get(FIRST).cloned().unwrap_or_default();
-    report_wait(demo, FIRST, waited, &format!("{leader} leads now"), "no other leader");
+    report_wait(demo, FIRST, waited, &format!("{leader} is the new leader"), "no new leader");
     let (looks, answers) = (looks.get(), answers.get());
-    let text = format!("{name} was answered {answers} of {looks} times meanwhile");
+    let text = format!("{name} resolved in {answers} of {looks} lookups during the election");
     demo.report_result(answers == looks, "DNS", &text, None);
     let lost: Vec<u16> = ports_on(demo, killed);
     let is_so = |_: &DemoPlan, view: &DemoView| !view.dns_ports(FIRST, &name).iter().any(|port| lost.contains(port));
-    let waited = demo.wait_until(&format!("waiting for {killed} to be given up"), STEP_TIMEOUT, is_so).await?;
-    let came = format!("{killed} is given up: its instance is gone from {name}");
-    let missing = format!("the instance of {killed} is still in {name}");
+    let waited = demo.wait_until(&format!("waiting for {killed} to be marked as failed"), STEP_TIMEOUT, is_so).await?;
+    let came = format!("{killed} is marked as failed: its instance is gone from {name}");
+    let missing = format!("the instance on {killed} is still in {name}");
     report_wait(demo, "DNS", waited.map(|_| began.elapsed()), &came, &missing);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What the agents report: leaders, members, instances. Requested several times a second; what differs from the last
-//! view is what happened meanwhile.
+//! A snapshot of the leaders, members and instances that the agents report. It is polled several times per second, and
+//! differences between snapshots become events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,22 +16,21 @@ use super::plan::{BILLING, DATACENTERS, DemoPlan, PlannedNode, WEB};
 use super::screen::format_list;
 use crate::dns_client;
 
-/// How long one request of a view may take. An agent that takes longer counts as silent.
+/// Timeout for each request. A slower agent counts as unresponsive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of both datacenters at one time.
+/// The state of both datacenters at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DemoView {
-    /// The leader of each datacenter: a majority of its servers names it, and it runs.
+    /// The leader of each datacenter, if it is running and a quorum of servers reports it.
     pub(super) leaders: BTreeMap<&'static str, String>,
-    /// Servers that know that leader themselves.
+    /// The servers that report that leader.
     pub(super) informed: BTreeSet<String>,
-    /// The state of each server as others in its datacenter see it.
+    /// The status of each server as seen within its datacenter.
     pub(super) servers: BTreeMap<String, MemberStatus>,
-    /// The state of each server of another datacenter, by the datacenter that sees it and its name there.
+    /// The status of each remote server, keyed by the observing datacenter and the server's WAN name.
     pub(super) remote: BTreeMap<(&'static str, String), MemberStatus>,
-    /// Ports of the instances that DNS gives in each datacenter, by the name that is asked for; missing if DNS does
-    /// not answer.
+    /// The instance ports that DNS returns, keyed by datacenter and queried name. Absent if DNS does not answer.
     pub(super) offered: BTreeMap<(&'static str, String), Vec<u16>>,
 }
 
@@ -44,7 +43,7 @@ fn describe_status(status: MemberStatus) -> &'static str {
     }
 }
 
-/// The name under which a service is asked for; with a datacenter it is that one's.
+/// Returns the DNS name of a service, optionally in a specific datacenter.
 pub(super) fn dns_name(service: &str, datacenter: Option<&str>) -> String {
     match datacenter {
         Some(datacenter) => format!("{service}.service.{datacenter}.consul"),
@@ -52,17 +51,17 @@ pub(super) fn dns_name(service: &str, datacenter: Option<&str>) -> String {
     }
 }
 
-/// Where DNS finds a service.
+/// Describes the ports on which DNS finds a service.
 pub(super) fn on_ports(ports: &[u16]) -> String {
     match ports {
-        [] => "has no instance".to_owned(),
+        [] => "has no instances".to_owned(),
         [port] => format!("is on port {port}"),
         _ => format!("is on ports {}", format_list(ports)),
     }
 }
 
 impl DemoView {
-    /// Queries the agents that run.
+    /// Queries the running agents.
     pub(super) async fn query_agents(plan: &DemoPlan, runs: impl Fn(&str) -> bool) -> Self {
         let mut view = Self::default();
         let parts = join_all(DATACENTERS.map(|datacenter| {
@@ -79,7 +78,7 @@ impl DemoView {
         view
     }
 
-    /// Whether each datacenter sees a living server of the other.
+    /// Returns whether each datacenter sees a live server in the other.
     pub(super) fn is_joined(&self) -> bool {
         DATACENTERS.iter().all(|datacenter| {
             let mut remote = self.remote.iter().filter(|((from, _), _)| from == datacenter);
@@ -87,24 +86,24 @@ impl DemoView {
         })
     }
 
-    /// How many servers of a datacenter are alive.
+    /// Returns the number of live servers in a datacenter.
     pub(super) fn alive_count(&self, plan: &DemoPlan, datacenter: &str) -> usize {
         let alive = |node: &&PlannedNode| self.servers.get(&node.name) == Some(&MemberStatus::Alive);
         plan.servers(datacenter).filter(alive).count()
     }
 
-    /// The ports that DNS in `datacenter` gives for a name.
+    /// Returns the ports that DNS in `datacenter` returns for a name.
     pub(super) fn dns_ports(&self, datacenter: &'static str, name: &str) -> &[u16] {
         self.offered.get(&(datacenter, name.to_owned())).map_or(&[], Vec::as_slice)
     }
 
-    /// What happened since `before`, a line for each thing.
+    /// Describes the changes since `before`, one per line.
     pub(super) fn changes_since(&self, before: &Self) -> Vec<String> {
         let mut news = Vec::new();
         for datacenter in DATACENTERS {
             match (before.leaders.get(datacenter), self.leaders.get(datacenter)) {
-                (old, Some(new)) if old != Some(new) => news.push(format!("{datacenter}: {new} leads")),
-                (Some(old), None) => news.push(format!("{datacenter}: no leader; it was {old}")),
+                (old, Some(new)) if old != Some(new) => news.push(format!("{datacenter}: {new} is the leader")),
+                (Some(old), None) => news.push(format!("{datacenter}: no leader (was {old})")),
                 _ => {}
             }
         }
@@ -170,7 +169,7 @@ async fn query_datacenter(plan: &DemoPlan, datacenter: &'static str, running: Ve
     view
 }
 
-/// The leader that most servers of the datacenter name, of all that there are.
+/// Returns the leader reported by a quorum of all of the datacenter's servers.
 fn majority_leader<'a>(plan: &'a DemoPlan, datacenter: &str, named: &[Option<SocketAddr>]) -> Option<&'a PlannedNode> {
     let majority = plan.servers(datacenter).count() / 2 + 1;
     let votes = |address: &SocketAddr| named.iter().flatten().filter(|other| *other == address).count();
@@ -178,7 +177,7 @@ fn majority_leader<'a>(plan: &'a DemoPlan, datacenter: &str, named: &[Option<Soc
     plan.node_at(*address)
 }
 
-/// The names that are looked up in a datacenter: what it has itself, and in the first one what only the second has.
+/// Returns the names to look up in a datacenter: its own service and, in the first, the second's exclusive service.
 fn asked_names(datacenter: &str) -> Vec<String> {
     let own = dns_name(WEB, None);
     if datacenter == DATACENTERS[0] { vec![own, dns_name(BILLING, Some(DATACENTERS[1]))] } else { vec![own] }
@@ -188,7 +187,7 @@ async fn query_leader(agent: &Client) -> Option<SocketAddr> {
     timeout(REQUEST_TIMEOUT, agent.query(&status::leader())).await.ok()?.ok()?.value.parse().ok()
 }
 
-/// Name, datacenter and state of the members that an agent knows.
+/// Returns the name, datacenter and status of each member that an agent knows.
 async fn query_members(agent: &Client, query: ApiQuery<Vec<MemberBody>>) -> Vec<(String, String, MemberStatus)> {
     let Ok(Ok(reply)) = timeout(REQUEST_TIMEOUT, agent.query(&query)).await else { return Vec::new() };
     reply.value.into_iter().filter_map(convert_member).collect()
@@ -222,13 +221,13 @@ mod tests {
         assert_eq!(
             after.changes_since(&before),
             [
-                "dc1: dc1-2 leads",
+                "dc1: dc1-2 is the leader",
                 "dc1 sees that dc2-1.dc2 has failed",
                 "dc1: web.service.consul is on ports 8082 and 8083; gone: 8081; new: 8083",
             ]
         );
         let headless = view(None, MemberStatus::Failed, &[8082, 8083]);
-        assert_eq!(headless.changes_since(&after), ["dc1: no leader; it was dc1-2"]);
+        assert_eq!(headless.changes_since(&after), ["dc1: no leader (was dc1-2)"]);
     }
 
     #[test]

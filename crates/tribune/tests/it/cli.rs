@@ -1,4 +1,4 @@
-//! The commands of the real program against a real node in this process.
+//! Runs the real binary's commands against an in-process node.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -155,10 +155,10 @@ fn a_snapshot_goes_where_it_is_sent_and_replaces_nothing_else() {
 fn the_status_tells_whether_all_is_well() {
     let node = Node::start();
     let well = node.until("status", |said| said.code == 0);
-    assert!(well.out.starts_with("dc1: all is well at ") && well.out.contains("alpha"), "{well:?}");
+    assert!(well.out.starts_with("dc1: healthy at ") && well.out.contains("alpha"), "{well:?}");
     node.check("services register -name=web", 0, "Registered service: web\n", "");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
-    let ill = node.until("status", |said| said.out.contains("since ") && !said.out.contains("long ago"));
+    let ill = node.until("status", |said| said.out.contains("since ") && !said.out.contains("start unknown"));
     assert_eq!(ill.code, 2, "{ill:?}");
     assert!(ill.out.contains("! 1 check is critical, see below."), "{ill:?}");
     assert!(ill.out.contains("! web: Service Maintenance Mode on alpha"), "{ill:?}");
@@ -248,7 +248,7 @@ fn a_server_of_consul_is_recognised_when_datacenters_join() {
         }
     });
     let said = node.run(&format!("join -wan {address}"));
-    assert!(said.err.contains(&format!("(Failed to join {address}: this is an agent of Consul")), "{said:?}");
+    assert!(said.err.contains(&format!("(Failed to join {address}: the peer is a Consul agent")), "{said:?}");
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn what_needs_no_node_works_without_one() {
     assert!(run("man").out.contains(".TH"));
     let unknown = run("connect proxy");
     assert_eq!((unknown.code, unknown.out.as_str()), (127, ""));
-    assert!(unknown.err.contains("not part of this version") && unknown.err.contains("\n    members "));
+    assert!(unknown.err.contains("not supported in this version") && unknown.err.contains("\n    members "));
     assert_eq!(run("members -bogus").code, 1);
     assert_eq!(run("catalog").code, 1);
 }

@@ -1,4 +1,4 @@
-//! Every example configuration is read without an error or a warning, and amounts to something.
+//! Checks that every example configuration loads without errors or warnings and yields the intended settings.
 
 use std::path::{Path, PathBuf};
 

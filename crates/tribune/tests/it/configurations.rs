@@ -1,7 +1,7 @@
-//! Configurations of the kinds that people have, and what becomes of each, here and in Consul 1.8.7. The table beside the
-//! files says why where the two differ.
+//! Realistic configurations and whether Tribune and Consul 1.8.7 accept each. The table next to the files explains the
+//! differences.
 //!
-//! With `TRIBUNE_TEST_PEER=consul` the column about that program is checked too.
+//! With `TRIBUNE_TEST_PEER=consul`, the Consul column is verified too.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A whole node in this process: it serves, keeps what it was told, and says why it cannot start.
+//! Tests of a complete in-process node: serving, persistence and startup errors.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Services and checks that the files define wrongly: the agent starts, says so, and runs the others.
+//! Tests of invalid service and check definitions: the agent starts, reports them, and runs the valid ones.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ const WRONG_CHECKS: [(&str, &str); 11] = [
     ("check { name = \"?\" http = \"::no url\" interval = \"1s\" }", "url"),
     ("check { name = \"?\" http = \"http://127.0.0.1:1\" method = \"G T\" interval = \"1s\" }", "method"),
     ("check { name = \"?\" tcp = \"nowhere\" interval = \"1s\" }", "nowhere"),
-    ("check { id = \"?\" script = \"true\" interval = \"1s\" }", "write `args`"),
-    ("service { name = \"?\" check { ttl = \"1h\" script = \"x\" } }", "write `args`"),
+    ("check { id = \"?\" script = \"true\" interval = \"1s\" }", "use `args`"),
+    ("service { name = \"?\" check { ttl = \"1h\" script = \"x\" } }", "use `args`"),
     ("service { name = \"?\" checks = [\"x\"] }", "cannot unmarshal string"),
     ("service { name = \"?\" checks = [{ interval = \"1s\" }] }", "TTL must be > 0"),
     ("service { name = \"?\" port = -1 check { ttl = \"1h\" status = \"ok\" notes = \"runs\" } }", ""),
@@ -56,8 +56,7 @@ async fn a_wrong_definition_takes_nothing_else_along() {
     assert_eq!(registered, ["c10", "c7", "c8", "c9", "far", "sound"]);
     assert_eq!(json(address, "/v1/agent/checks").await["service:sound"]["Status"], "passing");
     let left_out = json(address, "/v1/agent/self").await["Stats"]["left_out"].take().to_string();
-    for part in ["misspelt", "this watch cannot be run", "check orphan", "\\\"nowhere\\\" is no service of this agent"]
-    {
+    for part in ["misspelt", "invalid watch", "check orphan", "\\\"nowhere\\\" does not match a service"] {
         assert!(left_out.contains(part), "{part}: {left_out}");
     }
     // One whose status alone is wrong runs.

@@ -1,4 +1,4 @@
-//! `tribune demo` as a program: it leaves neither processes nor files behind, however it ends.
+//! Runs `tribune demo` and checks that it leaves no processes or files behind, however it exits.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -111,7 +111,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 #[test]
 fn a_signal_ends_it_in_order() {
     let mut demo = Demo::start(&["-servers=1"]);
-    demo.shows("dc2-1 leads");
+    demo.shows("dc2-1 is the leader");
     assert_eq!((demo.agents(), demo.files()), (2, 1));
     demo.signal(Signal::SIGTERM);
     assert!(demo.ends().success());
@@ -126,7 +126,7 @@ fn the_script_sees_everything() {
         let shown = demo.shows_all();
         let was_good = demo.ends().success();
         assert_eq!((demo.agents(), demo.files()), (0, 0));
-        assert_eq!(was_good, shown.contains("All seen in"), "{shown}");
+        assert_eq!(was_good, shown.contains("Tour completed in"), "{shown}");
         println!("{shown}");
         was_good
     });
@@ -137,7 +137,7 @@ fn the_script_sees_everything() {
 #[test]
 fn agents_do_not_outlive_it() {
     let mut demo = Demo::start(&["-servers=1"]);
-    demo.shows("dc2-1 leads");
+    demo.shows("dc2-1 is the leader");
     demo.signal(Signal::SIGKILL);
     demo.ends();
     until("all agents end", || demo.agents() == 0);

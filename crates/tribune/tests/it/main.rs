@@ -1,4 +1,4 @@
-//! Tests of the program as its users meet it: command line, configuration files, demo, and a whole agent in this process.
+//! User-facing tests of the binary: command line, configuration files, demo, and a complete in-process agent.
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic as tests do")]
 
 mod cli;

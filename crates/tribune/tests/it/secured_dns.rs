@@ -1,4 +1,4 @@
-//! DNS over TLS and over HTTPS, asked by hickory's client.
+//! Tests of DNS over TLS and HTTPS with hickory's client.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `tribune tls` as people use it: in a folder, by its flags, with the files it leaves.
+//! Runs `tribune tls` in a temporary directory and checks the files that it creates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -97,25 +97,27 @@ fn a_ca_is_never_written_over() {
 #[test]
 fn what_makes_no_sense_is_explained() {
     let folder = Folder::new();
-    folder.refused("tls cert create -server", "make a CA here with `tribune tls ca create`");
+    folder.refused("tls cert create -server", "create a CA here with `tribune tls ca create`");
     folder.run("tls ca create");
     folder.refused("tls cert create", "Please provide either -server, -client, or -cli");
     folder.refused("tls cert create -server -client", "Please provide either -server, -client, or -cli");
     folder.refused("tls cert create -client -node a", "-node requires -server");
-    folder.refused("tls cert create -client -dc ../x", "-dc must be made of");
+    folder.refused("tls cert create -client -dc ../x", "-dc must consist of");
     folder.refused("tls cert create -client -domain a/b", "-domain must be a DNS domain");
     folder.refused("tls cert create -client -days 0", "cannot be valid for 0 days");
     folder.refused("tls cert create -client -days 99999999", "cannot be valid for 99999999 days");
-    folder.refused("tls cert create -client -additional-dnsname a/b", "\"a/b\" cannot stand in a certificate");
+    folder.refused("tls cert create -client -additional-dnsname a/b", "\"a/b\" is not a valid certificate name");
     folder.refused("tls cert create -client -additional-ipaddress x", "invalid value 'x'");
     folder.refused("tls cert create -client -key no.pem", "Error reading no.pem");
-    folder.refused("tls cert create -client -key consul-agent-ca.pem", "certificate and key of the CA cannot be used");
-    folder.refused("tls ca create -domain x -additional-name-constraint y", "only has a meaning with -name-constraint");
+    folder.refused("tls cert create -client -key consul-agent-ca.pem", "invalid CA certificate or key");
+    folder.refused("tls ca create -domain x -additional-name-constraint y", "requires -name-constraint");
     folder.run("tls cert create -client");
     folder.refused(
         "tls cert create -client -ca dc1-client-consul-0.pem -key dc1-client-consul-0-key.pem",
-        "not one of a CA",
+        "not a CA certificate",
     );
-    folder
-        .refused("tls cert create -client -ca consul-agent-ca.pem -key dc1-client-consul-0-key.pem", "belong together");
+    folder.refused(
+        "tls cert create -client -ca consul-agent-ca.pem -key dc1-client-consul-0-key.pem",
+        "key does not match",
+    );
 }

@@ -1,4 +1,4 @@
-//! Watches of a configuration: what runs when the registry changes, and what does not.
+//! Tests of configured watches: which handlers run when the registry changes.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! A client that behaves well: small questions and a few writes by the clock, each on a connection of its own.
+//! A well-behaved client: small queries and a few writes at a fixed rate, each on its own connection.
 //!
-//! Latency counts from when a question was due, and what was due and never asked has failed: a server that stands
-//! still cannot hide behind clients that wait for it.
+//! Latency is measured from the scheduled send time, and a scheduled request that was never sent counts as failed. This
+//! avoids coordinated omission, where waiting clients hide a stalled server.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,28 +14,28 @@ use crate::dataset::service_of;
 use crate::figure::srv_question;
 use crate::load::LoadStats;
 
-/// Questions a second over HTTP, and as many over DNS.
+/// Queries per second over HTTP, and the same number over DNS.
 const QUESTIONS_PER_SECOND: u32 = 200;
 const WRITES_PER_SECOND: u32 = 5;
-/// How often somebody tries the attacked port.
+/// Probes per second of the attacked port.
 const PROBES_PER_SECOND: u32 = 4;
-/// Whoever has waited so long has given up.
+/// Request timeout.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// Clients that take turns, so that one slow answer does not delay the next question.
+/// Number of clients that take turns, so that one slow response does not delay the next request.
 const CLIENTS: u32 = 8;
 
-/// Somebody who has nothing to do with an attack.
+/// A client that takes no part in the attack.
 pub(super) struct LegitimateClient {
     target: AttackTarget,
     availability: Option<AvailabilityProbe>,
 }
 
-/// How well others were served for a while.
+/// Statistics of the legitimate requests over one period.
 pub(crate) struct ServedRequests {
     pub(crate) http: LoadStats,
     pub(crate) dns: LoadStats,
     pub(crate) writes: LoadStats,
-    /// The attacked port, where it is another one.
+    /// Probes of the attacked port, if the other requests do not cover it.
     pub(crate) availability: LoadStats,
 }
 
@@ -44,7 +44,7 @@ impl LegitimateClient {
         Self { target: *target, availability }
     }
 
-    /// Asks and writes until then.
+    /// Sends queries and writes until `until`.
     pub(super) fn run_until(&self, until: Instant) -> Result<ServedRequests> {
         let probes_per_second = if self.availability.is_some() { PROBES_PER_SECOND } else { 0 };
         thread::scope(|scope| {
@@ -65,7 +65,7 @@ impl LegitimateClient {
         })
     }
 
-    /// Whether everything works again before `limit` is over.
+    /// Returns whether every kind of request succeeds again within `limit`.
     pub(super) fn is_served_within(&self, limit: Duration) -> bool {
         let started = Instant::now();
         loop {
@@ -103,12 +103,12 @@ impl LegitimateClient {
 }
 
 impl ServedRequests {
-    /// Everything that did not get what it asked for in time.
+    /// Returns the number of requests that failed or timed out.
     pub(crate) fn failures(&self) -> u64 {
         self.all().map(|stats| stats.wrong).sum()
     }
 
-    /// Everything that was due.
+    /// Returns the number of scheduled requests.
     pub(crate) fn tries(&self) -> u64 {
         self.all().map(|stats| stats.answers).sum()
     }
@@ -125,7 +125,7 @@ impl ServedRequests {
     }
 }
 
-/// Asks so many times a second, whether or not answers come.
+/// Calls `ask` at a fixed rate, whether or not responses arrive.
 fn repeat_at_rate(per_second: u32, until: Instant, ask: impl Fn() -> bool + Sync) -> Result<LoadStats> {
     let started = Instant::now();
     let count = (until - started).as_secs_f64() * f64::from(per_second);

@@ -1,4 +1,4 @@
-//! What an attack did, and what it may do at most.
+//! The measured impact of an attack, and the limits on acceptable impact.
 
 use std::time::Duration;
 
@@ -8,24 +8,24 @@ use serde_json::{Value, json};
 use super::legitimate_client::ServedRequests;
 use crate::load::LoadStats;
 
-/// Others' 99th percentile may at most become so many times as long.
+/// Maximum factor by which the p99 latency of other clients may grow.
 pub(crate) const P99_RATIO_MAX: f64 = 2.0;
-/// Half of all others are served within this, whatever happens.
+/// Maximum median latency of other clients under any attack.
 pub(crate) const MEDIAN_MAX: Duration = Duration::from_millis(5);
-/// What a server may need above what it needed for its data.
+/// Maximum memory that a server may use on top of what its data needs, in bytes.
 pub(crate) const MEMORY_MAX: u64 = 512 << 20;
 
-/// What one attack did to one program, in one try or in several.
+/// The impact of one attack on one binary, over one or more trials.
 pub(crate) struct Outcome {
-    /// How often the attacker got to do what it does.
+    /// Number of attempts that the attacker completed.
     pub(crate) tries: u64,
     pub(crate) undisturbed: ServedRequests,
     pub(crate) attacked: ServedRequests,
-    /// Peak of the attacked server above what it had before, in bytes; nothing when it ended.
+    /// Peak memory growth of the attacked server, in bytes, or `None` if it exited.
     pub(crate) memory: Option<u64>,
-    /// Terms that the servers went through.
+    /// Number of Raft terms that elapsed.
     pub(crate) elections: u64,
-    /// Whether everybody was served again soon after.
+    /// Whether all requests succeeded again soon after the attack.
     pub(crate) serves: bool,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Change {
 }
 
 impl Outcome {
-    /// Takes in another try: latencies are put together, the worst of everything else counts.
+    /// Merges another trial: combines the latencies and keeps the worst case of everything else.
     pub(crate) fn merge(&mut self, other: &Self) -> Result<()> {
         self.tries += other.tries;
         self.undisturbed.merge(&other.undisturbed)?;
@@ -56,7 +56,7 @@ impl Outcome {
         Change::of(&self.undisturbed.dns, &self.attacked.dns, quantile)
     }
 
-    /// Whether the attack harmed only the attacker.
+    /// Returns whether the attack harmed only the attacker.
     pub(crate) fn is_harmless(&self) -> bool {
         let latencies = [self.http(0.99), self.dns(0.99)];
         latencies.iter().all(|change| change.ratio() <= P99_RATIO_MAX)

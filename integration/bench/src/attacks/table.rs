@@ -1,4 +1,4 @@
-//! The table of all attacks, with a mark at whatever an attack must not do.
+//! The table of attack results, which marks every exceeded limit.
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Table, presets::UTF8_FULL_CONDENSED};
 
@@ -16,13 +16,13 @@ const HEADER: [&str; 10] = [
     "others\nfailed",
     "memory\nMiB",
     "elections",
-    "serves\nafter",
+    "recovered",
 ];
 
-/// Prints what each attack did to everybody else.
+/// Prints the impact of each attack on other clients.
 pub(crate) fn print(rows: &[AttackRow]) {
     let mut table = Table::new();
-    // A narrow terminal gets more lines in a row, not a row that is broken anywhere.
+    // On a narrow terminal, wrap within cells instead of breaking rows at arbitrary points.
     table.load_style(UTF8_FULL_CONDENSED).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(HEADER);
     let mut last = "";
@@ -38,22 +38,22 @@ pub(crate) fn print(rows: &[AttackRow]) {
     }
     println!("{table}");
     println!(
-        "✗ is harm to others: p99 above {P99_RATIO_MAX} × undisturbed, median above {} ms, a failure, {} MiB more memory, an \
-         election",
+        "✗ marks harm to other clients: p99 above {P99_RATIO_MAX} × baseline, median above {} ms, a failure, {} MiB \
+         of memory growth, or an election",
         MEDIAN_MAX.as_millis(),
         MEMORY_MAX >> 20
     );
     rows.iter().filter_map(remark).for_each(|remark| println!("{remark}"));
 }
 
-/// What the numbers of a row do not say.
+/// Returns a footnote for anything that the row's numbers do not show.
 fn remark(row: &AttackRow) -> Option<String> {
     let which = format!("{} on {}", row.attack.name, row.server);
     match &row.outcome {
         Err(error) => Some(format!("not measured: {which}: {error:#}")),
         Ok(outcome) if outcome.undisturbed.failures() > 0 => {
             let (failed, tries) = (outcome.undisturbed.failures(), outcome.undisturbed.tries());
-            Some(format!("{which}: {failed} of {tries} failed before the attack, too"))
+            Some(format!("{which}: {failed} of {tries} requests already failed before the attack"))
         }
         Ok(_) => None,
     }
@@ -68,7 +68,7 @@ fn columns(outcome: &Outcome) -> [Cell; 8] {
     let failures = outcome.attacked.failures();
     let memory = match outcome.memory {
         Some(memory) => marked(format!("+{}", memory >> 20), memory <= MEMORY_MAX),
-        None => marked("ended".to_owned(), false),
+        None => marked("exited".to_owned(), false),
     };
     [
         marked(outcome.tries.to_string(), true),
@@ -86,7 +86,7 @@ fn arrow(change: Change) -> String {
     format!("{} → {}", number(change.before), number(change.during))
 }
 
-/// Room for the mark is kept where there is none, so that the numbers stand below one another.
+/// Formats a cell, padding it if there is no mark so that the numbers line up.
 fn marked(text: String, good: bool) -> Cell {
     let cell = Cell::new(format!("{text} {}", if good { ' ' } else { '✗' }));
     let cell = cell.set_alignment(CellAlignment::Right);

@@ -1,7 +1,7 @@
-//! One attack on the leader of three servers of its own, beside a client that behaves well.
+//! Runs one attack against the leader of a fresh three-server cluster, alongside a well-behaved client.
 //!
-//! Undisturbed time and attack follow one another on the same servers, so that their ratio means something on a
-//! machine that does other work too.
+//! The baseline and the attack run back to back on the same servers, so that their ratio is meaningful on a busy
+//! machine.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,17 +18,17 @@ use super::outcome::Outcome;
 use crate::server::Program;
 use crate::{dataset, process};
 
-/// Instances that a server holds beside what an attack needs.
+/// Number of instances to load in addition to those that the attack needs.
 const INSTANCES: usize = 100;
-/// Connections that a server allows one client, as both programs have it by default.
+/// Per-client connection limits; the defaults of both Tribune and Consul.
 const HTTP_CONNECTIONS_MAX: u32 = 200;
 const NODE_CONNECTIONS_MAX: u32 = 100;
-/// Address space of each server: an attack must not take the machine down.
+/// Address space limit of each server, so that an attack cannot take the machine down.
 const ADDRESS_SPACE_MAX: u64 = 8 << 30;
-/// How long a server may take after an attack until it serves everybody again.
+/// Time allowed for a server to recover after an attack.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
-/// Tries one attack on one program once.
+/// Runs one trial of an attack against one binary.
 pub(super) async fn once(attack: &'static Attack, program: &Program, arguments: &AttackArguments) -> Result<Outcome> {
     let needs_certificate = attack.availability == Some(attack::AvailabilityProbe::Https);
     let authority = needs_certificate.then(|| CertificateAuthority::create(&program.under_test())).transpose()?;
@@ -46,7 +46,7 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
     let leader = cluster.wait_leader()?;
     let mut target = target(cluster, leader, duration);
     let undisturbed = LegitimateClient::new(&target, attack.availability).run_until(target.until)?;
-    ensure!(cluster.wait_leader()? == leader, "there was an election before the attack");
+    ensure!(cluster.wait_leader()? == leader, "leader changed before the attack");
     let (pid, term) = (cluster.node(leader).pid(), term(cluster, leader));
     let resident = process::resident_bytes(pid)?;
     process::forget_peak(pid)?;
@@ -76,7 +76,7 @@ fn measure(attack: &'static Attack, cluster: &mut TestCluster, duration: Duratio
     })
 }
 
-/// The latest term that the others know of: the attacked server may have no time for questions.
+/// Returns the highest term among the other servers, because the attacked one may be too busy to respond.
 fn term(cluster: &TestCluster, attacked: usize) -> u64 {
     let others = cluster.servers().filter(|server| *server != attacked);
     others.filter_map(|server| cluster.term(server).ok()).max().unwrap_or_default()
@@ -94,7 +94,7 @@ fn target(cluster: &TestCluster, server: usize, duration: Duration) -> AttackTar
     }
 }
 
-/// Nobody speaks to other datacenters here, so that the port for it is free.
+/// Reuses the WAN port, which is free because there are no other datacenters.
 fn https_port(location: &NodeLocation) -> u16 {
     location.ports.serf_wan
 }
@@ -106,7 +106,7 @@ fn start(
     authority: Option<&CertificateAuthority>,
 ) -> Result<TestCluster> {
     let mut limits = vec!["prlimit".to_owned(), format!("--as={ADDRESS_SPACE_MAX}")];
-    // Consul's documentation asks for more than the usual 1,024 files: it gets all that this machine allows.
+    // Consul's documentation calls for more than the usual 1,024 open files, so it gets this machine's maximum.
     let open_files = attack.open_files.filter(|_| !program.under_test().is_consul());
     limits.extend(open_files.map(|files| format!("--nofile={files}")));
     let configuration = json!({

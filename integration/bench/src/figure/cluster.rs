@@ -16,7 +16,7 @@ use crate::wire::{Connection, request};
 
 const REGISTER_ONE: Measure = Measure::higher("3 servers: catalog register, 1 client", "registrations/s");
 const REGISTER_MANY: Measure = Measure::higher("3 servers: catalog register, 64 clients", "registrations/s");
-const REGISTER_BYTES: Measure = Measure::lower("3 servers: written to disk by all, 64 clients", "bytes/registration");
+const REGISTER_BYTES: Measure = Measure::lower("3 servers: total written to disk, 64 clients", "bytes/registration");
 const PUT_ONE: Measure = Measure::higher("3 servers: KV put, 1 client", "puts/s");
 const PUT_MANY: Measure = Measure::higher("3 servers: KV put, 64 clients", "puts/s");
 const READ_LEADER: Measure = Measure::higher("3 servers: consistent KV reads, 64 clients, leader", "reads/s");
@@ -25,7 +25,7 @@ const READ_FOLLOWER: Measure = Measure::higher("3 servers: consistent KV reads, 
 pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Result<Readings> {
     let leader = cluster.http(cluster.leader()?);
     let follower = cluster.followers()?.first().map(|server| cluster.http(*server));
-    let follower = follower.context("there is no follower")?;
+    let follower = follower.context("no follower found")?;
     let salt = salt()?;
     let profile = |clients| LoadProfile { clients, duration: options.duration, rate: None };
     let mut readings = Readings::new();
@@ -33,7 +33,7 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
     readings.push((REGISTER_ONE, run(leader, profile(1), register).await?));
     let before = written(cluster)?;
     let stats = load::run(leader, profile(MANY), register, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} registrations were refused", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} registrations were rejected", stats.wrong, stats.answers);
     readings.push((REGISTER_MANY, stats.per_second()));
     readings.push((REGISTER_BYTES, (written(cluster)? - before) as f64 / stats.answers as f64));
     for (measure, clients) in [(PUT_ONE, 1), (PUT_MANY, MANY)] {
@@ -51,17 +51,17 @@ fn read(client: usize, turn: u64) -> Bytes {
     request("GET", &format!("/v1/kv/bench/{client}/{}?consistent", turn % KEYS), "")
 }
 
-/// Bytes that all servers have written to disk until now.
+/// Returns the total bytes that the servers have written to disk so far.
 pub(super) fn written(cluster: &TestCluster) -> Result<u64> {
     cluster.servers().map(|server| process::written_bytes(cluster.node(server).pid())).sum()
 }
 
-/// Writes every key that is read.
+/// Writes every key that the read benchmark uses.
 async fn fill(leader: SocketAddr) -> Result<()> {
     let mut connection = Connection::open(leader).await?;
     for (client, turn) in (0..MANY).flat_map(|client| (0..KEYS).map(move |turn| (client, turn))) {
         let answer = connection.send(&put(client, turn, 0)).await?;
-        ensure!(answer.status == 200, "a put was answered {}", answer.status);
+        ensure!(answer.status == 200, "KV put returned {}", answer.status);
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! DNS: SRV questions for services of ten instances, over UDP with EDNS.
+//! DNS benchmark: SRV queries for services of ten instances, over UDP with EDNS.
 //!
-//! Throughput with a window of open questions on each of a few sockets; latency at a fixed rate, where the
-//! questions go out whether or not the answers come.
+//! Throughput is measured with a window of outstanding queries on each of several sockets. Latency is measured
+//! open-loop: queries are sent at a fixed rate whether or not answers arrive.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use crate::server::Server;
 
 /// Sockets of the throughput run, as `dnsperf -c 8`.
 const SOCKETS: usize = 8;
-/// Open questions on each socket.
+/// Number of outstanding queries per socket.
 const WINDOW: usize = 32;
-/// Services asked for in turn.
+/// Number of services queried round-robin.
 const SERVICES: usize = 1000;
-/// An answer that has not come by now is lost.
+/// Timeout after which an answer counts as lost.
 const LOST_AFTER: Duration = Duration::from_millis(500);
-/// Size that the questions allow for answers: ten SRV records with their addresses fit.
+/// Advertised EDNS payload size; large enough for ten SRV records and their addresses.
 const EDNS_BYTES: u16 = 4096;
-/// Share of the questions that must be answered right; kernel buffers may drop a few under full load.
+/// Minimum fraction of correct answers. Kernel buffers may drop a few under full load.
 const RIGHT_MIN: f64 = 0.9999;
 /// The type number of SRV.
 const SRV: u8 = 33;
 
 const RATE: Measure = Measure::higher("DNS SRV with 10 answers", "queries/s");
-const PROCESSOR: Measure = Measure::lower("DNS SRV with 10 answers: processor time", "µs/query");
+const PROCESSOR: Measure = Measure::lower("DNS SRV with 10 answers: CPU time", "µs/query");
 const LATENCY: Measure = Measure::lower("DNS SRV with 10 answers: p99 at fixed rate", "ms");
 
 pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
@@ -52,7 +52,7 @@ pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptio
     .await?
 }
 
-/// Throughput: two threads with half of the sockets each, so that the generator can use both cores.
+/// Measures throughput with two threads, each with half of the sockets, so that the generator can use both cores.
 pub(super) fn query_at_full_speed(
     address: SocketAddr,
     questions: &Arc<Vec<Vec<u8>>>,
@@ -84,7 +84,7 @@ fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Durat
                 socket.send(&questions[next % questions.len()])?;
                 next += 1;
             }
-            // Half a window is taken before the next socket's turn: the server always has work.
+            // Drain only half a window before moving to the next socket, so that the server always has work.
             for _ in 0..WINDOW / 2 {
                 socket.answer(&mut stats)?;
             }
@@ -94,7 +94,7 @@ fn run_query_sockets(address: SocketAddr, questions: &[Vec<u8>], duration: Durat
     Ok(stats)
 }
 
-/// Latency: one thread sends by the clock, one receives.
+/// Measures latency with one thread that sends at a fixed rate and one that receives.
 fn query_at_rate(address: SocketAddr, questions: &[Vec<u8>], duration: Duration, rate: u32) -> Result<LoadStats> {
     let socket = connect(address)?;
     let send_times = SendTimes::new();
@@ -115,7 +115,7 @@ fn query_at_rate(address: SocketAddr, questions: &[Vec<u8>], duration: Duration,
         send_times.ended.store(true, Ordering::Relaxed);
         let mut stats = receiver.join().ok().context("the DNS receiver panicked")??;
         ensure!(stats.wrong == 0, "{} of {} paced answers were wrong", stats.wrong, stats.answers);
-        // A client would have waited that long for a lost answer before it asked again.
+        // A client would wait this long for a lost answer before retrying.
         for _ in stats.answers..u64::from(sent) {
             stats.count(LOST_AFTER, false);
         }
@@ -123,7 +123,7 @@ fn query_at_rate(address: SocketAddr, questions: &[Vec<u8>], duration: Duration,
     })
 }
 
-/// When each question left, by its id, in nanoseconds since the start.
+/// Send time of each query by ID, in nanoseconds since the start.
 struct SendTimes {
     started: Instant,
     nanos: Vec<AtomicU64>,
@@ -154,7 +154,7 @@ impl SendTimes {
     }
 }
 
-/// One socket with its open questions.
+/// A socket and its outstanding queries.
 struct QuerySocket {
     socket: UdpSocket,
     open: usize,
@@ -173,7 +173,7 @@ impl QuerySocket {
         Ok(())
     }
 
-    /// Takes one answer; when none comes in time, everything open counts as lost.
+    /// Receives one answer. On timeout, counts all outstanding queries as lost.
     fn answer(&mut self, stats: &mut LoadStats) -> Result<()> {
         let mut buffer = [0; 4096];
         match self.socket.recv(&mut buffer) {
@@ -199,7 +199,7 @@ fn connect(address: SocketAddr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// An answer to our question: no error, not truncated, ten records.
+/// Returns whether `message` has no error, is not truncated and holds ten records.
 fn is_right(message: &[u8]) -> bool {
     let truncated = message.get(2).is_none_or(|flags| flags & 0x02 != 0);
     let code = message.get(3).map(|flags| flags & 0x0f);
@@ -218,7 +218,7 @@ fn questions(instances: usize) -> Vec<Vec<u8>> {
     (0..services).map(|service| question(&service_of(service * INSTANCES_PER_SERVICE), None)).collect()
 }
 
-/// A question without id: one SRV query and an EDNS record that allows long answers.
+/// Builds a query with a zero ID: one SRV question and an EDNS record that allows large answers.
 pub(crate) fn question(service: &str, datacenter: Option<&str>) -> Vec<u8> {
     let mut message = vec![0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
     for label in [Some(service), Some("service"), datacenter, Some("consul")].into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! Fail-over: from `kill -9` of the leader of three to the next acknowledged write.
+//! Failover benchmark: time from `kill -9` of the leader of three servers to the next acknowledged write.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ use crate::record::Measure;
 use crate::wire::{Connection, request};
 
 const GAP: Measure = Measure::lower("3 servers: kill -9 of the leader to the next acknowledged write", "ms");
-/// A client that was refused asks again after this.
+/// Delay before a client retries a rejected write.
 const RETRY: Duration = Duration::from_millis(10);
-/// Without a write for so long, the round has failed.
+/// The round fails if no write succeeds within this time.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// One kill. Afterwards the server is started again and the datacenter is whole.
+/// Kills the leader once, then restarts it and waits for the cluster to form again.
 pub(super) async fn round(cluster: &mut TestCluster) -> Result<Readings> {
     let leader = tokio::task::block_in_place(|| cluster.wait_leader())?;
     let left: Vec<_> = cluster.servers().filter(|server| *server != leader).collect();

@@ -1,4 +1,4 @@
-//! HTTP: health of a service of ten instances, default and stale.
+//! HTTP benchmark: health queries for a service of ten instances, in default and stale mode.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -15,24 +15,24 @@ use crate::record::Measure;
 use crate::server::Server;
 use crate::wire::{Connection, request};
 
-/// Connections that ask at once, each one request after the other.
+/// Number of concurrent connections, each sending requests sequentially.
 const CLIENTS: usize = 16;
-/// Services asked for in turn; more would only measure the generator's memory.
+/// Number of services queried round-robin. More would only measure the generator's memory.
 const SERVICES: usize = 1000;
-/// Ten instances cannot be said in less; an answer shorter than this is not the answer.
+/// Minimum size of a response with ten instances. A shorter response is wrong.
 const BODY_BYTES_MIN: usize = 3000;
 
 const DEFAULT: [Measure; 3] = [
     Measure::higher("HTTP health of 10, default", "requests/s"),
-    Measure::lower("HTTP health of 10, default: processor time", "µs/request"),
+    Measure::lower("HTTP health of 10, default: CPU time", "µs/request"),
     Measure::lower("HTTP health of 10, default: p99 at fixed rate", "ms"),
 ];
 const STALE: [Measure; 3] = [
     Measure::higher("HTTP health of 10, stale", "requests/s"),
-    Measure::lower("HTTP health of 10, stale: processor time", "µs/request"),
+    Measure::lower("HTTP health of 10, stale: CPU time", "µs/request"),
     Measure::lower("HTTP health of 10, stale: p99 at fixed rate", "ms"),
 ];
-const OF_HYPER: Measure = Measure::higher("HTTP health of 10, default: of hyper alone with the same bytes", "%");
+const OF_HYPER: Measure = Measure::higher("HTTP health of 10, default: relative to bare hyper, same bytes", "%");
 
 pub(super) async fn round(server: &Server, instances: usize, options: &LoadOptions) -> Result<Readings> {
     let ceiling = rate_of_bare_hyper(server, instances, options).await?;
@@ -53,12 +53,12 @@ async fn rate_of_bare_hyper(server: &Server, instances: usize, options: &LoadOpt
     Ok(run(bare.address, profile, requests).await?.per_second())
 }
 
-/// Rate, processor time and latency.
+/// Returns the throughput, CPU time per request and p99 latency.
 async fn one_mode(server: &Server, instances: usize, options: &LoadOptions, flag: &str) -> Result<[f64; 3]> {
     let requests = requests(instances, flag);
     let first = server.get(&format!("/v1/health/service/{}?passing{flag}", service_of(0))).await?;
     let found = serde_json::from_slice::<Vec<serde_json::Value>>(&first.body)?.len();
-    ensure!(found == INSTANCES_PER_SERVICE, "a service of {INSTANCES_PER_SERVICE} was answered with {found}");
+    ensure!(found == INSTANCES_PER_SERVICE, "expected {INSTANCES_PER_SERVICE} instances, got {found}");
 
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     let before = process::processor_time(server.pid())?;
@@ -74,7 +74,7 @@ async fn run(address: SocketAddr, profile: LoadProfile, requests: Vec<Bytes>) ->
     let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % count].clone();
     let stats =
         load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() >= BODY_BYTES_MIN).await?;
-    ensure!(stats.wrong == 0, "{} of {} answers were wrong", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} responses were wrong", stats.wrong, stats.answers);
     Ok(stats)
 }
 

@@ -1,5 +1,5 @@
-//! A server that lost its disk: from its start with an empty folder to the first whole answer from its own data,
-//! and what that costs those who write meanwhile.
+//! Catch-up benchmark: time from starting a server with an empty data directory until it holds all data, and the impact
+//! on concurrent writers.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use crate::load::LoadProfile;
 use crate::record::Measure;
 use crate::wire::{Connection, request};
 
-const FILLED: Measure = Measure::lower("3 servers: a follower with an empty disk has all", "s");
-const WRITES: Measure = Measure::higher("3 servers: registrations while it gets them, 64 clients", "% of before");
-/// Longest time until it has.
+const FILLED: Measure = Measure::lower("3 servers: catch-up of a follower with an empty disk", "s");
+const WRITES: Measure = Measure::higher("3 servers: registrations during catch-up, 64 clients", "% of baseline");
+/// Timeout for the catch-up.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// One follower starts anew, first in quiet and then beside writers. Afterwards the datacenter is whole.
+/// Wipes and restarts a follower twice, first while idle and then under write load. Leaves the cluster fully formed.
 pub(super) async fn round(cluster: &mut TestCluster, instances: usize) -> Result<Readings> {
     let leader = cluster.http(tokio::task::block_in_place(|| cluster.wait_leader())?);
     let last = request("GET", &format!("/v1/catalog/service/{}", dataset::service_of(instances - 1)), "");
@@ -37,10 +37,10 @@ pub(super) async fn round(cluster: &mut TestCluster, instances: usize) -> Result
     Ok(vec![(FILLED, took.as_secs_f64()), (WRITES, 100.0 * meanwhile / before)])
 }
 
-/// Starts a follower again without its data, and says which.
+/// Restarts a follower without its data and returns its index.
 fn wipe_follower(cluster: &mut TestCluster) -> Result<usize> {
     tokio::task::block_in_place(|| {
-        let follower = *cluster.followers()?.first().context("there is no follower")?;
+        let follower = *cluster.followers()?.first().context("no follower found")?;
         cluster.kill(follower)?;
         std::fs::remove_dir_all(cluster.node(follower).data_dir())?;
         cluster.node_mut(follower).relaunch()?;
@@ -48,13 +48,13 @@ fn wipe_follower(cluster: &mut TestCluster) -> Result<usize> {
     })
 }
 
-/// How long it takes until the follower has what the leader has now. Returns when it votes again.
+/// Measures the time until the follower reaches the leader's current applied index. Returns once it is a voter again.
 async fn wait_until_filled(cluster: &mut TestCluster, leader: SocketAddr, follower: usize) -> Result<Duration> {
     let (started, all) = (Instant::now(), applied(leader).await?);
-    // It does not answer at once.
+    // Requests fail while the follower is starting.
     while applied(cluster.http(follower)).await.unwrap_or_default() < all {
         if started.elapsed() > LIMIT {
-            bail!("it had not all data after {LIMIT:?}; {}", cluster.node(follower).log_tail());
+            bail!("follower did not catch up within {LIMIT:?}; {}", cluster.node(follower).log_tail());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -68,8 +68,8 @@ async fn registrations_per_second(leader: SocketAddr, duration: Duration) -> Res
     run(leader, profile, move |client, turn| catalog(client, turn, salt)).await
 }
 
-/// How far the log has been applied at a server. What it answers to others would not tell: Consul has the leader answer
-/// while it has no data.
+/// Returns the server's applied log index. Ordinary reads cannot show progress, because Consul forwards them to the
+/// leader while it has no data.
 async fn applied(server: SocketAddr) -> Result<u64> {
     let answer = Connection::open(server).await?.send(&request("GET", "/v1/agent/self", "")).await?;
     let about: Value = serde_json::from_slice(&answer.body)?;

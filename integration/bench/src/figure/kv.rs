@@ -1,4 +1,4 @@
-//! Durable KV puts that change something, with one client and with many.
+//! Durable KV puts that each change the value, with one client and with many.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use crate::record::Measure;
 use crate::server::Server;
 use crate::wire::request;
 
-/// Keys that are written and read in turn, each client its own.
+/// Number of keys per client, written and read round-robin.
 pub(super) const KEYS: u64 = 16;
 
 const PUT_ONE: Measure = Measure::higher("KV put, 1 client", "puts/s");

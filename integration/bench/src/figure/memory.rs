@@ -1,4 +1,4 @@
-//! Resident memory per instance, beside the bytes of the registration itself.
+//! Resident memory per instance, compared with the size of the registration itself.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ pub(crate) const PER_INSTANCE: Measure = Measure::lower("memory per instance", "
 /// The compact JSON of one registration, for comparison.
 pub(crate) const RAW: Measure = Measure::lower("one registration as compact JSON", "bytes");
 
-/// Readings that the resident size is the median of: garbage collectors make it swing.
+/// Number of readings to take the median of, because garbage collection makes the resident size fluctuate.
 const READINGS: usize = 5;
 const BETWEEN: Duration = Duration::from_millis(600);
 
-/// The memory of a server that holds nothing yet.
+/// The resident memory of an empty server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Baseline(f64);
 
@@ -27,12 +27,12 @@ impl Baseline {
         Ok(Self(resident(server).await?))
     }
 
-    /// Bytes above this baseline for each of so many instances or watchers.
+    /// Returns the bytes above this baseline, divided by `count` instances or watchers.
     pub(crate) async fn growth_per(self, server: &Server, count: usize) -> Result<f64> {
         Ok((resident(server).await? - self.0) / count as f64)
     }
 
-    /// Bytes of a registration of this data set.
+    /// Returns the size of one registration in the data set, in bytes.
     pub(crate) fn raw() -> f64 {
         registration(&service_of(0), 0, 20_000).len() as f64
     }

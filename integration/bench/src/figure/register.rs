@@ -1,7 +1,7 @@
-//! Durable registrations that change something, with one client and with many.
+//! Durable registrations that each change an instance, with one client and with many.
 //!
-//! The clients go round a ring of instances and change a port each time, so that the catalog does not grow
-//! while it is measured. Growth is seen by measuring at several sizes, and while loading.
+//! Clients cycle through a fixed ring of instances and change the port each time, so that the catalog does not grow
+//! during the measurement. The effect of growth is measured by running at several sizes, and during loading.
 
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -21,19 +21,19 @@ use crate::wire::request;
 
 /// New instances per second while the data set is loaded by 64 clients.
 pub(crate) const LOAD_RATE: Measure = Measure::higher("load: new instances, 64 clients", "registrations/s");
-/// Bytes written to disk for each of them.
+/// Bytes written to disk per loaded instance.
 pub(crate) const LOAD_BYTES: Measure = Measure::lower("load: written to disk", "bytes/registration");
 
 pub(super) const MANY: usize = 64;
-/// Instances that each client of the catalog goes round.
+/// Number of instances that each catalog client cycles through.
 const CATALOG_RING: u64 = 16;
-/// Instances that each client of the agent goes round: an agent has some dozens, not thousands.
+/// Number of instances that each agent client cycles through. A real agent has dozens, not thousands.
 const AGENT_RING: u64 = 2;
 
 const CATALOG_ONE: Measure = Measure::higher("catalog register, 1 client", "registrations/s");
-const OF_DISK: Measure = Measure::higher("catalog register, 1 client: of the disk's durable appends", "%");
-const HYPER_ONE: Measure = Measure::higher("hyper alone with a durable append, 1 client", "requests/s");
-const HYPER_OF_DISK: Measure = Measure::higher("hyper alone with a durable append, 1 client: of the disk's", "%");
+const OF_DISK: Measure = Measure::higher("catalog register, 1 client: relative to the disk's fsync rate", "%");
+const HYPER_ONE: Measure = Measure::higher("bare hyper with a durable append, 1 client", "requests/s");
+const HYPER_OF_DISK: Measure = Measure::higher("bare hyper, 1 client: relative to the disk's fsync rate", "%");
 pub(crate) const CATALOG_MANY: Measure = Measure::higher("catalog register, 64 clients", "registrations/s");
 const AGENT_ONE: Measure = Measure::higher("agent register, 1 client", "registrations/s");
 const AGENT_MANY: Measure = Measure::higher("agent register, 64 clients", "registrations/s");
@@ -60,7 +60,7 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
     Ok(readings)
 }
 
-/// Each round begins with ports that the one before did not leave behind, so that every write is a change.
+/// Returns a port offset that differs from the previous round's, so that every write is a change.
 pub(super) fn salt() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64)
 }
@@ -70,7 +70,7 @@ where
     R: Fn(usize, u64) -> Bytes + Send + Sync + 'static,
 {
     let stats = load::run(address, profile, request, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} requests were refused", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} requests were rejected", stats.wrong, stats.answers);
     Ok(stats.per_second())
 }
 

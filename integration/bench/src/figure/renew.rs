@@ -1,4 +1,4 @@
-//! Renewals: TTL checks that pass again unchanged, and sessions that live on; 64 clients, each with its own.
+//! Renewal benchmark: 64 clients each renew their own TTL check, without changing it, and their own session.
 
 use std::net::SocketAddr;
 
@@ -17,11 +17,11 @@ const CLIENTS: usize = 64;
 
 const CHECKS: [Measure; 2] = [
     Measure::higher("3 servers: renewals of TTL checks, 64 clients", "renewals/s"),
-    Measure::lower("3 servers: written to disk by all, TTL checks", "bytes/renewal"),
+    Measure::lower("3 servers: total written to disk, TTL checks", "bytes/renewal"),
 ];
 const SESSIONS: [Measure; 2] = [
     Measure::higher("3 servers: renewals of sessions, 64 clients", "renewals/s"),
-    Measure::lower("3 servers: written to disk by all, sessions", "bytes/renewal"),
+    Measure::lower("3 servers: total written to disk, sessions", "bytes/renewal"),
 ];
 
 pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Result<Readings> {
@@ -33,7 +33,7 @@ pub(super) async fn round(cluster: &TestCluster, options: &LoadOptions) -> Resul
         put(&mut connection, "/v1/agent/service/register", &check).await?;
         let session = json!({"TTL": "86400s", "LockDelay": "0s"});
         let created = put(&mut connection, "/v1/session/create", &session).await?;
-        sessions.push(created["ID"].as_str().context("a session without ID")?.to_owned());
+        sessions.push(created["ID"].as_str().context("session response has no ID")?.to_owned());
     }
     let check = |client: usize, _: u64| {
         request("PUT", &format!("/v1/agent/check/pass/service:renewed-{client}?note=alive"), "")
@@ -61,7 +61,7 @@ where
     let before = written(cluster)?;
     let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
     let stats = load::run(address, profile, renew, |answer| answer.status == 200).await?;
-    ensure!(stats.wrong == 0, "{} of {} renewals were refused", stats.wrong, stats.answers);
+    ensure!(stats.wrong == 0, "{} of {} renewals were rejected", stats.wrong, stats.answers);
     let written = written(cluster)? - before;
     Ok(vec![(rate, stats.per_second()), (bytes, written as f64 / stats.answers as f64)])
 }

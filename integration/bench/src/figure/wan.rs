@@ -1,4 +1,5 @@
-//! Two datacenters of one server: what one answers about the other, near and far, and alone when the link is cut.
+//! WAN benchmark with two single-server datacenters: remote reads at zero and high latency, and local reads while the
+//! link is down.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,26 +16,26 @@ use crate::record::Measure;
 use crate::server::Program;
 use crate::wire::{Connection, request};
 
-/// Registered in each datacenter.
+/// Number of instances registered in each datacenter.
 pub(crate) const INSTANCES: usize = 1000;
 const CLIENTS: usize = 64;
 const DATACENTER: &str = "dc2";
-/// Changes whose way to the watcher is timed; the median counts.
+/// Number of changes whose propagation to the watcher is timed. The median is reported.
 const CHANGES: u16 = 15;
-/// A watcher without the change after this has lost it.
+/// A watcher that has not seen a change within this time has missed it.
 const WATCH_LIMIT: Duration = Duration::from_secs(30);
-/// Local requests per second while latency is looked at: far from what either program can do.
+/// Local requests per second while measuring latency; far below either binary's capacity.
 const LOCAL_RATE: u32 = 500;
 const LOCAL_CLIENTS: usize = 8;
-/// Clients that keep asking for the lost datacenter meanwhile.
+/// Number of clients that keep querying the unreachable datacenter meanwhile.
 const RETRYING_CLIENTS: usize = 4;
 
-/// How far the datacenters are apart.
+/// The network distance between the datacenters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Distance {
-    /// On one machine, without anything between.
+    /// Directly connected on one machine.
     Near,
-    /// Through the harness's link with a round trip of 80 ms.
+    /// Connected through the harness's link with a round trip of 80 ms.
     Far,
 }
 
@@ -49,24 +50,24 @@ struct Measures {
 const NEAR: Measures = Measures {
     plain: Measure::higher("?dc=, 64 clients, 0 ms", "requests/s"),
     cached: Measure::higher("?dc=&cached, 64 clients, 0 ms", "requests/s"),
-    of_local: Measure::higher("?dc=&cached, 64 clients, 0 ms: of local reads", "%"),
-    dns: Measure::higher("DNS SRV of the other datacenter, 0 ms", "queries/s"),
-    change: Measure::lower("change to watcher in the other datacenter, 0 ms", "ms"),
+    of_local: Measure::higher("?dc=&cached, 64 clients, 0 ms: relative to local reads", "%"),
+    dns: Measure::higher("DNS SRV for a remote datacenter, 0 ms", "queries/s"),
+    change: Measure::lower("change to watcher in a remote datacenter, 0 ms", "ms"),
 };
 const FAR: Measures = Measures {
     plain: Measure::higher("?dc=, 64 clients, 80 ms", "requests/s"),
     cached: Measure::higher("?dc=&cached, 64 clients, 80 ms", "requests/s"),
-    of_local: Measure::higher("?dc=&cached, 64 clients, 80 ms: of local reads", "%"),
-    dns: Measure::higher("DNS SRV of the other datacenter, 80 ms", "queries/s"),
-    change: Measure::lower("change to watcher in the other datacenter, 80 ms", "ms"),
+    of_local: Measure::higher("?dc=&cached, 64 clients, 80 ms: relative to local reads", "%"),
+    dns: Measure::higher("DNS SRV for a remote datacenter, 80 ms", "queries/s"),
+    change: Measure::lower("change to watcher in a remote datacenter, 80 ms", "ms"),
 };
-const UNDISTURBED: Measure = Measure::lower("local health, p99 undisturbed", "ms");
-const CUT_OFF: Measure = Measure::lower("local health, p99 with the link cut", "ms");
+const UNDISTURBED: Measure = Measure::lower("local health, p99 baseline", "ms");
+const CUT_OFF: Measure = Measure::lower("local health, p99 with the link down", "ms");
 
 impl Distance {
     pub(crate) const ALL: [Self; 2] = [Self::Near, Self::Far];
 
-    /// Starts two datacenters at this distance and fills both.
+    /// Starts two datacenters at this distance and loads the data set into both.
     pub(crate) async fn start(self, program: &Program) -> Result<Federation> {
         let settings = FederationSettings {
             program: program.under_test(),
@@ -84,14 +85,14 @@ impl Distance {
     }
 }
 
-/// One round of all measures at this distance.
+/// Runs one round of all measures at this distance.
 pub(crate) async fn round(federation: &Federation, distance: Distance, options: &LoadOptions) -> Result<Readings> {
     let (here, there) = (federation.dc(0).http(0), federation.dc(1).http(0));
     let measures = if distance == Distance::Near { NEAR } else { FAR };
     let rate = async |more: String| {
         let profile = LoadProfile { clients: CLIENTS, duration: options.duration, rate: None };
         let stats = ask(here, profile, more.clone()).await?;
-        ensure!(stats.wrong == 0, "{} of {} answers to ?passing{more} were wrong", stats.wrong, stats.answers);
+        ensure!(stats.wrong == 0, "{} of {} responses to ?passing{more} were wrong", stats.wrong, stats.answers);
         Ok(stats.per_second())
     };
     let plain = rate(format!("&dc={DATACENTER}")).await?;
@@ -115,7 +116,7 @@ async fn ask(address: SocketAddr, profile: LoadProfile, more: String) -> Result<
         })
         .collect();
     let pick = move |client: usize, turn: u64| requests[(client * 61 + turn as usize) % services].clone();
-    // Ten instances cannot be said in less.
+    // A response with ten instances cannot be shorter.
     load::run(address, profile, pick, |answer| answer.status == 200 && answer.body.len() > 3000).await
 }
 
@@ -128,7 +129,7 @@ async fn dns_rate(federation: &Federation, options: &LoadOptions) -> Result<f64>
         .await?
 }
 
-/// The median time from sending a change there until a watcher here has it, in milliseconds.
+/// Returns the median time from sending a change to `there` until a watcher at `here` receives it, in milliseconds.
 async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
     let (mut watcher, mut writer) = (Connection::open(here).await?, Connection::open(there).await?);
     let number = 9_200_000;
@@ -139,7 +140,7 @@ async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
     let mut times = Vec::new();
     for turn in 1..=CHANGES {
         let now = watcher.send(&request("GET", &path, "")).await?;
-        let index = now.index.context("an answer without X-Consul-Index")?;
+        let index = now.index.context("response has no X-Consul-Index")?;
         let port = 1024 + salt as u16 + turn;
         let sign = format!("\"Port\":{port}");
         let wait = async {
@@ -150,11 +151,11 @@ async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
                 if answer.body.windows(sign.len()).any(|part| part == sign.as_bytes()) {
                     return anyhow::Ok(Instant::now());
                 }
-                index = answer.index.context("an answer without X-Consul-Index")?;
+                index = answer.index.context("response has no X-Consul-Index")?;
             }
         };
         let write = async {
-            // The query must have arrived before the change.
+            // Give the blocking query time to arrive before the change.
             tokio::time::sleep(Duration::from_millis(150)).await;
             let sent = Instant::now();
             writer.send(&change(port)).await?;
@@ -168,7 +169,7 @@ async fn change_to_watcher(here: SocketAddr, there: SocketAddr) -> Result<f64> {
     Ok(times[times.len() / 2])
 }
 
-/// Local latency as it is, and while the other datacenter is gone and clients keep asking for it.
+/// Measures local latency, first normally and then while clients keep querying an unreachable remote datacenter.
 async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions) -> Result<Readings> {
     let profile = LoadProfile { clients: LOCAL_CLIENTS, duration: options.duration, rate: Some(LOCAL_RATE) };
     let undisturbed = ask(here, profile, String::new()).await?;
@@ -178,7 +179,7 @@ async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions)
         retrying.spawn(async move {
             let path = format!("/v1/health/service/{}?dc={DATACENTER}", service_of(0));
             let lost = request("GET", &path, "");
-            // Whatever it is told: it is there to be in the way.
+            // Ignore the responses: these requests only exist to cause contention.
             while let Ok(mut connection) = Connection::open(here).await {
                 let _ = connection.send(&lost).await;
             }
@@ -191,8 +192,8 @@ async fn local(federation: &Federation, here: SocketAddr, options: &LoadOptions)
         federation.wait_joined()
     })?;
     let cut_off = cut_off?;
-    for (how, stats) in [("undisturbed", &undisturbed), ("cut off", &cut_off)] {
-        ensure!(stats.wrong == 0, "{how}: {} of {} local answers were wrong", stats.wrong, stats.answers);
+    for (how, stats) in [("baseline", &undisturbed), ("partitioned", &cut_off)] {
+        ensure!(stats.wrong == 0, "{how}: {} of {} local responses were wrong", stats.wrong, stats.answers);
     }
     Ok(vec![(UNDISTURBED, undisturbed.p99_ms()), (CUT_OFF, cut_off.p99_ms())])
 }

@@ -1,7 +1,7 @@
-//! Wake-up: from the acknowledgement of a change to the last of many blocked watchers holding the new answer.
+//! Wake-up benchmark: time from the acknowledgment of a change until the last of many blocked watchers receives it.
 //!
-//! Before the change other services are changed for a while; a watcher that is answered then counts as falsely
-//! woken. And the memory that watchers take while they wait.
+//! Before the change, other services are modified for a while; any response to a watcher during that time counts as a
+//! spurious wake-up. Also measures the memory used by blocked watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,25 +18,26 @@ use crate::record::Measure;
 use crate::server::{Program, Server};
 use crate::wire::{Connection, request};
 
-/// Numbers of the watched instances and of the disturbing ones; apart from the data set's nodes.
+/// First numbers of the watched and the unrelated instances, chosen to avoid the data set's nodes.
 const WATCHED_FROM: usize = 9_000_000;
 const OTHERS_FROM: usize = 9_100_000;
-/// Changes of other services while the watchers wait.
+/// Number of changes to other services while the watchers are blocked.
 const DISTURBANCES: u16 = 100;
-/// Connections opened at once: the listen queue of both servers is finite.
+/// Maximum number of connections being opened at once, because both servers have a finite listen backlog.
 const OPENING: usize = 128;
-/// A watcher without the new answer after this is lost, and the round fails.
+/// The round fails if a watcher has not received the change within this time.
 const WAKE_LIMIT: Duration = Duration::from_secs(30);
 const BLOCK_LIMIT: Duration = Duration::from_secs(60);
-/// A server that has used less than this of a second's half is taken to have received every query.
+/// A server that uses less CPU time than this in half a second is assumed to have received every query.
 const IDLE: Duration = Duration::from_millis(40);
-/// Watchers whose memory is taken: with a connection each, they fit into the 20,000 open files that many machines allow.
+/// Number of watchers for the memory measurement. At one connection each, they fit within the common limit of 20,000
+/// open files.
 const PARKED_WATCHERS: usize = 10_000;
-const PER_WATCHER: Measure = Measure::lower("memory per watcher, of 10,000", "bytes");
+const PER_WATCHER: Measure = Measure::lower("memory per watcher, 10,000 watchers", "bytes");
 
-/// What the watchers have in common.
+/// State shared by the watchers.
 struct WatcherGroup {
-    /// Text that only the new answer contains.
+    /// Text that only the changed response contains.
     sign: String,
     false_wakes: AtomicU64,
     opening: Semaphore,
@@ -53,31 +54,32 @@ pub(super) async fn round(server: &Server, options: &LoadOptions) -> Result<Read
     Ok(readings)
 }
 
-/// The memory of watchers, on a server of its own: one that has had some before would use the same memory again.
+/// Measures memory per watcher on a fresh server, because a server that has had watchers before would reuse their
+/// memory.
 pub(crate) async fn parked(program: &Program) -> Result<Readings> {
     let server = Server::start(program).await?;
     let baseline = Baseline::take(&server).await?;
     let (_, mut watching) = park_watchers(&server, PARKED_WATCHERS).await?;
     let bytes = baseline.growth_per(&server, PARKED_WATCHERS).await?;
-    ensure!(watching.try_join_next().is_none(), "a watcher ended early");
+    ensure!(watching.try_join_next().is_none(), "a watcher exited early");
     Ok(vec![(PER_WATCHER, bytes)])
 }
 
 fn measures(watchers: usize) -> Result<(Measure, Measure)> {
     Ok(match watchers {
         1_000 => (
-            Measure::lower("wake-up of 1,000 watchers, the last", "ms"),
-            Measure::lower("false wakes of 1,000 watchers", ""),
+            Measure::lower("wake-up of the last of 1,000 watchers", "ms"),
+            Measure::lower("spurious wake-ups of 1,000 watchers", ""),
         ),
         10_000 => (
-            Measure::lower("wake-up of 10,000 watchers, the last", "ms"),
-            Measure::lower("false wakes of 10,000 watchers", ""),
+            Measure::lower("wake-up of the last of 10,000 watchers", "ms"),
+            Measure::lower("spurious wake-ups of 10,000 watchers", ""),
         ),
-        other => bail!("{other} watchers: only 1000 and 10000 are measured, so that runs can be compared"),
+        other => bail!("unsupported watcher count {other}: use 1000 or 10000, so that runs are comparable"),
     })
 }
 
-/// Returns when so many wait for a change.
+/// Starts `watchers` watchers and returns once all are blocked.
 async fn park_watchers(
     server: &Server,
     watchers: usize,
@@ -95,12 +97,12 @@ async fn park_watchers(
     }
     tokio::time::timeout(BLOCK_LIMIT, async {
         for _ in 0..watchers {
-            blocked_watchers.recv().await.context("a watcher ended early")?;
+            blocked_watchers.recv().await.context("a watcher exited early")?;
         }
         until_idle(server).await
     })
     .await
-    .context("the queries did not arrive in time")??;
+    .context("timed out waiting for the watchers to block")??;
     Ok((group, watching))
 }
 
@@ -128,8 +130,9 @@ async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
     Ok((last.duration_since(acknowledged).as_secs_f64(), false_wakes as f64))
 }
 
-/// One watcher: reads the service, blocks on its index, ends with the moment it holds the new answer. Its connection is
-/// closed when all are awake, for a server that closes connections keeps others waiting.
+/// Reads the service, blocks on its index, and returns the time at which the change arrived. Also returns the
+/// connection, to be closed once all watchers are awake, because closing connections would delay the server's other
+/// responses.
 async fn watch(
     address: std::net::SocketAddr,
     group: Arc<WatcherGroup>,
@@ -141,10 +144,10 @@ async fn watch(
     drop(permit);
     blocked.send(()).await?;
     loop {
-        let index = answer.index.context("an answer without X-Consul-Index")?;
+        let index = answer.index.context("response has no X-Consul-Index")?;
         let path = format!("/v1/health/service/watched?index={index}&wait=120s");
         answer = connection.send(&request("GET", &path, "")).await?;
-        ensure!(answer.status == 200, "a watcher was answered {}", answer.status);
+        ensure!(answer.status == 200, "blocking query returned {}", answer.status);
         let woken = Instant::now();
         if memchr::memmem::find(&answer.body, group.sign.as_bytes()).is_some() {
             return Ok((woken, connection));
@@ -153,7 +156,7 @@ async fn watch(
     }
 }
 
-/// Waits until the server has nothing left to do: a blocked query shows in no other way from outside.
+/// Waits until the server is idle, which is the only external sign that the queries are blocked.
 async fn until_idle(server: &Server) -> Result<()> {
     loop {
         let before = process::processor_time(server.pid())?;
@@ -167,6 +170,6 @@ async fn until_idle(server: &Server) -> Result<()> {
 async fn change(writer: &mut Connection, service: &str, number: usize, port: u16) -> Result<()> {
     let body = registration(service, number, port);
     let answer = writer.send(&request("PUT", "/v1/catalog/register", &body)).await?;
-    ensure!(answer.status == 200, "a change was answered {}", answer.status);
+    ensure!(answer.status == 200, "registration returned {}", answer.status);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What happens to the servers during a chaos run.
+//! The faults injected into the servers during a chaos run.
 
 use std::thread;
 use std::time::{Duration, Instant};

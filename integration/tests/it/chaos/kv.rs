@@ -1,4 +1,4 @@
-//! Keys that are read, written, compared and swapped, and deleted.
+//! Chaos workload for keys: read, put, compare-and-swap and delete.
 
 use std::collections::BTreeMap;
 

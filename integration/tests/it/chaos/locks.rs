@@ -1,4 +1,4 @@
-//! Locks that sessions acquire and release.
+//! Chaos workload for locks that sessions acquire and release.
 
 use rand::RngExt;
 use serde_json::json;

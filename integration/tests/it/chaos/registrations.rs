@@ -1,4 +1,4 @@
-//! Instances that are registered, changed and deregistered in the catalog.
+//! Chaos workload for the catalog: registering, updating and deregistering instances.
 
 use std::collections::BTreeMap;
 

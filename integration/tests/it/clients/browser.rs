@@ -1,4 +1,4 @@
-//! The web interface in a real browser: what only that shows.
+//! Web UI behavior that can only be tested in a real browser.
 
 use std::fmt::Write;
 

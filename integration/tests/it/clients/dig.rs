@@ -1,4 +1,4 @@
-//! dig: what an administrator types.
+//! DNS lookups with dig, as an operator would run them.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! HAProxy with a server template that is filled from DNS, and no health checks of its own.
+//! HAProxy with a server template populated from DNS, and no health checks of its own.
 
 use std::collections::BTreeSet;
 use std::fs;

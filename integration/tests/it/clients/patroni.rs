@@ -1,4 +1,4 @@
-//! Patroni: PostgreSQL servers that agree here on who leads, with a token for no more than their own keys.
+//! Patroni electing a PostgreSQL leader through Tribune, with a token limited to its own keys.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! py-consul, a client that nobody here wrote: keys, sessions, locks and transactions as its users write them.
+//! The third-party client py-consul: typical use of keys, sessions, locks and transactions.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Requests through a client agent act for that agent, whichever server answers.
+//! Requests through a client agent act on behalf of that agent, whichever server handles them.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

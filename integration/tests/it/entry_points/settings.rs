@@ -1,4 +1,4 @@
-//! The settings of the agent that the client asks apply, not those of the servers that handle the request.
+//! A request uses the settings of the agent that receives it, not those of the servers that handle it.
 
 use serde_json::{Value, json};
 use tribune_integration::{Federation, Member, Request, TestCluster};

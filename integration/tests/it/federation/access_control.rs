@@ -1,4 +1,4 @@
-//! Tokens and policies of the primary datacenter count in all, and tokens of one datacenter nowhere else.
+//! The primary datacenter's tokens and policies are valid in every datacenter, and local tokens only in their own.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Addresses of another datacenter as an agent shows them that translates (`translate_wan_addrs`).
+//! Translation of remote datacenters' addresses by agents with `translate_wan_addrs`.
 
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! A certificate whose time runs out while it is in use, and the next one.
+//! Expiry and replacement of a certificate that is in use.
 
 use std::time::Duration;
 

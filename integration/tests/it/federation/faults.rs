@@ -1,4 +1,4 @@
-//! Links that are cut, silent, one-way or lossy, and gateways and whole datacenters that die.
+//! WAN faults: links that are down, silent, one-way or lossy, and failures of gateways and whole datacenters.
 
 use std::time::Duration;
 

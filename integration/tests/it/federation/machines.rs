@@ -1,4 +1,4 @@
-//! Three datacenters of three servers on machines of their own, with packet filters between them.
+//! Three datacenters of three servers in separate network namespaces, with packet filters between them.
 
 use tribune_integration::{Federation, FederationSettings, Host, Member, Network, Program, eventually};
 

@@ -1,4 +1,4 @@
-//! Prepared queries whose names DNS answers from other datacenters, at a server and at a client agent.
+//! DNS lookups of prepared queries that fail over to other datacenters, at a server and at a client agent.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Servers that a federation must refuse.
+//! Servers that a federation must reject.
 
 use std::collections::BTreeSet;
 

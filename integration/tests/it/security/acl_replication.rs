@@ -117,7 +117,7 @@ fn a_certificate_alone_replicates_nothing_until_setup_admits_the_datacenter() {
     eventually("the refusal is logged", LIMIT, || Ok(edge.node(0).log().contains(advice))).unwrap();
 
     let setup = tribune(edge, 1, &["acl", "setup", &format!("-agent={}", edge.http(0))]);
-    assert!(setup.contains("The catalog and DNS have all answers."), "{setup}");
+    assert!(setup.contains("The catalog and DNS are complete."), "{setup}");
     wait_for_token(edge, READER, true);
     assert_eq!(stored_in(edge, &[MANAGEMENT, READER]), [] as [PathBuf; 0]);
     assert_eq!(tribune(edge, 1, &["acl", "datacenter", "list"]), "dc1: by name edge: by name");

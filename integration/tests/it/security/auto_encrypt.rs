@@ -1,4 +1,4 @@
-//! Who gets a certificate from `auto_encrypt`, and what it is good for.
+//! Authorization for `auto_encrypt` certificates, and the access that they grant.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! What a client agent serves from its caches while its servers are down.
+//! ACL enforcement on a client agent's cached responses while its servers are down.
 
 use hickory_proto::rr::RecordType;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! One client takes all connections, or the only place for a restore: others are served all the same.
+//! Other clients are still served when one client tries to take all connections or the only restore slot.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,7 +26,7 @@ fn idle_connections_leave_room_for_others_and_the_log() {
     }
     drop(idle);
     let log = node.log();
-    assert!(!log.contains("descriptors ran out"), "{log}");
+    assert!(!log.contains("descriptors are exhausted"), "{log}");
 }
 
 #[test]
@@ -34,11 +34,11 @@ fn refused_connections_are_told_of_in_few_lines() {
     let configuration = json!({"limits": {"http_max_conns_per_client": 10}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
     let flood: Vec<_> = (0..500).map(|_| TcpStream::connect(node.http()).unwrap()).collect();
-    eventually("the log tells of it", LIMIT, || Ok(node.log().contains("refused a connection"))).unwrap();
+    eventually("the log tells of it", LIMIT, || Ok(node.log().contains("rejected connection"))).unwrap();
     drop(flood);
     let is_served = || node.get("/v1/status/leader").is_ok_and(|answer| answer.status == 200);
     eventually("the flood is forgotten", LIMIT, || Ok(is_served())).unwrap();
-    let lines = node.log().lines().filter(|line| line.contains("refused a connection")).count();
+    let lines = node.log().lines().filter(|line| line.contains("rejected connection")).count();
     assert!((1..5).contains(&lines), "{lines} lines about 490 connections");
 }
 

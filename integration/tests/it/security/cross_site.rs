@@ -1,4 +1,4 @@
-//! Web pages that are open in a browser on an agent's host read and write nothing there.
+//! Cross-site requests: a web page open in a browser on an agent's host can neither read from nor write to the agent.
 
 use tribune_integration::{Program, Request, TestNode, skip};
 

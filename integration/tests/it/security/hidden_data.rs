@@ -1,4 +1,4 @@
-//! What the calls between nodes return to a caller without a token, such as a host with only a client certificate.
+//! Data that node-to-node calls expose to a caller without a token, such as a host with only a client certificate.
 
 use std::net::SocketAddr;
 

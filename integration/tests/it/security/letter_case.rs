@@ -1,4 +1,4 @@
-//! Names resolve without their letter case, so a rule that restricts a name must restrict every spelling of it.
+//! Names resolve case-insensitively, so a rule that restricts a name must restrict it in any letter case.
 
 use serde_json::{Value, json};
 use tribune_integration::{NodeSettings, Request, Response, TestNode};

@@ -1,4 +1,4 @@
-//! A setting that protects either works or stops the start.
+//! A security setting either takes effect or prevents startup.
 
 use std::net::TcpStream;
 use std::process::Command;

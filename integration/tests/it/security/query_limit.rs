@@ -1,4 +1,5 @@
-//! Prepared queries without a name need no query rule. They take the right to write their session, and are limited.
+//! Unnamed prepared queries need no query rule, but require write permission on their session and are limited in
+//! number.
 
 use serde_json::json;
 use tribune_integration::{NodeSettings, Request, TestNode, eventually};

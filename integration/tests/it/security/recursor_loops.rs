@@ -1,4 +1,4 @@
-//! A question that recursors forward in a circle fails, and then causes no more traffic.
+//! A DNS query that recursors forward in a loop fails and then causes no more traffic.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};

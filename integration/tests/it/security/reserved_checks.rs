@@ -1,4 +1,4 @@
-//! A token for one service must not write the checks by which the leader decides what becomes of a node.
+//! A token for one service must not write the reserved checks that the leader uses to decide a node's state.
 
 use serde_json::{Value, json};
 use tribune_integration::{NodeSettings, Request, TestNode};

@@ -1,4 +1,4 @@
-//! Grants and revokes a permission in each way there is, while every kind of reader is active at every entry point.
+//! Grants and revokes a permission in every possible way, while every kind of reader is active at every entry point.
 //!
 //! ```text
 //!   dc1: leader, follower, two client agents     dc2: server, client agent     each reads both datacenters

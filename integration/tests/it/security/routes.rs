@@ -1,4 +1,4 @@
-//! What only nodes may ask of each other is asked of every port that users reach, and through `?dc=`.
+//! Verifies that node-to-node calls are unreachable from every user-facing port, including through `?dc=`.
 
 use std::net::SocketAddr;
 
@@ -135,7 +135,7 @@ fn whoever_joins_open_gossip_becomes_no_server() {
     let _other = TestCluster::launch(other, other_locations, &[joining]).unwrap();
     let is_member = || Ok(cluster.alive_members(0)?.len() == 2);
     tribune_integration::eventually("the other server has joined the members", crate::LIMIT, is_member).unwrap();
-    let is_named = || Ok(cluster.node(0).log().contains("shows no server's certificate"));
+    let is_named = || Ok(cluster.node(0).log().contains("presents no server certificate"));
     tribune_integration::eventually("the server warns of it", crate::LIMIT, is_named).unwrap();
 
     let health = cluster.get(0, "/v1/health/service/consul").unwrap();

@@ -1,4 +1,4 @@
-//! Passwords in the definitions of checks: whoever reads answers or logs does not get them.
+//! Passwords in check definitions never appear in responses or logs.
 
 use serde_json::json;
 use tribune_integration::{NodeSettings, TestNode, eventually};

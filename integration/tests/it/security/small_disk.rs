@@ -1,4 +1,4 @@
-//! Clients that fill a small disk with large values, many at a time: the only server refuses them and stays.
+//! Concurrent clients that fill a small disk with large values: the only server rejects their writes and keeps running.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;

@@ -1,4 +1,4 @@
-//! The cookie of the web interface reaches every port of the host, so it must be worth little there.
+//! The web UI's cookie is sent to every port on the host, so it must grant little by itself.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,4 @@
-//! Two datacenters of one server each, whose gateway is reached through memory.
+//! ACL replication tests with two single-server datacenters connected through an in-memory gateway.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

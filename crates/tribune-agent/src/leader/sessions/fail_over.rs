@@ -1,5 +1,5 @@
-//! Tests of sessions while the leader changes, and the planted faults that only these find. A fault is planted for a
-//! whole process, so each scenario runs in a child process.
+//! Tests of sessions across leader changes, and of the injected faults that only these tests detect. A fault applies to
+//! a whole process, so each scenario runs in a child process.
 
 use std::process::{Command as Child, Output};
 

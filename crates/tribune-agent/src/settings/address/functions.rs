@@ -6,7 +6,7 @@ use super::selection::{USUAL_ORDER, calculate, exclude, include, sort, unique};
 use super::special_networks::{SPECIAL_PURPOSE, is_forwardable};
 use super::value::TemplateValue;
 
-/// Every function with what may stand behind it; the last argument may come through a pipe.
+/// A usage example for each function. The last argument may be piped in.
 const USAGES: &[&str] = &[
     "GetPrivateIP",
     "GetPrivateIPs",
@@ -45,7 +45,7 @@ const USAGES: &[&str] = &[
     "slice TEXT 0 9",
 ];
 
-/// Calls a function. The error says what to write.
+/// Calls a function. The error shows the correct usage.
 pub(super) fn call(name: &str, arguments: &[TemplateValue], host: &HostAddresses) -> Result<TemplateValue, String> {
     if let Some(result) = call_source(name, arguments, host).or_else(|| call_filter(name, arguments, host)) {
         return result;
@@ -54,10 +54,10 @@ pub(super) fn call(name: &str, arguments: &[TemplateValue], host: &HostAddresses
         return result;
     }
     match USAGES.iter().find(|usage| name_of(usage).eq_ignore_ascii_case(name)) {
-        Some(usage) => Err(format!("{name} is not used in that way: write {usage}")),
+        Some(usage) => Err(format!("invalid arguments for {name}: use {usage}")),
         None => {
             let names: Vec<_> = USAGES.iter().map(|usage| name_of(usage)).collect();
-            Err(format!("{name:?} is not known; known are {}", names.join(", ")))
+            Err(format!("unknown function {name:?}; valid functions are {}", names.join(", ")))
         }
     }
 }
@@ -66,7 +66,7 @@ fn name_of(usage: &str) -> &str {
     usage.split(' ').next().unwrap_or(usage)
 }
 
-/// Functions that begin a pipe.
+/// Calls a function that starts a pipeline.
 fn call_source(name: &str, arguments: &[TemplateValue], host: &HostAddresses) -> Option<Result<TemplateValue, String>> {
     let everything = &host.addresses;
     let on_default = |it: &&InterfaceAddress| host.default_interface.as_ref() == Some(&it.interface);
@@ -97,7 +97,7 @@ fn call_source(name: &str, arguments: &[TemplateValue], host: &HostAddresses) ->
     })
 }
 
-/// Functions on a list of addresses, or on one of them.
+/// Calls a function that operates on one address or a list of them.
 fn call_filter(name: &str, arguments: &[TemplateValue], host: &HostAddresses) -> Option<Result<TemplateValue, String>> {
     let (last, options) = arguments.split_last()?;
     let addresses = match last {
@@ -135,7 +135,7 @@ fn call_filter(name: &str, arguments: &[TemplateValue], host: &HostAddresses) ->
     })
 }
 
-/// Those of Go's own functions that are of use with addresses.
+/// Calls one of the Go built-in functions that are useful with addresses.
 fn call_builtin(name: &str, arguments: &[TemplateValue]) -> Option<Result<TemplateValue, String>> {
     Some(match (name, arguments) {
         ("and", [.., last]) => Ok(arguments.iter().find(|it| !it.is_true()).unwrap_or(last).clone()),
@@ -158,7 +158,7 @@ fn call_builtin(name: &str, arguments: &[TemplateValue]) -> Option<Result<Templa
         }
         ("lt" | "le" | "gt" | "ge", [a, b]) => Ok(TemplateValue::Bool(compare(name, a, b)?)),
         ("slice", [TemplateValue::Text(text), bounds @ ..]) if bounds.len() <= 2 => slice(text, bounds),
-        // No address has a letter that HTML would have to spell otherwise.
+        // Addresses contain no characters that need HTML escaping.
         ("print" | "html", values) => join_texts(values, "").map(TemplateValue::Text),
         ("println", values) => join_texts(values, " ").map(|text| TemplateValue::Text(text + "\n")),
         ("printf", [TemplateValue::Text(form), values @ ..]) => print_formatted(form, values).map(TemplateValue::Text),
@@ -171,7 +171,7 @@ fn join_texts(values: &[TemplateValue], separator: &str) -> Result<String, Strin
     Ok(texts?.join(separator))
 }
 
-/// How two numbers or two texts stand to each other; `None` of others.
+/// Compares two numbers or two strings. Returns `None` for other types.
 fn compare(relation: &str, a: &TemplateValue, b: &TemplateValue) -> Option<bool> {
     let order = match (a, b) {
         (TemplateValue::Number(a), TemplateValue::Number(b)) => a.cmp(b),
@@ -186,18 +186,18 @@ fn compare(relation: &str, a: &TemplateValue, b: &TemplateValue) -> Option<bool>
     })
 }
 
-/// The text from one byte up to another, or to its end.
+/// Returns the substring between two byte offsets, or from one offset to the end.
 fn slice(text: &str, bounds: &[TemplateValue]) -> Result<TemplateValue, String> {
     let bound = |at: usize, missing| match bounds.get(at) {
         Some(number) => number.to_number().and_then(|number| usize::try_from(number).ok()),
         None => Some(missing),
     };
     let part = bound(0, 0).zip(bound(1, text.len())).and_then(|(from, to)| text.get(from..to));
-    let part = part.ok_or_else(|| format!("slice: {text:?} has only {} letters", text.len()))?;
+    let part = part.ok_or_else(|| format!("slice: {text:?} has only {} bytes", text.len()))?;
     Ok(TemplateValue::Text(part.to_owned()))
 }
 
-/// Addresses that others in the same private networks reach, the likeliest first.
+/// Returns the addresses reachable from the same private networks, most likely first.
 fn private_addresses(host: &HostAddresses) -> Result<Vec<InterfaceAddress>, String> {
     include("rfc", SPECIAL_PURPOSE, &reachable_addresses(host)?)
 }
@@ -224,7 +224,7 @@ fn all_ips(addresses: Vec<InterfaceAddress>) -> TemplateValue {
     TemplateValue::Text(texts.join(" "))
 }
 
-/// The addresses behind the first `number`; the last ones when it is negative.
+/// Skips the first `number` addresses. If `number` is negative, keeps that many from the end.
 fn skip(number: i64, addresses: Vec<InterfaceAddress>) -> Result<Vec<InterfaceAddress>, String> {
     let distance = usize::try_from(number.unsigned_abs()).unwrap_or(usize::MAX);
     let rest = addresses.len().checked_sub(distance);
@@ -233,7 +233,7 @@ fn skip(number: i64, addresses: Vec<InterfaceAddress>) -> Result<Vec<InterfaceAd
     Ok(addresses[start..].to_vec())
 }
 
-/// Puts the values one after the other where `%s`, `%d` or `%v` stands.
+/// Substitutes the values, in order, for `%s`, `%d` and `%v`.
 fn print_formatted(form: &str, values: &[TemplateValue]) -> Result<String, String> {
     let (mut text, mut values) = (String::new(), values.iter());
     let mut parts = form.split('%');
@@ -247,7 +247,7 @@ fn print_formatted(form: &str, values: &[TemplateValue]) -> Result<String, Strin
             text.push('%');
             text.push_str(parts.next().unwrap_or_default());
         } else {
-            return Err(format!("printf takes %s, %d and %v, not all that is in {form:?}"));
+            return Err(format!("printf supports only %s, %d and %v, but the format is {form:?}"));
         }
     }
     if values.next().is_some() { Err(format!("printf has too many values for {form:?}")) } else { Ok(text) }

@@ -9,7 +9,7 @@ use nix::sys::socket::SockaddrStorage;
 
 use super::interface_address::InterfaceAddress;
 
-/// What templates and defaults choose from.
+/// The host's addresses, from which templates and defaults select.
 #[derive(Debug, Clone, Default)]
 pub(in crate::settings) struct HostAddresses {
     /// All addresses, interface by interface in the system's order.
@@ -19,7 +19,7 @@ pub(in crate::settings) struct HostAddresses {
 }
 
 impl HostAddresses {
-    /// This host as it is now. What cannot be read is missing.
+    /// Reads the host's current interfaces, omitting anything that cannot be read.
     pub(in crate::settings) fn read() -> Self {
         let table = |path| fs::read_to_string(path).unwrap_or_default();
         let default_interface = default_interface(&table("/proc/net/route"));
@@ -34,7 +34,7 @@ fn read_addresses() -> Vec<InterfaceAddress> {
     let Ok(all) = getifaddrs() else { return Vec::new() };
     let (mut interfaces, mut addresses) = (Vec::new(), Vec::new());
     for entry in all {
-        // An address may bear a label, such as `eth0:1`.
+        // An address may have a label, such as `eth0:1`.
         let interface = entry.interface_name.split(':').next().unwrap_or_default().to_owned();
         if !interfaces.contains(&interface) {
             interfaces.push(interface.clone());
@@ -51,7 +51,7 @@ fn read_addresses() -> Vec<InterfaceAddress> {
             addresses.push(InterfaceAddress { interface, flags: entry.flags, network });
         }
     }
-    // The system lists the addresses of both versions apart from each other.
+    // The OS lists IPv4 and IPv6 addresses separately, so regroup them by interface.
     addresses.sort_by_key(|address| interfaces.iter().position(|name| *name == address.interface));
     addresses
 }
@@ -72,7 +72,7 @@ fn default_interface(routes: &str) -> Option<String> {
     Some(best[0].to_owned())
 }
 
-/// The same for IPv6: destination, length of its prefix, source, length, gateway, …, interface.
+/// The same for IPv6. The columns are destination, prefix length, source, prefix length, gateway, …, interface.
 fn default_interface_ipv6(routes: &str) -> Option<String> {
     let is_nowhere = |address: &&str| address.bytes().all(|digit| digit == b'0');
     let rows = routes.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! One address of an interface, and what can be asked of it by name.
+//! An interface address and its named attributes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,12 +30,12 @@ impl InterfaceAddress {
         self.network.addr()
     }
 
-    /// Whether its interface is switched on.
+    /// Returns whether the interface is up.
     pub(super) fn is_up(&self) -> bool {
         self.flags.contains(InterfaceFlags::IFF_UP)
     }
 
-    /// The address with its prefix, unless that is all of it.
+    /// Formats the address in CIDR notation, or without a prefix if it is a single host.
     pub(super) fn to_text(&self) -> String {
         if self.network.prefix_len() == self.network.max_prefix_len() {
             self.ip().to_string()
@@ -50,11 +50,11 @@ impl InterfaceAddress {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
             IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
         };
-        let network = IpNet::new(ip, prefix).map_err(|_| format!("{ip} has no prefix of {prefix} bits"))?;
+        let network = IpNet::new(ip, prefix).map_err(|_| format!("{ip} cannot have a prefix of {prefix} bits"))?;
         Ok(Self { network, ..self.clone() })
     }
 
-    /// What `attr` and `join` give; `name` in any letter case.
+    /// Returns an attribute for `attr` and `join`. `name` is case-insensitive.
     pub(super) fn attribute(&self, name: &str) -> Result<String, String> {
         let (net, ip) = (&self.network, self.ip());
         let (is_ipv4, bits) = (ip.is_ipv4(), address_bits(ip));
@@ -81,7 +81,7 @@ impl InterfaceAddress {
             "binary" => format!("{bits:0128b}"),
             "octets" => octets(ip).iter().map(u8::to_string).collect::<Vec<_>>().join(" "),
             "port" => "0".to_owned(),
-            _ => return Err(format!("{ip} has no attribute {name:?}; usual ones are \"address\" and \"name\"")),
+            _ => return Err(format!("{ip} has no attribute {name:?}; common ones are \"address\" and \"name\"")),
         })
     }
 
@@ -116,6 +116,6 @@ fn offset(ip: IpAddr, by: i8) -> IpAddr {
 /// How many addresses the network has.
 fn network_size(network: &IpNet) -> String {
     let host_bits = network.max_prefix_len() - network.prefix_len();
-    // All of IPv6 has one address more than fits.
+    // The whole IPv6 space has one address more than fits in a `u128`.
     1_u128.checked_shl(host_bits.into()).unwrap_or(u128::MAX).to_string()
 }

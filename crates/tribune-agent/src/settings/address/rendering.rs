@@ -6,10 +6,10 @@ use super::interface_address::InterfaceAddress;
 use super::template::{self, TemplateBlock, TemplateBlockKind, TemplateNode, TemplateOperand, TemplatePipeline};
 use super::value::TemplateValue;
 
-/// Longest result: loops within loops could fill the memory.
+/// Maximum output size, because nested loops could exhaust memory.
 const RESULT_BYTES_MAX: usize = 64 << 10;
 
-/// The text with the results of its templates. An error says what is wrong and what to write.
+/// Expands the templates in `text`. An error describes the problem and how to fix it.
 pub(super) fn expand_templates(text: &str, host: &HostAddresses) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
@@ -19,18 +19,18 @@ pub(super) fn expand_templates(text: &str, host: &HostAddresses) -> Result<Strin
         renderer.render(&nodes, &TemplateValue::Addresses(host.addresses.clone()))?;
         Ok(renderer.result)
     });
-    expanded.map_err(|why| format!("holds a template that cannot be used, {text:?}: {why}"))
+    expanded.map_err(|why| format!("contains an invalid template, {text:?}: {why}"))
 }
 
 struct TemplateRenderer<'a> {
     host: &'a HostAddresses,
-    /// The innermost last.
+    /// Variables in scope, innermost last.
     variables: Vec<(String, TemplateValue)>,
     result: String,
 }
 
 impl TemplateRenderer<'_> {
-    /// `dot` is what `.` stands for.
+    /// `dot` is the value of `.`.
     fn render(&mut self, nodes: &[TemplateNode], dot: &TemplateValue) -> Result<(), String> {
         for node in nodes {
             match node {
@@ -91,7 +91,7 @@ impl TemplateRenderer<'_> {
             piped = Some(match first {
                 TemplateOperand::Function(name) => functions::call(name, &arguments, self.host)?,
                 value if arguments.is_empty() => self.evaluate_operand(value, dot)?,
-                _ => return Err("only a function can take arguments, and stand behind a |".to_owned()),
+                _ => return Err("only a function can take arguments or follow a |".to_owned()),
             });
         }
         piped.ok_or_else(|| "a value is missing".to_owned())
@@ -111,7 +111,7 @@ impl TemplateRenderer<'_> {
                     "$" => TemplateValue::Addresses(self.host.addresses.clone()),
                     _ => {
                         let kept = self.variables.iter().rev().find(|(kept, _)| kept == name);
-                        kept.map(|(_, value)| value.clone()).ok_or_else(|| format!("{name} has no value here"))?
+                        kept.map(|(_, value)| value.clone()).ok_or_else(|| format!("undefined variable {name}"))?
                     }
                 };
                 fields.iter().try_fold(start, |value, field| read_field(&value, field))
@@ -126,6 +126,6 @@ fn read_field(value: &TemplateValue, field: &str) -> Result<TemplateValue, Strin
             Ok(TemplateValue::Text(interface.clone()))
         }
         (TemplateValue::Address(address), "SockAddr") => Ok(TemplateValue::Text(address.to_text())),
-        _ => Err(format!("there is no .{field} here; write attr \"address\" . for the address")),
+        _ => Err(format!("unknown field .{field}; use attr \"address\" . for the address")),
     }
 }

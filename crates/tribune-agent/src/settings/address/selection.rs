@@ -1,4 +1,4 @@
-//! What templates do with lists of addresses: choose, sort, and calculate.
+//! Template operations on address lists: filtering, sorting and arithmetic.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ type Test = Box<dyn Fn(&InterfaceAddress) -> bool>;
 /// before IPv6, and larger networks before smaller ones.
 pub(super) const USUAL_ORDER: &str = "default,type,size";
 
-/// The addresses for which one of the alternatives in `wanted` (`a|b`) holds, in the order of the alternatives.
+/// Returns the addresses that match any alternative in `wanted` (`a|b`), in the order of the alternatives.
 pub(super) fn include(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
     let mut included: Vec<InterfaceAddress> = Vec::new();
     for test in parse_tests(by, wanted)? {
@@ -28,14 +28,14 @@ pub(super) fn include(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Resul
     Ok(included)
 }
 
-/// The addresses for which none of the alternatives in `wanted` holds.
+/// Returns the addresses that match none of the alternatives in `wanted`.
 pub(super) fn exclude(by: &str, wanted: &str, all: &[InterfaceAddress]) -> Result<Vec<InterfaceAddress>, String> {
     let tests = parse_tests(by, wanted)?;
     Ok(all.iter().filter(|address| !tests.iter().any(|test| test(address))).cloned().collect())
 }
 
 fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
-    let pattern = || Regex::new(wanted).map_err(|_| format!("{wanted:?} is no regular expression"));
+    let pattern = || Regex::new(wanted).map_err(|_| format!("{wanted:?} is not a valid regular expression"));
     let alternatives = wanted.split('|').map(str::to_ascii_lowercase);
     let test: Test = match by.to_ascii_lowercase().as_str() {
         "address" => {
@@ -51,15 +51,14 @@ fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
             Box::new(move |_| has_none)
         }
         "size" => {
-            let bits: u8 =
-                wanted.parse().map_err(|_| format!("{wanted:?} is no length of a prefix, such as \"24\""))?;
+            let bits: u8 = wanted.parse().map_err(|_| format!("{wanted:?} is not a prefix length such as \"24\""))?;
             Box::new(move |address| address.network.prefix_len() == bits)
         }
         "flag" | "flags" => flag_test(wanted)?,
         "type" => {
             let types: Vec<String> = alternatives.collect();
             if let Some(odd) = types.iter().find(|it| !["ip", "ipv4", "ipv6", "unix"].contains(&it.as_str())) {
-                return Err(format!("{odd:?} is no type of addresses: write \"IPv4\", \"IPv6\" or \"IP\""));
+                return Err(format!("{odd:?} is not an address type: use \"IPv4\", \"IPv6\" or \"IP\""));
             }
             let own = |address: &InterfaceAddress| if address.ip().is_ipv4() { "ipv4" } else { "ipv6" };
             Box::new(move |address| types.iter().any(|wanted| wanted == "ip" || wanted == own(address)))
@@ -68,8 +67,8 @@ fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
         "rfc" | "rfcs" => return alternatives.map(|number| rfc_test(&number)).collect(),
         _ => {
             return Err(format!(
-                "addresses cannot be chosen by {by:?}: write \"address\", \"flags\", \"name\", \"network\", \"port\", \
-                 \"rfc\", \"size\" or \"type\""
+                "addresses cannot be filtered by {by:?}: use \"address\", \"flags\", \"name\", \"network\", \
+                 \"port\", \"rfc\", \"size\" or \"type\""
             ));
         }
     };
@@ -78,20 +77,20 @@ fn parse_tests(by: &str, wanted: &str) -> Result<Vec<Test>, String> {
 
 fn network_test(text: &str) -> Result<Test, String> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    let network = network.map_err(|_| format!("{text:?} is no network such as \"10.0.0.0/8\""))?;
+    let network = network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))?;
     Ok(Box::new(move |address| network.contains(&address.network)))
 }
 
 fn rfc_test(number: &str) -> Result<Test, String> {
     if is_in_rfc(number, &IpNet::default()).is_none() {
-        return Err(format!("no networks are known of RFC {number:?}; \"1918\" has the private ones of IPv4"));
+        return Err(format!("no networks are known for RFC {number:?}; \"1918\" selects the private IPv4 networks"));
     }
     let number = number.to_owned();
     Ok(Box::new(move |address| is_in_rfc(&number, &address.network) == Some(true)))
 }
 
-/// Holds if the interface has all the flags that are asked for, or the address one of the properties: `up|forwardable`
-/// takes every address of an interface that is up.
+/// Matches if the interface has all requested flags or the address has any requested property. For example,
+/// `up|forwardable` matches every address of an interface that is up.
 fn flag_test(wanted: &str) -> Result<Test, String> {
     let mut flags = Vec::new();
     let mut properties: Vec<fn(&InterfaceAddress) -> bool> = Vec::new();
@@ -115,7 +114,9 @@ fn flag_test(wanted: &str) -> Result<Test, String> {
             "unspecified" => properties.push(|address| address.ip().is_unspecified()),
             // No interface has such an address of its own.
             "interface-local multicast" | "link-local multicast" => properties.push(|_| false),
-            _ => return Err(format!("{word:?} is no flag; usual ones are \"up\", \"forwardable\" and \"loopback\"")),
+            _ => {
+                return Err(format!("unknown flag {word:?}; common ones are \"up\", \"forwardable\" and \"loopback\""));
+            }
         }
     }
     Ok(Box::new(move |address| {
@@ -124,7 +125,7 @@ fn flag_test(wanted: &str) -> Result<Test, String> {
     }))
 }
 
-/// Whether an address is good on its own link only.
+/// Returns whether an address is link-local.
 pub(super) fn is_link_local(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -137,7 +138,7 @@ fn is_global_unicast(address: &InterfaceAddress) -> bool {
     !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip))
 }
 
-/// Sorts by keys separated by commas, each with `-` in front for the opposite order.
+/// Sorts by comma-separated keys. A leading `-` reverses a key.
 pub(super) fn sort(
     keys: &str,
     mut addresses: Vec<InterfaceAddress>,
@@ -151,8 +152,8 @@ pub(super) fn sort(
         let mut orders = keys.iter().filter_map(|key| compare(key, host, Some((a, b))).ok());
         orders.find(|order| order.is_ne()) == Some(Ordering::Less)
     };
-    // What has no order (an IPv4 address has none to one of IPv6) comes out as it does from the steps of Go's sorting,
-    // so that a host keeps the address that Consul has chosen for it.
+    // Follow the steps of Go's sort, so that unordered pairs (IPv4 against IPv6) come out the same and a host keeps the
+    // address that Consul chose for it.
     for at in 6..addresses.len() {
         if is_before(&addresses[at], &addresses[at - 6]) {
             addresses.swap(at, at - 6);
@@ -167,8 +168,7 @@ pub(super) fn sort(
     Ok(addresses)
 }
 
-/// The order of two addresses by one key; equal when they have none. Without addresses it only says whether the key is
-/// known.
+/// Compares two addresses by one key, treating unordered pairs as equal. Without a pair, only validates the key.
 fn compare(
     key: &str,
     host: &HostAddresses,
@@ -180,7 +180,7 @@ fn compare(
     };
     if !["address", "default", "name", "port", "private", "size", "type"].contains(&name) {
         return Err(format!(
-            "addresses cannot be sorted by {key:?}: write \"default\", \"type\", \"size\", \"address\", \"name\" or \
+            "addresses cannot be sorted by {key:?}: use \"default\", \"type\", \"size\", \"address\", \"name\" or \
              \"private\""
         ));
     }
@@ -201,17 +201,17 @@ fn compare(
     Ok(if is_reversed { order.reverse() } else { order })
 }
 
-/// The addresses without those that are like the one before them.
+/// Removes consecutive duplicates.
 pub(super) fn unique(by: &str, mut addresses: Vec<InterfaceAddress>) -> Result<Vec<InterfaceAddress>, String> {
     match by.to_ascii_lowercase().as_str() {
         "address" => addresses.dedup_by_key(|address| address.network),
         "name" => addresses.dedup_by(|a, b| a.interface == b.interface),
-        _ => return Err(format!("addresses cannot be unique by {by:?}: write \"address\" or \"name\"")),
+        _ => return Err(format!("addresses cannot be deduplicated by {by:?}: use \"address\" or \"name\"")),
     }
     Ok(addresses)
 }
 
-/// Adds a number to an address, or to the first address of its network without leaving that; or cuts it to a prefix.
+/// Adds a number to an address, or to its network address while wrapping within the network, or masks it to a prefix.
 pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) -> Result<InterfaceAddress, String> {
     let (bits, prefix) = (address_bits(address.ip()), address.network.prefix_len());
     let host_mask = |prefix: u8| match address.network.max_prefix_len() - prefix {
@@ -220,9 +220,7 @@ pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) ->
     };
     let summand = || {
         let number = Some(number).filter(|it| it.starts_with(['+', '-'])).and_then(|it| it.parse::<i64>().ok());
-        number
-            .map(|it| i128::from(it) as u128)
-            .ok_or_else(|| "math needs a number with its sign, such as \"+1\"".to_owned())
+        number.map(|it| i128::from(it) as u128).ok_or_else(|| "math needs a signed number, such as \"+1\"".to_owned())
     };
     match what.to_ascii_lowercase().as_str() {
         "address" => address.with_address(bits.wrapping_add(summand()?), prefix),
@@ -232,9 +230,10 @@ pub(super) fn calculate(what: &str, number: &str, address: &InterfaceAddress) ->
         }
         "mask" => {
             let length = number.parse::<u8>().ok().filter(|length| *length <= address.network.max_prefix_len());
-            let length = length.ok_or_else(|| format!("{number:?} is no length of a prefix of {}", address.ip()))?;
+            let length =
+                length.ok_or_else(|| format!("{number:?} is not a valid prefix length for {}", address.ip()))?;
             address.with_address(bits & !host_mask(length), length.min(prefix))
         }
-        _ => Err(format!("math does not work on {what:?}: write \"address\", \"network\" or \"mask\"")),
+        _ => Err(format!("math does not support {what:?}: use \"address\", \"network\" or \"mask\"")),
     }
 }

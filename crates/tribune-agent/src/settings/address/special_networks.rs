@@ -1,11 +1,11 @@
-//! Networks with a special purpose, by the RFC that gave it to them; go-sockaddr chooses addresses by these numbers.
+//! Special-purpose networks by the RFC that defines them. go-sockaddr selects addresses by these RFC numbers.
 
 use ipnet::IpNet;
 
 /// Addresses that are not for the public internet, private ones among them. Templates call them private.
 pub(super) const SPECIAL_PURPOSE: &str = "6890";
 
-/// Networks separated by blanks. RFC 6890 is that of the registry, whose IPv6 part is wider here than there.
+/// Space-separated networks for each RFC. RFC 6890 is the registry; its IPv6 ranges here are wider than in the RFC.
 const NETWORKS_BY_RFC: &[(&str, &str)] = &[
     ("919", "255.255.255.255/32"),
     ("1112", "224.0.0.0/4"),
@@ -46,23 +46,23 @@ const NETWORKS_BY_RFC: &[(&str, &str)] = &[
     ("7335", "192.0.0.0/29"),
 ];
 
-/// Addresses in these are not passed on by routers.
+/// Networks that routers do not forward.
 const NOT_FORWARDED: &str = "0.0.0.0/8 127.0.0.0/8 169.254.0.0/16 192.0.0.0/24 192.0.2.0/24 198.51.100.0/24 \
                              203.0.113.0/24 240.0.0.0/4 ::/128 ::1/128 ::ffff:0:0/96 2001:10::/28 2001:db8::/32 \
                              fe80::/10";
 
-/// Whether a network belongs to those of an RFC; `None` for one without networks.
+/// Returns whether a network lies within those of an RFC, or `None` if the RFC is unknown.
 pub(super) fn is_in_rfc(rfc: &str, network: &IpNet) -> Option<bool> {
     let (_, networks) = NETWORKS_BY_RFC.iter().find(|(number, _)| *number == rfc)?;
     Some(is_within(networks, network))
 }
 
-/// Whether routers pass on what is sent to an address.
+/// Returns whether routers forward packets to an address.
 pub(super) fn is_forwardable(network: &IpNet) -> bool {
     !is_within(NOT_FORWARDED, network)
 }
 
-/// Whether one of `networks`, separated by blanks, holds all of `network`.
+/// Returns whether one of the space-separated `networks` contains all of `network`.
 pub(super) fn is_within(networks: &str, network: &IpNet) -> bool {
     networks.split(' ').filter_map(|text| text.parse().ok()).any(|outer: IpNet| outer.contains(network))
 }

@@ -9,17 +9,17 @@
 
 use super::value::TemplateValue;
 
-/// Deepest nesting of blocks and brackets: each level costs memory while it is read.
+/// Maximum nesting depth of blocks and parentheses, because each level uses memory during parsing.
 const DEPTH_MAX: usize = 16;
 
 /// A part of a template.
 #[derive(Debug)]
 pub(super) enum TemplateNode {
-    /// Stands for itself.
+    /// Literal text.
     Text(String),
-    /// Stands for its result.
+    /// An action, replaced by its result.
     Action(TemplatePipeline),
-    /// Decides about what stands within it.
+    /// An `if`, `range` or `with` block.
     Block(TemplateBlock),
 }
 
@@ -28,7 +28,7 @@ pub(super) struct TemplateBlock {
     pub(super) kind: TemplateBlockKind,
     pub(super) subject: TemplatePipeline,
     pub(super) body: Vec<TemplateNode>,
-    /// What stands behind `else`.
+    /// The `else` branch.
     pub(super) otherwise: Vec<TemplateNode>,
 }
 
@@ -39,10 +39,10 @@ pub(super) enum TemplateBlockKind {
     With,
 }
 
-/// Commands of which each gets the result of the one before it as its last argument.
+/// A sequence of commands, each of which receives the previous result as its last argument.
 #[derive(Debug, Default)]
 pub(super) struct TemplatePipeline {
-    /// Variables that keep the result, with their `$`.
+    /// Variables that the result is assigned to, including their `$`.
     pub(super) variables: Vec<String>,
     pub(super) commands: Vec<Vec<TemplateOperand>>,
 }
@@ -51,22 +51,22 @@ pub(super) struct TemplatePipeline {
 pub(super) enum TemplateOperand {
     Literal(TemplateValue),
     Function(String),
-    /// `.` or a variable, and the names of fields behind it.
+    /// `.` or a variable, followed by field names.
     Path(String, Vec<String>),
-    /// What stands in brackets, and the names of fields behind them.
+    /// A parenthesized pipeline, followed by field names.
     Brackets(TemplatePipeline, Vec<String>),
 }
 
-/// Reads a whole template. The error says what is wrong with it.
+/// Parses a whole template.
 pub(super) fn parse(text: &str) -> Result<Vec<TemplateNode>, String> {
     let mut parser = TemplateParser { rest: text, depth: 0 };
     match parser.parse_nodes()? {
         (nodes, TemplateBlockEnd::Text) => Ok(nodes),
-        _ => Err("an end or else stands outside of if, range and with".to_owned()),
+        _ => Err("unexpected end or else outside of if, range and with".to_owned()),
     }
 }
 
-/// What ends a list of nodes.
+/// The terminator of a list of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TemplateBlockEnd {
     Text,
@@ -105,7 +105,7 @@ impl<'a> TemplateParser<'a> {
             self.rest = trimmed.unwrap_or(action);
             nodes.push(TemplateNode::Text(if trimmed.is_some() { text.trim_end() } else { text }.to_owned()));
             if let Some(comment) = self.rest.trim_start().strip_prefix("/*") {
-                self.rest = comment.split_once("*/").ok_or("a comment has no end: */ is missing")?.1;
+                self.rest = comment.split_once("*/").ok_or("unterminated comment: */ is missing")?.1;
                 self.expect_end()?;
                 continue;
             }
@@ -133,13 +133,13 @@ impl<'a> TemplateParser<'a> {
         if end == TemplateBlockEnd::Else {
             (otherwise, end) = self.parse_nodes()?;
         } else if end == TemplateBlockEnd::ElseIf {
-            // Its end is that of both.
+            // One `end` closes both blocks.
             (otherwise, end) = (vec![self.parse_block(TemplateBlockKind::If)?], TemplateBlockEnd::End);
         }
         self.depth -= 1;
         match end {
             TemplateBlockEnd::End => Ok(TemplateNode::Block(TemplateBlock { kind, subject, body, otherwise })),
-            _ => Err("an if, range or with has no end: {{ end }} is missing".to_owned()),
+            _ => Err("unterminated if, range or with: {{ end }} is missing".to_owned()),
         }
     }
 
@@ -160,15 +160,15 @@ impl<'a> TemplateParser<'a> {
                 TemplateToken::Declare if pipeline.commands.is_empty() => {
                     let names = command.drain(..).map(|operand| match operand {
                         TemplateOperand::Path(name, fields) if name != "." && fields.is_empty() => Ok(name),
-                        _ => Err("only a variable such as $x can stand before :=".to_owned()),
+                        _ => Err("only a variable such as $x can precede :=".to_owned()),
                     });
                     pipeline.variables = names.collect::<Result<_, _>>()?;
                 }
-                token => return Err(format!("{} stands where a value is expected", token.describe())),
+                token => return Err(format!("expected a value, found {}", token.describe())),
             }
         }
         if command.is_empty() {
-            return Err("a value is missing: write a function such as GetPrivateIP".to_owned());
+            return Err("a value is missing: use a function such as GetPrivateIP".to_owned());
         }
         pipeline.commands.push(command);
         self.depth -= 1;
@@ -177,10 +177,10 @@ impl<'a> TemplateParser<'a> {
 
     fn enter(&mut self) -> Result<(), String> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX { Err("blocks and brackets are nested too deeply".to_owned()) } else { Ok(()) }
+        if self.depth > DEPTH_MAX { Err("blocks and parentheses are nested too deeply".to_owned()) } else { Ok(()) }
     }
 
-    /// The names of fields that stand right behind a bracket.
+    /// Consumes the field names directly after a closing parenthesis.
     fn take_fields(&mut self) -> Vec<String> {
         if !self.rest.starts_with('.') {
             return Vec::new();
@@ -192,7 +192,7 @@ impl<'a> TemplateParser<'a> {
         fields.split('.').filter(|name| !name.is_empty()).map(str::to_owned).collect()
     }
 
-    /// Passes over a word if it comes next.
+    /// Consumes `word` if it comes next.
     fn take_word(&mut self, word: &str) -> bool {
         let rest = self.rest.trim_start().strip_prefix(word).filter(|rest| rest.starts_with([' ', '\t', '(']));
         self.rest = rest.unwrap_or(self.rest);
@@ -202,7 +202,7 @@ impl<'a> TemplateParser<'a> {
     fn expect_end(&mut self) -> Result<(), String> {
         match self.next_token()? {
             TemplateToken::End => Ok(()),
-            token => Err(format!("{} stands where }}}} is expected", token.describe())),
+            token => Err(format!("expected }}}}, found {}", token.describe())),
         }
     }
 
@@ -227,12 +227,12 @@ impl<'a> TemplateParser<'a> {
             }
         }
         if let Some(raw) = text.strip_prefix('`') {
-            let (literal, rest) = raw.split_once('`').ok_or("a text has no end: ` is missing")?;
+            let (literal, rest) = raw.split_once('`').ok_or("unterminated string: ` is missing")?;
             self.rest = rest;
             return Ok(TemplateToken::Literal(TemplateValue::Text(literal.to_owned())));
         }
         if let Some(quoted) = text.strip_prefix('"') {
-            let (literal, rest) = read_quoted(quoted).ok_or("a text has no end: \" is missing")?;
+            let (literal, rest) = read_quoted(quoted).ok_or("unterminated string: \" is missing")?;
             self.rest = rest;
             return Ok(TemplateToken::Literal(TemplateValue::Text(literal)));
         }
@@ -241,8 +241,8 @@ impl<'a> TemplateParser<'a> {
         let (word, rest) = text.split_at(length);
         self.rest = rest;
         match text.chars().next() {
-            None => Err("it has no end: }} is missing".to_owned()),
-            Some(odd) if word.is_empty() => Err(format!("{odd:?} is not understood")),
+            None => Err("unterminated action: }} is missing".to_owned()),
+            Some(odd) if word.is_empty() => Err(format!("unexpected character {odd:?}")),
             Some(_) => Ok(word
                 .parse()
                 .map_or(TemplateToken::Word(word), |number| TemplateToken::Literal(TemplateValue::Number(number)))),
@@ -278,7 +278,7 @@ fn parse_word(word: &str) -> TemplateOperand {
     }
 }
 
-/// The text up to the closing quotes, and what stands behind them.
+/// Returns the string up to the closing quote, and the remaining input.
 fn read_quoted(text: &str) -> Option<(String, &str)> {
     let (mut literal, mut letters) = (String::new(), text.char_indices());
     while let Some((at, letter)) = letters.next() {

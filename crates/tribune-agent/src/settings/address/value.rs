@@ -1,4 +1,4 @@
-//! What the expressions of address templates amount to.
+//! The values of address template expressions.
 
 use super::interface_address::InterfaceAddress;
 
@@ -12,15 +12,15 @@ pub(super) enum TemplateValue {
 }
 
 impl TemplateValue {
-    /// As it stands in the result of a template.
+    /// Formats the value for the template's output.
     pub(super) fn to_text(&self) -> Result<String, String> {
         match self {
             Self::Text(text) => Ok(text.clone()),
             Self::Number(number) => Ok(number.to_string()),
             Self::Bool(it) => Ok(it.to_string()),
             Self::Address(_) | Self::Addresses(_) => {
-                Err("gives interfaces, which are no text: add | attr \"address\" \
-                                                          for the first address, or | join \"address\" \" \" for all"
+                Err("yields interfaces instead of text: add | attr \"address\" for the first address, or | join \
+                     \"address\" \" \" for all"
                     .to_owned())
             }
         }
@@ -35,7 +35,7 @@ impl TemplateValue {
         }
     }
 
-    /// Whether `if` and `with` take it for true: whatever is not empty, zero or false.
+    /// Returns whether `if` and `with` treat the value as true: anything but empty, zero or false.
     pub(super) fn is_true(&self) -> bool {
         match self {
             Self::Text(text) => !text.is_empty(),

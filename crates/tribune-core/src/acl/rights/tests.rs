@@ -1,4 +1,4 @@
-//! The tables of Consul's decisions, and the look-up of prefixes beside a plain one.
+//! Tests against Consul's decision tables, and of the prefix lookup against a naive implementation.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Why a token allows something or not, and what a changed policy would change for the tokens that have it.
+//! Explanations of access decisions, and previews of a policy change's effect on tokens.
 
 use super::{AccessScope, AclTable, GrantedRules};
 use crate::acl::{Access, AccessLevel, AclObject, AclPolicy, AclToken, Permission, Resource, Rights, Rule};
@@ -6,53 +6,53 @@ use crate::ids::Index;
 use crate::model::Versioned;
 use crate::time::Timestamp;
 
-/// Stands for whatever begins with a prefix and has no rule of its own. No name ends so.
+/// A suffix that turns a prefix into a probe name with no rule of its own. No real name ends with it.
 const ANY_REST: char = char::MAX;
 
-/// Why the bearer of a token may do something, or may not.
+/// The explanation of an access decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessExplanation<'a> {
-    /// Whether they may.
+    /// Whether access is allowed.
     pub is_allowed: bool,
     /// The rule that decided; `None` when that was the default policy.
     pub rule: Option<Rule>,
-    /// What gives the token that rule.
+    /// The sources of that rule.
     pub sources: Vec<GrantedRules<'a>>,
-    /// The smallest change that would turn the decision round.
+    /// The smallest change that would reverse the decision.
     pub remedy: RuleRemedy,
 }
 
-/// A change of rules.
+/// A suggested rule change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuleRemedy {
-    /// One more rule, in any policy of the token.
+    /// Add this rule to any of the token's policies.
     Add(Rule),
-    /// Another rule in the place of one that would win against any other for the same name.
+    /// Replace the first rule with the second, because it would override any added rule for the same name.
     Replace(Rule, Rule),
 }
 
-/// What a changed policy changes for one token.
+/// The effect of a policy change on one token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RightsChange<'a> {
     /// The token.
     pub token: &'a AclToken,
-    /// What it would allow that it does not allow now.
+    /// The access that it would gain.
     pub gained: Vec<ChangedAccess>,
-    /// What it would no longer allow.
+    /// The access that it would lose.
     pub lost: Vec<ChangedAccess>,
 }
 
-/// Access to a name, or to all that begin so and have no rule of their own.
+/// Access to a name, or to all names under a prefix that have no rule of their own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangedAccess {
-    /// What it is about; the name may be a prefix.
+    /// The permission, whose name may be a prefix.
     pub permission: Permission,
-    /// Whether it is.
+    /// Whether the name is a prefix.
     pub is_prefix: bool,
 }
 
 impl AclTable {
-    /// Explains a decision about a token; without one, about whoever shows none.
+    /// Explains a decision for a token, or for an anonymous caller if `token` is `None`.
     pub fn explain<'a>(
         &'a self,
         token: Option<&'a AclToken>,
@@ -70,8 +70,7 @@ impl AclTable {
         AccessExplanation { is_allowed, remedy: remedy(asked, rule.as_ref(), is_allowed), rule, sources }
     }
 
-    /// What storing a policy would change, by token. Tokens that have expired are left out, and those for which nothing
-    /// changes.
+    /// Returns the effect of storing `policy` on each token, omitting expired and unaffected tokens.
     pub fn preview_policy(&self, policy: &AclPolicy, scope: &AccessScope, now: Timestamp) -> Vec<RightsChange<'_>> {
         let old = self.policy(&policy.id);
         let rules: Vec<&Rule> = old.into_iter().flat_map(|old| &old.rules).chain(&policy.rules).collect();
@@ -91,7 +90,7 @@ impl AclTable {
     }
 }
 
-/// What has this rule. Rules for services imply some for intentions, unless those are named.
+/// Returns the sources of `rule`. Service rules imply intention rules unless those are explicit.
 fn sources_of<'a>(rule: &Rule, granted: Vec<GrantedRules<'a>>) -> Vec<GrantedRules<'a>> {
     let is_named = granted.iter().any(|granted| granted.rules.contains(rule));
     let is_source = |other: &Rule| match is_named {
@@ -114,7 +113,7 @@ fn remedy(asked: &Permission, decided: Option<&Rule>, is_allowed: bool) -> RuleR
     };
     let wanted = Rule::exact(asked.resource, asked.name.clone(), level);
     match decided {
-        // To deny is the strongest statement about a name, so no other rule would help.
+        // Deny takes precedence for a name, so adding a rule would not help.
         Some(rule) if rule.level == AccessLevel::Deny && Rule { level, ..rule.clone() } == wanted => {
             RuleRemedy::Replace(rule.clone(), wanted)
         }
@@ -122,7 +121,7 @@ fn remedy(asked: &Permission, decided: Option<&Rule>, is_allowed: bool) -> RuleR
     }
 }
 
-/// Looks at every name that the old or the new rules are about.
+/// Compares access for every name that the old or new rules mention.
 fn compare_rights<'a>(token: &'a AclToken, rules: &[&Rule], before: &Rights, after: &Rights) -> RightsChange<'a> {
     let mut change = RightsChange { token, gained: Vec::new(), lost: Vec::new() };
     for rule in rules {

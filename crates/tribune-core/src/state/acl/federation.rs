@@ -49,7 +49,7 @@ impl StateChange<'_> {
         Ok(())
     }
 
-    /// Removes the admissions that rest on a token.
+    /// Removes the admissions that depend on a token.
     pub(super) fn remove_admissions_by(&mut self, accessor: &AclId) {
         let by_token = self.state.acl.admissions().filter(|admission| admission.token.as_ref() == Some(accessor));
         let keys: Vec<_> = by_token.map(|admission| AclKey::Admission(admission.datacenter.clone())).collect();

@@ -1,4 +1,4 @@
-//! What somebody gets who logs in by an auth method: the sum of all its binding rules that are about them.
+//! Computes the grants of a login: the union of the auth method's matching binding rules.
 
 use super::AclTable;
 use crate::acl::{
@@ -9,8 +9,8 @@ use crate::filter::Filter;
 use crate::ids::DatacenterName;
 
 impl AclTable {
-    /// What an auth method grants in a datacenter to whom a proof describes. One name that is none refuses the whole login,
-    /// so that nobody gets half of what they should.
+    /// Returns the grants for `claims` in a datacenter. One invalid bind name fails the whole login, so that no token
+    /// gets partial grants.
     pub fn grants_of_login(
         &self,
         method: &str,
@@ -69,7 +69,7 @@ impl AclTable {
 }
 
 impl BindingRule {
-    /// Whether it is about whom a proof describes. One with a selector that this version cannot read is about nobody.
+    /// Returns whether the selector matches `claims`. A selector that this version cannot compile matches nothing.
     fn applies_to(&self, claims: &LoginClaims) -> bool {
         self.selector.is_empty()
             || Filter::compile::<LoginClaims>(&self.selector).is_ok_and(|selector| selector.matches(claims))

@@ -21,7 +21,7 @@ pub struct TokenReference {
     acl_index: Index,
 }
 
-/// Why a write that was authorized earlier is rejected now.
+/// The reason a previously authorized write is now rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenRevoked {
     /// The token has been deleted.

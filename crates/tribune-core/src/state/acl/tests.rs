@@ -1,4 +1,4 @@
-//! Tokens, what they are linked to, and what that comes to.
+//! Tests of tokens, their linked objects and the resulting rights.
 
 use std::time::Duration;
 

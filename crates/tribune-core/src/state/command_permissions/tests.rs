@@ -1,4 +1,4 @@
-//! Who may write one service may not touch another, whatever id or command they use.
+//! Tests that write access to one service cannot affect another through any ID or command.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! When anything under a prefix last changed: a radix tree over keys in which each node holds the newest index below
-//! it. A lookup takes time in the length of the prefix, however many keys there are.
+//! A radix tree over keys in which each node stores the newest index below it. A lookup is linear in the prefix length
+//! and independent of the number of keys.
 //!
-//! The tree is persistent like all tables: an edit copies the nodes on its path. Its shape depends only on its content,
-//! not on the order of the edits.
+//! Like all tables, the tree is persistent: an edit copies the nodes on its path. Its shape depends only on its
+//! content, not on the order of edits.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub(in crate::state) struct PrefixTrie {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct PrefixTrieNode {
-    /// What follows after the parent's label; empty only at the root.
+    /// The key bytes that follow the parent's label. Empty only at the root.
     label: Box<[u8]>,
     /// The newest index of this node and all below it.
     newest: Index,
@@ -132,7 +132,7 @@ impl PrefixTrieNode {
 }
 
 impl Drop for PrefixTrieNode {
-    /// Iterative: a chain of thousands of nodes must not be dropped by as many nested calls.
+    /// Drops iteratively, so that a chain of thousands of nodes cannot overflow the stack.
     fn drop(&mut self) {
         let mut pending = std::mem::take(&mut self.children);
         while let Some(child) = pending.pop() {

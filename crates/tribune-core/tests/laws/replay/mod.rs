@@ -1,4 +1,4 @@
-//! Applying logs again, whatever they hold.
+//! Helpers that replay arbitrary logs.
 
 use proptest::prelude::*;
 use tribune_core::state::SnapshotRecord;

@@ -1,4 +1,4 @@
-//! Blocking queries: no change is missed, nobody is woken without one, and each is rendered once for all.
+//! Tests that blocking queries miss no change, have no spurious wakeups, and share one rendering per change.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

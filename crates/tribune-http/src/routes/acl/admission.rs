@@ -47,7 +47,10 @@ async fn withdraw_admission(
     let datacenter = parse_datacenter(&name)?;
     context.forward_unless_primary(call).await?;
     if datacenter == context.dc.config.name {
-        return Err(ApiError::bad_request(format!("{datacenter} is the primary datacenter and stays admitted")).into());
+        return Err(ApiError::bad_request(format!(
+            "{datacenter} is the primary datacenter: its admission cannot be withdrawn"
+        ))
+        .into());
     }
     context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
 }

@@ -1,4 +1,4 @@
-//! `/v1/acl/auth-method/…` and `/v1/acl/auth-methods`.
+//! Handlers for `/v1/acl/auth-method/…` and `/v1/acl/auth-methods`.
 
 use std::sync::Arc;
 
@@ -60,8 +60,7 @@ async fn create_method(
     put_method(context, PathTail(String::new()), desk, query, body).await
 }
 
-/// Stores an auth method, in place of one that has its name. Its keys are asked for first, so that whoever mistypes their
-/// address learns it now and not from those who cannot log in.
+/// Creates or replaces an auth method. Fetches its keys first, so that a mistyped URL fails now instead of at login.
 async fn put_method(
     context: Authorized<ServerContext>,
     PathTail(name): PathTail,
@@ -80,7 +79,7 @@ async fn put_method(
     context.put_acl_object(AclObject::AuthMethod(method), true, query.layout, render).await
 }
 
-/// Removes an auth method with its binding rules and the tokens that were made by it.
+/// Deletes an auth method together with its binding rules and the tokens it created.
 async fn delete_method(context: Authorized<ServerContext>, name: PathTail, query: Query) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let name = FoldedName::new(name.require(MISSING_NAME)?);

@@ -1,4 +1,4 @@
-//! `/v1/internal/acl/authorize`: whether the caller may do this and that, as other programs ask on their behalf.
+//! Handler for `/v1/internal/acl/authorize`, which other programs call to check the permissions of their users' tokens.
 
 use axum::Router;
 use axum::routing::post;

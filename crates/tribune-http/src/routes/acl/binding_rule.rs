@@ -1,4 +1,4 @@
-//! `/v1/acl/binding-rule/…` and `/v1/acl/binding-rules`.
+//! Handlers for `/v1/acl/binding-rule/…` and `/v1/acl/binding-rules`.
 
 use axum::Router;
 use axum::response::Response;
@@ -51,7 +51,7 @@ async fn create_rule(context: Authorized<ServerContext>, query: Query, body: Byt
     put_rule(context, PathTail(String::new()), query, body).await
 }
 
-/// Stores a binding rule, a new one if the path names none.
+/// Updates a binding rule, or creates one if the path has no ID.
 async fn put_rule(
     context: Authorized<ServerContext>,
     PathTail(id): PathTail,

@@ -1,4 +1,5 @@
-//! `/v1/acl/bootstrap`: the first token, which anybody may have made, once. And `/v1/acl/replication`.
+//! Handlers for `/v1/acl/bootstrap`, which creates the first token once and requires no token, and for
+//! `/v1/acl/replication`.
 
 use axum::Router;
 use axum::routing::{get, put};
@@ -24,10 +25,10 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     let request = BootstrapRequest::decode(&call.body)?;
     let primary = &context.dc.config.primary_datacenter;
     if *primary != context.dc.config.name {
-        let text = format!("ACL bootstrap has to be done in the primary datacenter, {:?}", primary.as_str());
+        let text = format!("ACL bootstrap must be run in the primary datacenter, {:?}", primary.as_str());
         return Err(ApiError::server_error(text).into());
     }
-    // Whoever has lost all tokens proves by a file on the leader's disk that they may do this again.
+    // An operator who has lost all tokens authorizes another bootstrap with a file on the leader's disk.
     context.forward_unless_leader(&query, call).await?;
     let state = context.dc.replica.confirmed_state().await?;
     let done = state.acl().bootstrapped();
@@ -40,7 +41,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
         return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
     }
     if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
-        // The first leader is about to make it, and refuses it when it has.
+        // The first leader is about to create this policy. If it already has, this write is rejected.
         let [object, _] = builtin_policies().map(AclObject::Policy);
         let change = Command::Acl(Box::new(AclChange::Put { object, is_new: true }));
         context.dc.replica.propose(&Authority::Unrestricted, change).await?;
@@ -48,7 +49,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     let token = bootstrap_token(request, new_token_ids(), state.acl(), now())?;
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Bootstrap { token, reset }));
-    // Of several who ask at once, the log knows which was first.
+    // The Raft log orders concurrent bootstrap requests, and only the first succeeds.
     if let CommandOutcome::Refused(refusal) = context.dc.replica.propose(&Authority::Unrestricted, command).await? {
         return Err(ApiError::from(refusal).into());
     }
@@ -62,7 +63,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     Ok(json::to_vec(&BootstrapJson::new(stored), query.layout)?.into())
 }
 
-/// The leader copies, so it knows.
+/// Forwards to the leader, which runs replication and so has its status.
 async fn get_replication_status(
     context: Authorized<ServerContext>,
     query: Query,

@@ -1,4 +1,4 @@
-//! `/v1/tribune/acl/explain`: why a token allows something or not.
+//! Handler for `/v1/tribune/acl/explain`, which explains why a token is allowed or denied a permission.
 
 use axum::Router;
 use axum::routing::post;
@@ -18,7 +18,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/acl/explain", post(explain))
 }
 
-/// Everybody may ask about their own token.
+/// Explains a decision. Any caller may do this for its own token.
 async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
     let request = ExplainRequest::decode(&body)?;
     let own = own_accessor(&context.authority).unwrap_or(ANONYMOUS_TOKEN);
@@ -28,7 +28,7 @@ async fn explain(context: Authorized<ServerContext>, query: Query, body: Bytes) 
         context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Read)?;
     }
     let token = find_token(state.acl(), &accessor, now());
-    // The anonymous token need not be there.
+    // The anonymous token might not exist.
     if token.is_none() && accessor != ANONYMOUS_TOKEN {
         return Err(ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}")).into());
     }

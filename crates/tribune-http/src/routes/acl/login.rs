@@ -1,4 +1,5 @@
-//! `/v1/acl/login` and `/v1/acl/logout`: a foreign proof becomes a token, and ceases to be one.
+//! Handlers for `/v1/acl/login`, which exchanges an external credential for a token, and `/v1/acl/logout`, which
+//! deletes that token.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,43 +24,43 @@ use crate::forwarding::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// How many logins of one client are judged at a time. They cost a signature each, a fetch of keys at times, and a write:
-/// anybody may have that done.
+/// Maximum number of concurrent logins per client. Logins are open to anyone, and each costs a signature verification,
+/// a write and sometimes a key fetch.
 const CLIENT_LOGINS_MAX: usize = 16;
 
-/// The same for all clients together.
+/// Maximum number of concurrent logins across all clients.
 const LOGINS_MAX: usize = 256;
 
-/// Logins, and how they are set up.
+/// Returns the routes for logins, auth methods and binding rules.
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     let routes = Router::new().route("/v1/acl/login", post(log_in)).route("/v1/acl/logout", post(log_out));
     let routes = routes.merge(auth_method::routes()).merge(binding_rule::routes());
     routes.route_layer(Extension(Arc::<LoginDesk>::default()))
 }
 
-/// What logins share.
+/// State shared by all logins.
 #[derive(Default)]
 pub(super) struct LoginDesk {
-    /// Verifies proofs.
+    /// Verifies bearer tokens.
     pub(super) verifier: JwtVerifier,
-    /// How many logins of each client are being judged.
+    /// Number of logins in progress per client.
     under_way: Mutex<BTreeMap<IpAddr, usize>>,
 }
 
-/// A login that is being judged.
+/// A guard for a login in progress.
 struct LoginPermit<'a> {
     desk: &'a LoginDesk,
     client: IpAddr,
 }
 
 impl LoginDesk {
-    /// Counts a login until the permit is dropped, or refuses it.
+    /// Counts a login until the permit is dropped, or rejects it if a limit is reached.
     fn admit(&self, client: IpAddr) -> Result<LoginPermit<'_>, ApiError> {
         let client = client_network(client);
         let mut under_way = self.under_way.lock();
         let (own, all) = (under_way.get(&client).copied().unwrap_or_default(), under_way.values().sum::<usize>());
         if own >= CLIENT_LOGINS_MAX || all >= LOGINS_MAX {
-            return Err(ApiError::new(429, "too many logins at a time: try again"));
+            return Err(ApiError::new(429, "too many concurrent logins: try again"));
         }
         under_way.insert(client, own + 1);
         Ok(LoginPermit { desk: self, client })
@@ -97,7 +98,7 @@ async fn log_in(
     let token = make_token(&context, method, body, &claims).await?;
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Put { object: AclObject::Token(token), is_new: true }));
-    // The proof was verified: that is the right to have this token written, and there is no other.
+    // The verified bearer token is the only authorization for this write.
     match context.dc.replica.propose(&Authority::Unrestricted, command).await? {
         CommandOutcome::Refused(CommandRefusal::Acl(AclRefusal::Missing(_))) => return Err(unknown().into()),
         CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
@@ -114,7 +115,7 @@ fn unknown() -> ApiError {
     ApiError::new(403, ACL_NOT_FOUND)
 }
 
-/// What a proof says, if the auth method believes it.
+/// Verifies a bearer token against the auth method and returns its claims.
 async fn verify_proof(
     verifier: &JwtVerifier,
     method: &AuthMethod,
@@ -127,16 +128,16 @@ async fn verify_proof(
     let config = JwtConfig::of_method(method).map_err(ApiError::server_error)?;
     let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
     let claims = claims.map_err(|error| match error {
-        // What a server can reach is for its operators to know.
+        // Only operators should learn which hosts a server can reach, so the cause goes to the log.
         tribune_auth::Error::KeysUnavailable(why) => {
-            ApiError::server_error("the keys of the auth method cannot be had: try again").with_detail(why)
+            ApiError::server_error("failed to fetch the auth method's keys: try again").with_detail(why)
         }
         refused => ApiError::new(403, refused.to_string()),
     })?;
     config.read_claims(&claims, now).map_err(|refused| ApiError::new(403, refused.to_string()))
 }
 
-/// The token for whom a proof describes, by the rules of now.
+/// Builds the token for the verified claims, using the current binding rules.
 async fn make_token(
     context: &Authorized<ServerContext>,
     judge: &AuthMethod,
@@ -144,9 +145,9 @@ async fn make_token(
     claims: &LoginClaims,
 ) -> Result<AclToken, Error> {
     let state = context.dc.replica.confirmed_state().await?;
-    // Keys may have taken seconds to come. Somebody may have withdrawn them meanwhile.
+    // Fetching the keys may have taken seconds, during which they may have been revoked.
     if state.acl().auth_method(&judge.name) != Some(judge) {
-        return Err(ApiError::server_error("the auth method has changed during the login: try again").into());
+        return Err(ApiError::server_error("the auth method changed during the login: try again").into());
     }
     let granted = state.acl().grants_of_login(&judge.name, claims, &context.dc.config.name);
     let granted = granted.map_err(|refused| ApiError::new(403, refused.to_string()))?;
@@ -157,7 +158,7 @@ async fn make_token(
     Ok(body.into_token((accessor, secret), judge, granted, now())?)
 }
 
-/// Removes the token that is shown, if it was made by a login.
+/// Deletes the caller's token if it was created by a login.
 async fn log_out(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
     query.refuse_unsupported()?;
     let accessor = match &context.authority {

@@ -1,4 +1,4 @@
-//! `/v1/acl/policy/…` and `/v1/acl/policies`.
+//! Handlers for `/v1/acl/policy/…` and `/v1/acl/policies`.
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
@@ -21,10 +21,10 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// What the writer of a policy should know of it.
+/// Response header with lint warnings about a policy.
 const POLICY_WARNINGS: HeaderName = HeaderName::from_static(headers::POLICY_WARNINGS);
 
-/// How many warnings a response tells. The first ones are enough to look at the text again.
+/// Maximum number of warnings per response. The first few are enough to prompt a review of the rules.
 const WARNINGS_MAX: usize = 10;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
@@ -97,8 +97,8 @@ async fn update_policy(
     put_policy(&context, &query, body, Some(&id), call).await
 }
 
-/// Stores a policy, a new one without an id. The response tells what is odd about its rules; with `?strict` that is an
-/// error. `?dry-run` stores nothing, and lists the tokens that would allow more or less.
+/// Updates a policy, or creates one if `id` is `None`. The response carries lint warnings, which `?strict` turns into
+/// an error. `?dry-run` stores nothing and lists the tokens whose permissions would change.
 async fn put_policy(
     context: &Authorized<ServerContext>,
     query: &Query,
@@ -130,8 +130,8 @@ async fn put_policy(
     });
     let mut response = stored.await?.into_response();
     if !warnings.is_empty() {
-        warn!(policy = %name, warnings, "rules of a policy may not mean what they seem to");
-        // Names may hold what no header can.
+        warn!(policy = %name, warnings, "policy rules have lint warnings");
+        // Names may contain characters that are invalid in a header.
         if let Ok(value) = HeaderValue::from_bytes(warnings.as_bytes()) {
             response.headers_mut().insert(POLICY_WARNINGS, value);
         }

@@ -58,7 +58,7 @@ pub(super) async fn respond_with_primary_secrets(
     Ok(response)
 }
 
-/// Returns the secrets in the primary's response by accessor, or `None` if it fails or refuses the call.
+/// Returns the secrets in the primary's response by accessor, or `None` if it fails or rejects the call.
 async fn fetch_secrets(read: &DatacenterRead, call: ForwardedCall) -> Option<HashMap<String, Value>> {
     let Err(Error::Answered(response)) = read.context.forward_unless_primary(call).await else { return None };
     let mut body: Value = serde_json::from_slice(response.body()).ok().filter(|_| response.status().is_success())?;

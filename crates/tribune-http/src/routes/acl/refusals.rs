@@ -1,4 +1,5 @@
-//! `/v1/tribune/acl/refusals`: what callers lacked in the last hour, and what `default_policy = "deny"` would have refused.
+//! Handler for `/v1/tribune/acl/refusals`: the last hour's ACL denials, including those that `default_policy = "deny"`
+//! would have caused.
 
 use axum::Router;
 use axum::routing::get;
@@ -16,7 +17,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/acl/refusals", get(list_refusals))
 }
 
-/// Each server counts what it decides, so all are asked.
+/// Queries all servers, because each counts only its own decisions.
 async fn list_refusals(
     context: Authorized<ServerContext>,
     query: Query,

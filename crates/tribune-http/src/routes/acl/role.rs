@@ -1,4 +1,4 @@
-//! `/v1/acl/role/…` and `/v1/acl/roles`.
+//! Handlers for `/v1/acl/role/…` and `/v1/acl/roles`.
 
 use axum::Router;
 use axum::response::Response;
@@ -82,7 +82,7 @@ async fn update_role(
     put_role(&context, &query, &id, call).await
 }
 
-/// Stores a role, a new one if the id is empty.
+/// Updates a role, or creates one if `id` is empty.
 async fn put_role(
     context: &Authorized<ServerContext>,
     query: &Query,

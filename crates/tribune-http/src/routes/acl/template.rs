@@ -1,4 +1,5 @@
-//! `/v1/acl/templated-policies` and `/v1/acl/templated-policy/…`: built-in policies with a name to fill in.
+//! Handlers for `/v1/acl/templated-policies` and `/v1/acl/templated-policy/…`: built-in policies parameterized by a
+//! name.
 
 use axum::Router;
 use axum::routing::{get, post};

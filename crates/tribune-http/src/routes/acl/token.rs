@@ -1,4 +1,4 @@
-//! `/v1/acl/token/…` and `/v1/acl/tokens`.
+//! Handlers for `/v1/acl/token/…` and `/v1/acl/tokens`.
 
 use axum::Router;
 use axum::response::Response;
@@ -32,7 +32,7 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/acl/token/self", get(get_own_token))
 }
 
-/// Ids for a token that has none yet.
+/// Generates the IDs for a new token.
 pub(super) fn new_token_ids() -> NewTokenIds {
     NewTokenIds { accessor: new_acl_id(), secret: TokenSecret::new(Uuid::new_v4().to_string()) }
 }
@@ -41,7 +41,7 @@ fn is_valid(token: &AclToken, now: Timestamp) -> bool {
     token.expires.is_none_or(|expires| now < expires)
 }
 
-/// The public name of the token that a caller shows.
+/// Returns the accessor ID of the caller's token.
 pub(super) fn own_accessor(caller: &Authority) -> Option<AclId> {
     match caller {
         Authority::Token(token) => token.accessor.clone(),
@@ -49,20 +49,21 @@ pub(super) fn own_accessor(caller: &Authority) -> Option<AclId> {
     }
 }
 
-/// A token that has not expired.
+/// Returns a token unless it is missing or expired.
 pub(super) fn find_token<'a>(acl: &'a AclTable, accessor: &AclId, now: Timestamp) -> Option<&'a AclToken> {
     acl.token(accessor).filter(|token| is_valid(token, now))
 }
 
-/// Whose secrets a caller sees who may write tokens.
+/// The secrets that are visible to a caller with `acl:write`.
 #[derive(Debug, Clone, Copy)]
 struct ShownSecrets {
-    /// Those of tokens that hold in other datacenters, too.
+    /// Whether the secrets of global tokens are visible too.
     of_shared_tokens: bool,
 }
 
 impl ShownSecrets {
-    /// For the answer to this query, which others may share who see the same secrets.
+    /// Determines the caller's visibility and adds it to the cache key, so that only callers that see the same secrets
+    /// share a response.
     fn for_caller(read: &DatacenterRead, query: &mut CacheableQuery) -> Self {
         let of_shared_tokens = read.context.may_see_shared_secrets();
         if !of_shared_tokens {
@@ -96,7 +97,7 @@ async fn list_tokens(read: DatacenterRead, call: ForwardedCall) -> Result<Respon
     ] {
         query.add_parameter(name, value.as_deref().unwrap_or_default());
     }
-    // Tokens expire in order, so their number says which ones are left out until they are removed.
+    // Tokens expire in order, so the count identifies the expired tokens that are hidden until they are deleted.
     query.add_parameter("expired", &state.acl().expired_tokens(now).count().to_string());
     let secrets = ShownSecrets::for_caller(&read, &mut query);
     let list = move |view: View<'_>, layout| {
@@ -125,15 +126,16 @@ async fn get_token(PathTail(id): PathTail, read: DatacenterRead, call: Forwarded
     respond_with_token(&read, acl_query("/v1/acl/token/", accessor.as_str()), accessor, Some(call)).await
 }
 
-/// Whoever knows the secret may see what it is for.
+/// Returns the caller's own token. Knowing the secret is sufficient authorization.
 async fn get_own_token(read: DatacenterRead) -> Result<Response, Error> {
     let accessor = own_accessor(&read.context.authority).ok_or_else(|| ApiError::new(403, ACL_NOT_FOUND))?;
-    // Callers with the same rights share answers, but not this one.
+    // Callers with the same permissions normally share responses, so key this one by accessor ID.
     let query = CacheableQuery::new("/v1/acl/token/self", accessor.as_str(), Topic::Acl);
     respond_with_token(&read, query, accessor, None).await
 }
 
-/// `call` is the request for the primary datacenter. A read of the caller's own token has none: it shows the presented secret.
+/// Responds with a token. `call` is the request for the primary datacenter. It is `None` for a read of the caller's own
+/// token, which shows the presented secret.
 async fn respond_with_token(
     read: &DatacenterRead,
     mut query: CacheableQuery,
@@ -201,7 +203,7 @@ async fn put_token(
     stored.await
 }
 
-/// Changes a token, or makes another one of it, by the end of the path.
+/// Updates a token, or clones it if the path ends in `/clone`.
 async fn update_or_clone_token(
     context: Authorized<ServerContext>,
     PathTail(path): PathTail,
@@ -244,7 +246,7 @@ async fn delete_token(
     context.remove_acl_object(AclKey::Token(accessor), query.layout).await
 }
 
-/// Has the primary datacenter change a token, unless it exists here only.
+/// Forwards a token write to the primary datacenter unless the token is local.
 async fn forward_unless_local_token(
     context: &Authorized<ServerContext>,
     accessor: &AclId,

@@ -1,4 +1,4 @@
-//! `/v1/agent/check…`: the checks of this node and its services.
+//! Handlers for `/v1/agent/check…`: the checks of this node and its services.
 
 use axum::Router;
 use axum::routing::{get, put};
@@ -33,7 +33,7 @@ pub(super) fn routes() -> Router<Guarded<AgentContext>> {
         .route("/v1/agent/check/run/{*id}", put(run_check))
 }
 
-/// A check of this node with the service it belongs to, as lists show it.
+/// A local check together with the service it belongs to, for lists.
 pub(super) struct CheckWithService<'a> {
     pub(super) check: Check,
     service: Option<&'a ServiceInstance>,
@@ -92,15 +92,15 @@ async fn update_check(context: Authorized<AgentContext>, id: PathTail, body: Byt
     update_ttl(&context, &id, parse_check_status(&body.status)?, &body.output).await
 }
 
-/// Not one of Consul's: for people who have just mended something.
+/// Runs a check immediately, for an operator who has just fixed a problem. Consul has no such endpoint.
 async fn run_check(context: Authorized<AgentContext>, PathTail(id): PathTail) -> Result<(), Error> {
     context.registration_access().change_check(&id)?;
     let is_probed = CheckId::new(id.as_str()).is_ok_and(|id| context.agent.probe_now(&id));
-    let unknown = || ApiError::not_found(format!("No check {id:?} is run by this agent"));
+    let unknown = || ApiError::not_found(format!("This agent does not run a check with ID {id:?}"));
     if is_probed { Ok(()) } else { Err(unknown().into()) }
 }
 
-/// Only checks with a TTL are updated by clients. A check that does not exist gets the same error, as in Consul.
+/// Updates a TTL check. Any other check is an error, and a missing check gets the same error, as in Consul.
 async fn update_ttl(
     context: &Authorized<AgentContext>,
     PathTail(id): &PathTail,

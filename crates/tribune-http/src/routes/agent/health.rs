@@ -1,5 +1,5 @@
-//! `/v1/agent/health/service/…`: the health of this node's services as a status code, for load balancers that ask
-//! the node itself.
+//! Handlers for `/v1/agent/health/service/…`: the health of local services as a status code, for load balancers that
+//! query the node directly.
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
@@ -26,7 +26,7 @@ pub(super) fn routes() -> Router<Guarded<AgentContext>> {
         .route("/v1/agent/health/service/name/{*name}", get(get_health_by_name))
 }
 
-/// One service with the checks that decide its health: its own, then the node's.
+/// A service with the checks that determine its health: its own, then the node's.
 struct AgentServiceHealth<'a> {
     service: &'a RegisteredService,
     checks: Vec<CheckWithService<'a>>,
@@ -85,7 +85,7 @@ async fn get_health_by_name(
     let key = FoldedName::new(name);
     let snapshot = context.agent.snapshot();
     let named = snapshot.services().filter(|service| service.instance.name.folded() == key);
-    // It may be written in another letter case, which rules tell apart.
+    // The registered name may differ in case, and ACL rules are case-sensitive.
     let named = named.filter(|service| context.authority.may_read_service(&service.instance.name));
     let all: Vec<_> = named.map(|service| AgentServiceHealth::new(&snapshot, service)).collect();
     let Some(worst) = all.iter().max_by_key(|health| severity(health.status)) else {
@@ -109,7 +109,7 @@ fn severity(status: &str) -> u8 {
     }
 }
 
-/// The health as a status code with its reason, which is the whole body for clients that want text.
+/// Builds a response with the health as status code and reason. For text clients, the reason is the whole body.
 fn health_response(as_text: bool, code: StatusCode, reason: &str, body: Vec<u8>) -> Response {
     let header = HeaderValue::from_str(reason).unwrap_or(HeaderValue::from_static("not found"));
     let headers = [(REASON, header)];

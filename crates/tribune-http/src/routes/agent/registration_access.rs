@@ -1,5 +1,5 @@
-//! What a caller may do with the services and checks of this agent. Whoever may write one service may not take the place
-//! of another by naming its id, nor take its checks.
+//! ACL checks for this agent's services and checks. Write access to one service does not allow replacing another by
+//! reusing its ID, or taking over its checks.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tribune_core::check::ReservedCheck;
 use tribune_core::{Authority, CheckSpec, InstanceId, NodeName, ServiceInstance};
 use tribune_local::{AgentSnapshot, RegisteredCheck, RegisteredService};
 
-/// One caller and the registrations at one moment.
+/// A caller's permissions together with a snapshot of the registrations.
 pub(super) struct RegistrationAccess {
     authority: Authority,
     node: NodeName,
@@ -20,22 +20,22 @@ impl RegistrationAccess {
         Self { authority, node, snapshot }
     }
 
-    /// All registrations, seen or not.
+    /// Returns all registrations, unfiltered.
     pub(super) fn snapshot(&self) -> &AgentSnapshot {
         &self.snapshot
     }
 
-    /// The services that the caller may see.
+    /// Returns the services that the caller may read.
     pub(super) fn services(&self) -> impl Iterator<Item = &Arc<RegisteredService>> {
         self.snapshot.services().filter(|service| self.authority.may_read_service(&service.instance.name))
     }
 
-    /// The checks that the caller may see.
+    /// Returns the checks that the caller may read.
     pub(super) fn checks(&self) -> impl Iterator<Item = &Arc<RegisteredCheck>> {
         self.snapshot.checks().filter(|check| self.on_owner(check.spec.service_id.as_ref(), Access::Read).is_ok())
     }
 
-    /// Refuses a service that the caller may not register with these checks.
+    /// Checks that the caller may register this service with these checks.
     pub(super) fn put_service(&self, service: &ServiceInstance, checks: &[CheckSpec]) -> Result<(), PermissionDenied> {
         self.write_service(service.name.as_str())?;
         if let Some(role) = service.mesh.as_ref().filter(|role| !role.destination.is_empty()) {
@@ -48,19 +48,20 @@ impl RegistrationAccess {
         })
     }
 
-    /// Refuses to change or remove a service of this agent; one that is not there is nobody's.
+    /// Checks that the caller may change or remove a local service. A missing service requires no permission.
     pub(super) fn change_service(&self, id: &str) -> Result<(), PermissionDenied> {
         self.snapshot.service(id).map_or(Ok(()), |service| self.require_service(service, Access::Write))
     }
 
-    /// Refuses a check that the caller may not register.
+    /// Checks that the caller may register this check.
     pub(super) fn put_check(&self, check: &CheckSpec) -> Result<(), PermissionDenied> {
         self.on_owner(check.service_id.as_ref(), Access::Write)?;
         self.follow_service(check)?;
         self.change_check(check.id.as_str())
     }
 
-    /// An alias shows the state and output of what it follows. What is on other nodes is asked for with the caller's token.
+    /// Requires read access to a local alias target, because an alias check exposes the target's status and output.
+    /// Targets on other nodes are queried with the caller's token.
     fn follow_service(&self, check: &CheckSpec) -> Result<(), PermissionDenied> {
         let definition = &check.definition;
         let is_alias = !(definition.alias_service.is_empty() && definition.alias_node.is_empty());
@@ -70,14 +71,15 @@ impl RegistrationAccess {
             return Ok(());
         }
         let followed = InstanceId::new(definition.alias_service.as_str()).ok();
-        // What is hidden is refused in the words for what does not exist.
+        // A hidden service gets the same error as a missing one.
         self.on_owner(followed.as_ref(), Access::Read)
             .or_else(|denied| self.on_owner(None, Access::Read).and(Err(denied)))
     }
 
-    /// Refuses to change or remove a check of this agent; one that is not there is nobody's. The ids of maintenance belong
-    /// to what they take out of service: in the place of that check, another one would keep it in. The ids that the
-    /// leader writes belong to the node.
+    /// Checks that the caller may change or remove a local check. A missing check requires no permission.
+    ///
+    /// A maintenance check ID belongs to the node or service that it takes out of rotation, because replacing that
+    /// check would put it back. IDs that the leader writes belong to the node.
     pub(super) fn change_check(&self, id: &str) -> Result<(), PermissionDenied> {
         match ReservedCheck::of(id) {
             Some(ReservedCheck::Node | ReservedCheck::Unreachable) => self.on_owner(None, Access::Write)?,
@@ -90,8 +92,8 @@ impl RegistrationAccess {
         self.snapshot.check(id).map_or(Ok(()), owned)
     }
 
-    /// A check is as open as the service that it belongs to, else as the node. The same is said of a service that does not
-    /// exist, so that nobody learns which ones do.
+    /// Requires `access` to the service that owns a check, or else to the node. A missing service is treated as the
+    /// node, so that errors do not reveal which services exist.
     fn on_owner(&self, owner: Option<&InstanceId>, access: Access) -> Result<(), PermissionDenied> {
         match owner.and_then(|id| self.snapshot.service(id.as_str())) {
             Some(service) => self.require_service(service, access),
@@ -99,7 +101,8 @@ impl RegistrationAccess {
         }
     }
 
-    /// Whoever may not see a service is not told its name either, only the id that they have given.
+    /// Requires `access` to a service. If the caller may not read it, the error shows only the ID that the caller gave
+    /// and not the service name.
     fn require_service(&self, service: &RegisteredService, access: Access) -> Result<(), PermissionDenied> {
         let instance = &service.instance;
         let checked = self.authority.require(Resource::Service, instance.name.as_str(), access);

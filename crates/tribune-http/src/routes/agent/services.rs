@@ -1,4 +1,4 @@
-//! `/v1/agent/service…`: what this node runs.
+//! Handlers for `/v1/agent/service…`: the services on this node.
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};

@@ -1,4 +1,4 @@
-//! `/v1/operator/autopilot/…`: the autopilot's configuration, and the health of the servers.
+//! Handlers for `/v1/operator/autopilot/…`: the autopilot configuration and server health.
 
 use axum::Router;
 use axum::routing::get;
@@ -56,7 +56,7 @@ async fn get_health(
     call: ForwardedCall,
 ) -> Result<(StatusCode, JsonBody), Error> {
     context.forward_unless_leader(&query, call).await?;
-    // Before the autopilot's first round the report is empty, which is not healthy.
+    // Before autopilot's first round the report is empty, which counts as unhealthy.
     let report = context.server.autopilot_report().unwrap_or_default();
     let status = if report.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
     Ok((status, json::to_vec(&AutopilotHealth::from(&report), query.layout)?.into()))

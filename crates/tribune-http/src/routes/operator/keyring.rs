@@ -1,4 +1,4 @@
-//! `/v1/operator/keyring`: the keys that gossip is encrypted with.
+//! Handlers for `/v1/operator/keyring`: the gossip encryption keys.
 
 use axum::Router;
 use axum::routing::get;
@@ -45,8 +45,8 @@ async fn change_keyring(
     Ok(())
 }
 
-/// Whether only the pool of this datacenter is meant. That is the only one with keys, and no member relays a response:
-/// the parameters are checked, and change nothing.
+/// Parses `?local-only` and validates `?relay-factor`. Neither has an effect, because only this datacenter's pool has
+/// keys and no member relays responses.
 fn is_local_only(query: &Query) -> Result<bool, ApiError> {
     if let Some(text) = query.get_non_empty("relay-factor") {
         check_relay_factor(text)?;

@@ -1,4 +1,4 @@
-//! `/v1/operator/raft/…`: the members of the Raft cluster, and its leader.
+//! Handlers for `/v1/operator/raft/…`: Raft membership and leadership transfer.
 
 use axum::Router;
 use axum::routing::{delete, get, post};

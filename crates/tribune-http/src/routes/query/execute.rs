@@ -1,4 +1,4 @@
-//! Executes a prepared query: in this datacenter, and if that has no instance, in others one after the other.
+//! Executes a prepared query locally and, if that finds no instance, fails over to other datacenters in order.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::read::cacheable_query::is_large;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 
-/// Executes a query by id or name. With an index it blocks, as other reads do, until the query or the instances in
-/// this datacenter have changed.
+/// Executes a query by ID or name. With an index it blocks, like other reads, until the query or the local instances
+/// change.
 pub(super) async fn execute_query(
     read: &DatacenterRead,
     mut call: ForwardedCall,
@@ -112,7 +112,7 @@ async fn execute_locally(
     })
 }
 
-/// The address of the client, which the agent at which the request entered has put into `X-Forwarded-For`.
+/// Returns the client's address, which the agent at which the request entered put in `X-Forwarded-For`.
 fn client_address(call: &ForwardedCall) -> Option<IpAddr> {
     headers::parse_forwarded_for(call.headers.get(headers::FORWARDED_FOR)?.as_bytes())
 }
@@ -146,7 +146,7 @@ async fn ask_other_datacenters(
         let asked = read.server.forward_to_datacenter(&datacenter, forwarded).await;
         let answer = asked.map_err(|error| error.to_string()).and_then(|answered| {
             if !answered.status().is_success() {
-                return Err(format!("it answered {}", answered.status()));
+                return Err(format!("datacenter responded with {}", answered.status()));
             }
             serde_json::from_slice::<QueryExecuteResponse>(answered.body()).map_err(|error| error.to_string())
         });
@@ -177,7 +177,7 @@ pub(super) async fn execute_remote_query(read: DatacenterRead, call: ForwardedCa
     Ok(json::to_vec(&answer, read.query.layout)?.into())
 }
 
-/// The named query, adjusted by the parameters of the request.
+/// Finds the named query and applies the request's parameters to it.
 fn find_query_for(state: &State, name: &str, parameters: &Query) -> Result<PreparedQueryDefinition, Error> {
     let mut query = find_query(state, name)?.value;
     // `?connect` narrows a query that was not written for the mesh.
@@ -208,10 +208,10 @@ fn to_raw_json(json: Vec<u8>) -> Result<Box<RawValue>, ApiError> {
 }
 
 fn serialization_error(error: impl ToString) -> ApiError {
-    ApiError::server_error("the answer could not be written as JSON").with_detail(error)
+    ApiError::server_error("failed to serialize the response as JSON").with_detail(error)
 }
 
-/// The query string for the other datacenter: the limit, and WAN addresses if the client is to get those.
+/// Builds the query string for the remote datacenter: the limit, and WAN addresses if the client needs them.
 fn forwarded_parameters(addresses: AddressTranslation, limit: usize) -> String {
     let limited = (limit != usize::MAX).then(|| format!("limit={limit}"));
     let for_others = (addresses == AddressTranslation::Wan).then(|| format!("{ADDRESSES_PARAMETER}={WAN_ADDRESSES}"));

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Balancer;
 use crate::call::discovery::DiscoveredEndpoint;
 
-/// Pause between two rounds of pings while callers wait and every node is ejected.
+/// Delay between rounds of pings while callers wait and every node is ejected.
 const RECOVERY_PING_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Balancer {
@@ -32,8 +32,8 @@ impl Balancer {
         }
     }
 
-    /// Since when all candidates have been failing, or `None` if all of them refuse connections. A silent node may be
-    /// paused or behind a lossy link, whereas one that refuses connections is not running.
+    /// Returns the time since which all candidates have been failing, or `None` if all of them refuse connections. A
+    /// silent node may be paused or behind a lossy link, whereas one that refuses connections is not running.
     pub fn silent_since(&self, candidates: &[DiscoveredEndpoint]) -> Option<Instant> {
         let (health, now) = (self.transport.health.lock(), Instant::now());
         candidates.iter().filter_map(|candidate| health.silent_since(&candidate.endpoint, now)).max()

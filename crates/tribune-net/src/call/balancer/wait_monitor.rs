@@ -20,7 +20,7 @@ use crate::call::discovery::{DiscoveredEndpoint, NodeEndpoint};
 /// Time between two pings.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The servers that hold blocking queries. Dropping it ends their tasks.
+/// The servers that hold blocking queries. Dropping it aborts their monitor tasks.
 #[derive(Default)]
 pub(super) struct WaitMonitors {
     servers: Arc<MonitoredServers>,

@@ -1,4 +1,4 @@
-//! Certificates and keys from PEM files, and what is wrong with files that hold none.
+//! Reads certificates and keys from PEM files, with actionable errors for invalid files.
 
 use std::fs;
 use std::io::{self, Read};
@@ -9,18 +9,18 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::TlsError;
 
-/// Largest file read: a bundle of all public authorities has a fifth of it.
+/// Maximum file size. A bundle of all public CAs is about a fifth of this.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Most files read from a folder of authorities. That of a Linux distribution has three hundred: each certificate, a link
-/// to it by its hash, and a file that holds all.
+/// Maximum number of files in a CA directory. A Linux distribution has about 300: each certificate, a hash link to it,
+/// and a bundle.
 const FILES_MAX: usize = 4096;
 
-/// Text in PEM form and where it came from.
+/// PEM data and its origin.
 pub(super) struct PemSource {
-    /// The key of the configuration that names it.
+    /// The configuration key that refers to it.
     pub(super) key: &'static str,
-    /// The file, or a name for what came from none.
+    /// The file path, or a label if it did not come from a file.
     pub(super) path: PathBuf,
     bytes: Vec<u8>,
 }
@@ -32,18 +32,18 @@ impl PemSource {
         let mut bytes = Vec::new();
         file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(TlsError::new(key, path, format!("is larger than {FILE_BYTES_MAX} bytes: name a PEM file")));
+            return Err(TlsError::new(key, path, format!("is larger than {FILE_BYTES_MAX} bytes: specify a PEM file")));
         }
         Ok(Self { key, path: path.to_owned(), bytes })
     }
 
-    /// A name for what came from no file.
+    /// Creates a label for errors about a certificate that did not come from a file.
     pub(super) fn received(name: &str) -> Self {
         Self { key: "auto_encrypt", path: name.into(), bytes: Vec::new() }
     }
 
-    /// Every file of a folder, by name. Hidden ones are left out: folders that an orchestrator mounts hold hidden
-    /// links to the same files.
+    /// Reads every file in a directory, sorted by name. Skips hidden files, because directories mounted by an
+    /// orchestrator contain hidden links to the same files.
     pub(super) fn read_folder(key: &'static str, folder: &Path) -> Result<Vec<Self>, TlsError> {
         let refused = |error: &io::Error| TlsError::new(key, folder, describe_read_error(error));
         let mut files = Vec::new();
@@ -56,39 +56,39 @@ impl PemSource {
         }
         files.sort();
         if files.is_empty() {
-            let why = "holds no file: put the certificate of each CA into it, or name one with ca_file";
+            let why = "contains no files: add each CA's certificate to it, or use ca_file";
             return Err(TlsError::new(key, folder, why));
         }
         if files.len() > FILES_MAX {
-            let why = format!("holds more than {FILES_MAX} files: keep only certificates of CAs in it");
+            let why = format!("contains more than {FILES_MAX} files: keep only CA certificates in it");
             return Err(TlsError::new(key, folder, why));
         }
         files.iter().map(|path| Self::read(key, path)).collect()
     }
 
-    /// All certificates in it; at least one.
+    /// Parses all certificates. Fails if there are none.
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         match found {
             Ok(found) if found.is_empty() => {
-                Err(self.error("holds no certificate: it must be PEM text with a BEGIN CERTIFICATE line"))
+                Err(self.error("contains no certificate: it must be PEM text with a BEGIN CERTIFICATE line"))
             }
             Ok(found) => Ok(found),
             Err(pem::Error::MissingSectionEnd { .. }) => {
-                Err(self.error("is cut off: the END CERTIFICATE line is missing; copy the whole file"))
+                Err(self.error("is truncated: the END CERTIFICATE line is missing; copy the whole file"))
             }
-            Err(error) => Err(self.error(format!("is not whole PEM text: {error}"))),
+            Err(error) => Err(self.error(format!("is not valid PEM: {error}"))),
         }
     }
 
-    /// The private key in it.
+    /// Parses the private key.
     pub(super) fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|_| {
             let is_locked = String::from_utf8_lossy(&self.bytes).contains("ENCRYPTED");
             self.error(if is_locked {
-                "holds a key that is locked with a passphrase: decrypt it, and let only the agent's user read it"
+                "contains a passphrase-protected key: decrypt it and make it readable only by the agent's user"
             } else {
-                "holds no private key: it must be PEM text with a BEGIN PRIVATE KEY line"
+                "contains no private key: it must be PEM text with a BEGIN PRIVATE KEY line"
             })
         })
     }
@@ -101,11 +101,10 @@ impl PemSource {
 fn describe_read_error(error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::NotFound => {
-            "make certificates with `tribune tls ca create` and `tribune tls cert create`, or \
-                                    correct the path"
+            "create certificates with `tribune tls ca create` and `tribune tls cert create`, or correct the path"
         }
-        io::ErrorKind::PermissionDenied => "let the user the agent runs as read it",
-        _ => "name a PEM file",
+        io::ErrorKind::PermissionDenied => "make it readable by the agent's user",
+        _ => "specify a PEM file",
     };
     format!("cannot be read: {error}; {advice}")
 }

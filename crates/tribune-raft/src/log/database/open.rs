@@ -16,10 +16,10 @@ use crate::faults::Fault;
 use crate::log::guarded_file::GuardedFile;
 use crate::log::journal::{self, JOURNAL_BYTES, Journal, JournalContent, JournalRecord, LogStamp};
 
-/// Memory for pages of the log. It is written once and rarely read, and a purged log stays small.
+/// Size of redb's page cache. The log is written once and rarely read, and purging keeps it small.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// How a log is opened.
+/// Options for opening a log.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogOptions<'a> {
     /// The id of the server that the files must belong to.

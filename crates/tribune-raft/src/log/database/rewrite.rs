@@ -37,7 +37,7 @@ impl LogDatabase {
     /// error the log is unchanged and usable.
     pub(in crate::log) fn copy_tables(&self, purged: u64) -> Result<Option<TablesCopy>, LogDatabaseError> {
         let Some(path) = self.path.as_ref().map(|path| path.with_extension(UNFINISHED)) else { return Ok(None) };
-        // The incomplete file would only take space, and lack of space may be why it failed.
+        // Remove the incomplete file, because lack of space may be the cause of the failure.
         self.write_copy(&path, purged).map(Some).inspect_err(|_| drop(std::fs::remove_file(&path)))
     }
 
@@ -66,15 +66,15 @@ impl LogDatabase {
         Ok(TablesCopy { database, file })
     }
 
-    /// Replaces the tables by their copy and overwrites the journal, which must be empty. After an error nothing more may be
-    /// written.
+    /// Replaces the tables with their copy and overwrites the journal, which must be empty. After an error, no further
+    /// writes are allowed.
     pub(in crate::log) fn replace_tables(&self, copy: TablesCopy) -> Result<(), LogDatabaseError> {
         let Some(path) = &self.path else { return Ok(()) };
         match &*self.journal.lock() {
             Some(journal) => journal.erase_records()?,
             None => File::create(path.with_file_name(crate::log::JOURNAL_FILE))?.sync_all()?,
         }
-        // The copy that a salvage has left behind holds old entries too.
+        // The journal copy left by a salvage also contains old entries.
         let salvaged =
             path.with_file_name(crate::log::JOURNAL_FILE).with_added_extension(crate::log::SALVAGED_EXTENSION);
         if salvaged.exists() {

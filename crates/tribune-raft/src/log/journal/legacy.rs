@@ -1,6 +1,7 @@
 //! Reads the first journal format, which an older version leaves behind when it is killed.
 //!
-//! That format has one checksum per record, so damage to the last record cannot be told from an interrupted write.
+//! That format has one checksum per record, so damage to the last record is indistinguishable from an interrupted
+//! write.
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

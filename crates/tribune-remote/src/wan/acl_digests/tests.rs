@@ -1,4 +1,4 @@
-//! A copy becomes the same as the original, whatever was missed.
+//! Tests that a replica converges to the primary regardless of missed changes.
 
 use tribune_core::acl::{AclId, AclPolicy, AclToken, Grants, TokenSecret};
 use tribune_core::{Command, CommandOutcome, Index, State};

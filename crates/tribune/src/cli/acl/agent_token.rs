@@ -1,4 +1,4 @@
-//! `tribune acl set-agent-token`: the tokens that an agent itself uses.
+//! `tribune acl set-agent-token`: sets the tokens that an agent uses itself.
 
 use anyhow::bail;
 use tribune_client::agent::AgentTokenKind;
@@ -6,7 +6,7 @@ use tribune_client::agent::AgentTokenKind;
 use crate::cli::connection::ConnectionArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// The names on the command line. The last is what Consul called the recovery token before.
+/// Token type names on the command line. The last is Consul's former name for the recovery token.
 const KINDS: [(&str, AgentTokenKind); 7] = [
     ("default", AgentTokenKind::Default),
     ("agent", AgentTokenKind::Agent),
@@ -17,14 +17,14 @@ const KINDS: [(&str, AgentTokenKind); 7] = [
     ("master", AgentTokenKind::Recovery),
 ];
 
-/// Has an agent use a token for its own work, for DNS, or for requests without one.
+/// Sets the token that an agent uses for its own operations, for DNS, or for requests without a token.
 ///
-/// The agent forgets it at its next start unless acl.enable_token_persistence is on.
+/// The token is lost on restart unless acl.enable_token_persistence is set.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SetAgentTokenArguments {
-    /// What the token is for, then its secret; an empty one removes it. It is for: `default` (requests without one),
-    /// `agent` (the agent's own work), `recovery` (access to it while no server can be reached), `replication`,
-    /// `config_file_service_registration` or `dns`.
+    /// The token type, then the secret. An empty secret clears the token. Types: `default` (requests without a token),
+    /// `agent` (the agent's own operations), `recovery` (agent access while no server is reachable), `replication`,
+    /// `config_file_service_registration` and `dns`.
     #[arg(value_name = "TYPE TOKEN")]
     words: Vec<String>,
     #[command(flatten)]

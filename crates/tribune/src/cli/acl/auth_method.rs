@@ -1,4 +1,4 @@
-//! `tribune acl auth-method`: how the proof of somebody else, such as a JWT, is checked before it becomes a token.
+//! `tribune acl auth-method`: manages how external credentials, such as JWTs, are exchanged for tokens.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
 use crate::cli::output::CommandResult;
 
-/// Makes, shows, changes and removes auth methods: how the proof of somebody else, such as a JWT, is checked.
+/// Manages auth methods, which validate external credentials such as JWTs.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclAuthMethodCommand {
     Create(AuthMethodCreateArguments),
-    /// Removes an auth method, its binding rules and all tokens that come from it.
+    /// Deletes an auth method, its binding rules and all tokens that it issued.
     Delete(DeleteArguments<ByName>),
     /// Lists all auth methods, without their configuration.
     List(ListArguments),
@@ -27,25 +27,25 @@ pub(in crate::cli) enum AclAuthMethodCommand {
     Update(AuthMethodUpdateArguments),
 }
 
-/// What an auth method says.
+/// The fields of an auth method.
 #[derive(Debug, clap::Args)]
 struct AuthMethodContent {
-    /// Its name.
+    /// Name of the auth method.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// What it is for.
+    /// Description of the auth method.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
-    /// A name for people.
+    /// Human-readable name.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     display_name: String,
-    /// How long its tokens live, such as 12h; without it, until somebody logs out.
+    /// Lifetime of issued tokens, such as 12h. By default they are valid until logout.
     #[arg(long, value_name = "DURATION")]
     max_token_ttl: Option<GoDuration>,
-    /// Where its tokens count: `local` (in this datacenter) or `global`.
+    /// Scope of issued tokens: `local` (this datacenter) or `global`.
     #[arg(long, value_name = "LOCALITY", default_value = "", hide_default_value = true)]
     token_locality: String,
-    /// How proofs are checked: JSON, @file, or - for standard input.
+    /// Configuration of the auth method: JSON, @file, or - for standard input.
     #[arg(long, value_name = "JSON", default_value = "", hide_default_value = true)]
     config: String,
     /// Address of the Kubernetes API.
@@ -54,15 +54,15 @@ struct AuthMethodContent {
     /// The CA certificate of the Kubernetes API: PEM text, or @file.
     #[arg(long, value_name = "PEM", default_value = "", hide_default_value = true)]
     kubernetes_ca_cert: String,
-    /// The JWT of a Kubernetes service account that may have others checked.
+    /// JWT of a Kubernetes service account that is allowed to validate other JWTs.
     #[arg(long, value_name = "JWT", default_value = "", hide_default_value = true)]
     kubernetes_service_account_jwt: String,
 }
 
-/// Makes an auth method.
+/// Creates an auth method.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AuthMethodCreateArguments {
-    /// The kind of proof, such as `jwt`.
+    /// Type of the auth method, such as `jwt`.
     #[arg(long = "type", value_name = "TYPE", default_value = "", hide_default_value = true)]
     method_type: String,
     #[command(flatten)]
@@ -73,12 +73,12 @@ pub(in crate::cli) struct AuthMethodCreateArguments {
     scope: ScopeArguments,
 }
 
-/// Changes an auth method. What is not given stays as it is; the configuration is replaced as a whole.
+/// Updates an auth method. Omitted fields are unchanged. The configuration is replaced as a whole.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AuthMethodUpdateArguments {
     #[command(flatten)]
     content: AuthMethodContent,
-    /// Empties what is not given.
+    /// Clears omitted fields.
     #[arg(long)]
     no_merge: bool,
     #[command(flatten)]
@@ -152,7 +152,7 @@ impl AuthMethodContent {
         Ok(())
     }
 
-    /// The configuration that the flags for Kubernetes stand for.
+    /// Returns the configuration specified by the Kubernetes flags.
     fn read_kubernetes_config(&self) -> anyhow::Result<BTreeMap<String, Value>> {
         let authority = read_text("Error loading the CA certificate:", &self.kubernetes_ca_cert)?;
         let values = [self.kubernetes_host.clone(), authority, self.kubernetes_service_account_jwt.clone()];
@@ -161,7 +161,7 @@ impl AuthMethodContent {
     }
 }
 
-/// What must be known of Kubernetes, and the flags that say it.
+/// The required Kubernetes settings and their flags.
 const KUBERNETES_FLAGS: [(&str, &str); 3] = [
     ("Host", "kubernetes-host"),
     ("CACert", "kubernetes-ca-cert"),

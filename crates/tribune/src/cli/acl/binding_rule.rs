@@ -1,4 +1,4 @@
-//! `tribune acl binding-rule`: what whoever logs in by an auth method may do.
+//! `tribune acl binding-rule`: manages the permissions granted on login through an auth method.
 
 use anyhow::bail;
 use tribune_client::acl::{self, BindingRuleEntry};
@@ -10,11 +10,11 @@ use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::CommandResult;
 
-/// Makes, shows, changes and removes binding rules: what whoever logs in by an auth method may do.
+/// Manages binding rules, which grant permissions on login through an auth method.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclBindingRuleCommand {
     Create(BindingRuleCreateArguments),
-    /// Removes a binding rule. Tokens that it has given something keep it.
+    /// Deletes a binding rule. Existing tokens keep what it granted.
     Delete(DeleteArguments<ById>),
     List(BindingRuleListArguments),
     /// Shows a binding rule.
@@ -22,30 +22,30 @@ pub(in crate::cli) enum AclBindingRuleCommand {
     Update(BindingRuleUpdateArguments),
 }
 
-/// What a binding rule says.
+/// The fields of a binding rule.
 #[derive(Debug, clap::Args)]
 struct BindingRuleContent {
-    /// What it is for.
+    /// Description of the binding rule.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
-    /// What is given: `service` (as it is for a new rule), `node`, `role`, `policy` or `templated-policy`.
+    /// Type of the binding: `service` (default for a new rule), `node`, `role`, `policy` or `templated-policy`.
     #[arg(long, value_name = "TYPE", default_value = "", hide_default_value = true)]
     bind_type: String,
-    /// The name of it; ${…} stands for what the proof says.
+    /// Name to bind to. ${…} interpolates values from the credential.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     bind_name: String,
     /// A variable of the templated policy, such as name:web.
     #[arg(long, value_name = "VARIABLE:VALUE")]
     bind_vars: Vec<String>,
-    /// Whom it is for: an expression about what the proof says; without it, everybody.
+    /// Expression that the credential must match. By default the rule applies to every login.
     #[arg(long, value_name = "EXPRESSION", default_value = "", hide_default_value = true)]
     selector: String,
 }
 
-/// Makes a binding rule.
+/// Creates a binding rule.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct BindingRuleCreateArguments {
-    /// The auth method.
+    /// Name of the auth method.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     method: String,
     #[command(flatten)]
@@ -59,22 +59,22 @@ pub(in crate::cli) struct BindingRuleCreateArguments {
 /// Lists binding rules.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct BindingRuleListArguments {
-    /// Only those of this auth method.
+    /// Lists only the rules of this auth method.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     method: String,
     #[command(flatten)]
     list: ListArguments,
 }
 
-/// Changes a binding rule. What is not given stays as it is.
+/// Updates a binding rule. Omitted fields are unchanged.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct BindingRuleUpdateArguments {
-    /// Its id, or the beginning of it.
+    /// ID of the binding rule, or a unique prefix.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
     #[command(flatten)]
     content: BindingRuleContent,
-    /// Empties what is not given.
+    /// Clears omitted fields.
     #[arg(long)]
     no_merge: bool,
     #[command(flatten)]

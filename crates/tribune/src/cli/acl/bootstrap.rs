@@ -1,4 +1,4 @@
-//! `tribune acl bootstrap`: the first token, which may do everything.
+//! `tribune acl bootstrap`: creates the initial management token.
 
 use anyhow::{Context, bail};
 
@@ -7,10 +7,10 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::{at_most_one, read_text};
 use crate::cli::output::CommandResult;
 
-/// Makes the first token, which may do everything. Works once; keep what it prints.
+/// Creates the initial management token. This works only once, so save the output.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclBootstrapArguments {
-    /// A file with the secret (a UUID) that the token is to have, or - for standard input.
+    /// File that contains the secret (a UUID) to use for the token, or - for standard input.
     #[arg(value_name = "FILE")]
     secret: Vec<String>,
     #[command(flatten)]
@@ -31,7 +31,7 @@ fn read_secret(file: &str) -> anyhow::Result<String> {
     let argument = if file == "-" { file.to_owned() } else { format!("@{file}") };
     let text = read_text("Error reading the secret:", &argument).context("Failed ACL bootstrapping")?;
     match text.trim() {
-        "" => bail!("Failed ACL bootstrapping: there is no secret in {file}"),
+        "" => bail!("Failed ACL bootstrapping: {file} contains no secret"),
         secret => Ok(secret.to_owned()),
     }
 }

@@ -14,7 +14,7 @@ pub(in crate::cli) enum AclDatacenterCommand {
     List(ScopeArguments),
     /// Stops ACL replication to datacenters that were admitted by name.
     ///
-    /// They keep what they have replicated. For a datacenter with a replication token, delete that token instead.
+    /// They keep the data already replicated. For a datacenter with a replication token, delete that token instead.
     Withdraw(AclDatacenterArguments),
 }
 

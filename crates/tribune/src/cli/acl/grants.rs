@@ -1,4 +1,4 @@
-//! Flags and lines for what tokens and roles are given: policies, roles, identities, templated policies.
+//! Flags and output for the grants of tokens and roles: policies, roles, identities and templated policies.
 
 use anyhow::bail;
 use tribune_client::acl::{
@@ -10,22 +10,22 @@ use super::object::{self, ManagedObject};
 use super::object_text::ObjectText;
 use crate::cli::connection::ScopeArguments;
 
-/// What a token or a role is to be given.
+/// The grants to attach to a token or role.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct GrantArguments {
-    /// A policy, by its id or the beginning of it. May be given several times.
+    /// ID or unique ID prefix of a policy. Can be repeated.
     #[arg(long, value_name = "ID")]
     policy_id: Vec<String>,
-    /// A policy, by its name. May be given several times.
+    /// Name of a policy. Can be repeated.
     #[arg(long, value_name = "NAME")]
     policy_name: Vec<String>,
-    /// Everything that instances of this service need. May be given several times.
+    /// Grants the permissions that instances of this service need. Can be repeated.
     #[arg(long, value_name = "SERVICE[:DATACENTER,…]")]
     service_identity: Vec<String>,
-    /// Everything that the agent of this node needs. May be given several times.
+    /// Grants the permissions that this node's agent needs. Can be repeated.
     #[arg(long, value_name = "NODE:DATACENTER")]
     node_identity: Vec<String>,
-    /// A policy made from a template, such as builtin/service.
+    /// Name of a templated policy, such as builtin/service.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     templated_policy: String,
     /// A variable of the templated policy, such as name:web.
@@ -33,30 +33,30 @@ pub(super) struct GrantArguments {
     var: Vec<String>,
 }
 
-/// Roles that a token is to be given.
+/// The roles to attach to a token.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct RoleLinkArguments {
-    /// A role, by its id or the beginning of it. May be given several times.
+    /// ID or unique ID prefix of a role. Can be repeated.
     #[arg(long, value_name = "ID")]
     role_id: Vec<String>,
-    /// A role, by its name. May be given several times.
+    /// Name of a role. Can be repeated.
     #[arg(long, value_name = "NAME")]
     role_name: Vec<String>,
 }
 
-/// What a token is to be given in addition to what it has.
+/// The grants to add to a token's existing ones.
 #[derive(Debug, clap::Args)]
 pub(super) struct AppendedGrantArguments {
-    /// Adds a policy, by its id or the beginning of it.
+    /// Adds a policy by ID or unique ID prefix.
     #[arg(long, value_name = "ID")]
     append_policy_id: Vec<String>,
-    /// Adds a policy, by its name.
+    /// Adds a policy by name.
     #[arg(long, value_name = "NAME")]
     append_policy_name: Vec<String>,
-    /// Adds a role, by its id or the beginning of it.
+    /// Adds a role by ID or unique ID prefix.
     #[arg(long, value_name = "ID")]
     append_role_id: Vec<String>,
-    /// Adds a role, by its name.
+    /// Adds a role by name.
     #[arg(long, value_name = "NAME")]
     append_role_name: Vec<String>,
     /// Adds a service identity.
@@ -67,19 +67,19 @@ pub(super) struct AppendedGrantArguments {
     append_node_identity: Vec<String>,
 }
 
-/// What a token keeps when it is given more.
+/// The existing grants that a token keeps on update.
 #[derive(Debug, clap::Args)]
 pub(super) struct MergeArguments {
-    /// Keeps its policies.
+    /// Keeps the token's existing policies.
     #[arg(long)]
     merge_policies: bool,
-    /// Keeps its roles.
+    /// Keeps the token's existing roles.
     #[arg(long)]
     merge_roles: bool,
-    /// Keeps its service identities.
+    /// Keeps the token's existing service identities.
     #[arg(long)]
     merge_service_identities: bool,
-    /// Keeps its node identities.
+    /// Keeps the token's existing node identities.
     #[arg(long)]
     merge_node_identities: bool,
 }
@@ -91,7 +91,7 @@ impl GrantArguments {
             && templated_policy.is_empty()
     }
 
-    /// What the flags say, with whole ids.
+    /// Returns the grants specified by the flags, with ID prefixes resolved.
     pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<GrantsEntry> {
         let service_identities = self.service_identity.iter().map(|text| parse_service_identity(text));
         let node_identities = self.node_identity.iter().map(|text| parse_node_identity(text));
@@ -108,7 +108,7 @@ impl GrantArguments {
         let template_variables = parse_variables(&self.var)?;
         if self.templated_policy.is_empty() {
             if template_variables.is_some() {
-                bail!("-var belongs to a -templated-policy, and none is given");
+                bail!("-var requires -templated-policy");
             }
             return Ok(None);
         }
@@ -128,7 +128,7 @@ impl RoleLinkArguments {
 }
 
 impl AppendedGrantArguments {
-    /// What the flags say, with whole ids.
+    /// Returns the grants specified by the flags, with ID prefixes resolved.
     pub(super) fn resolve(&self, scope: &ScopeArguments) -> anyhow::Result<GrantsEntry> {
         let grants = GrantArguments {
             policy_id: self.append_policy_id.clone(),
@@ -143,7 +143,7 @@ impl AppendedGrantArguments {
 }
 
 impl MergeArguments {
-    /// What stays: what the flags say, and whatever something is added to.
+    /// Returns the kinds of grants to keep: those with a merge flag and those being appended to.
     pub(super) fn kept(&self, appended: &GrantsEntry) -> KeptGrants {
         KeptGrants {
             policies: self.merge_policies || !appended.policies.is_empty(),
@@ -154,8 +154,7 @@ impl MergeArguments {
     }
 }
 
-/// Which grants stay when others are given. Templated policies stay unless there are new ones, since no flag could keep
-/// them.
+/// The kinds of grants that an update keeps. Templated policies have no merge flag, so they are kept unless replaced.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KeptGrants {
     policies: bool,
@@ -167,7 +166,7 @@ pub(super) struct KeptGrants {
 impl KeptGrants {
     pub(super) const ALL: Self = Self { policies: true, roles: true, service_identities: true, node_identities: true };
 
-    /// Gives `more` to whoever has `grants`.
+    /// Merges `more` into `grants`.
     pub(super) fn add(self, grants: &mut GrantsEntry, more: GrantsEntry) {
         let same_link =
             |a: &AclLink, b: &AclLink| (!a.id.is_empty() && a.id == b.id) || (!a.name.is_empty() && a.name == b.name);
@@ -180,7 +179,7 @@ impl KeptGrants {
     }
 }
 
-/// Puts `new` entries into a list, in place of those that are about the same.
+/// Adds `new` entries to `list`, replacing matching ones. Clears the list first unless `keep` is set.
 fn merge<T>(list: &mut Vec<T>, new: Vec<T>, keep: bool, is_same: impl Fn(&T, &T) -> bool) {
     if !keep {
         list.clear();
@@ -193,7 +192,7 @@ fn merge<T>(list: &mut Vec<T>, new: Vec<T>, keep: bool, is_same: impl Fn(&T, &T)
     }
 }
 
-/// Says on standard error what a token loses although nobody mentioned it.
+/// Warns on standard error about grants that a token loses implicitly.
 pub(super) fn warn_of_losses(before: &GrantsEntry, after: &GrantsEntry) {
     let policies = (before.policies.len(), after.policies.len(), "policies");
     let roles = (before.roles.len(), after.roles.len(), "roles");
@@ -201,12 +200,15 @@ pub(super) fn warn_of_losses(before: &GrantsEntry, after: &GrantsEntry) {
     let nodes = (before.node_identities.len(), after.node_identities.len(), "node-identities");
     for (before, after, what) in [policies, roles, services, nodes] {
         if before > 0 && after == 0 {
-            eprintln!("warning: the token loses its {}; -merge-{what} keeps them", what.replace('-', " "));
+            eprintln!(
+                "warning: this update removes the token's {}; use -merge-{what} to keep them",
+                what.replace('-', " ")
+            );
         }
     }
 }
 
-/// Links by name, then by id.
+/// Returns links for `names`, followed by links for `ids`.
 fn resolve_links<T: ManagedObject>(
     scope: &ScopeArguments,
     names: &[String],
@@ -221,7 +223,7 @@ fn resolve_links<T: ManagedObject>(
     Ok(links)
 }
 
-/// `web` or `web:dc1,dc2`.
+/// Parses `web` or `web:dc1,dc2`.
 fn parse_service_identity(text: &str) -> anyhow::Result<ServiceIdentityBody> {
     let (name, datacenters) = match text.split_once(':') {
         None => (text, Vec::new()),
@@ -233,7 +235,7 @@ fn parse_service_identity(text: &str) -> anyhow::Result<ServiceIdentityBody> {
     Ok(ServiceIdentityBody { service_name: name.to_owned(), datacenters })
 }
 
-/// `n1:dc1`.
+/// Parses `n1:dc1`.
 fn parse_node_identity(text: &str) -> anyhow::Result<NodeIdentityBody> {
     match text.split_once(':') {
         Some((node, datacenter)) if !datacenter.contains(':') => {
@@ -243,7 +245,7 @@ fn parse_node_identity(text: &str) -> anyhow::Result<NodeIdentityBody> {
     }
 }
 
-/// `name:web`: the only variable that templates have.
+/// Parses `name:web`, the only variable that templates support.
 pub(super) fn parse_variables(texts: &[String]) -> anyhow::Result<Option<TemplatedPolicyVariables>> {
     let mut found = None;
     for text in texts {
@@ -251,14 +253,14 @@ pub(super) fn parse_variables(texts: &[String]) -> anyhow::Result<Option<Templat
             Some((variable, value)) if variable.eq_ignore_ascii_case("name") && !value.is_empty() => {
                 found = Some(TemplatedPolicyVariables { name: value.to_owned() });
             }
-            _ => bail!("{text:?} is no variable of a templated policy: write name:VALUE"),
+            _ => bail!("invalid templated policy variable {text:?}: expected name:VALUE"),
         }
     }
     Ok(found)
 }
 
 impl ObjectText {
-    /// Lists of all grants.
+    /// Appends a list for each kind of grant.
     pub(super) fn grants(self, grants: &GrantsEntry) -> Self {
         let links = |links: &[AclLink]| links.iter().map(|link| format!("{} - {}", link.id, link.name)).collect();
         let datacenters = |names: &[String]| if names.is_empty() { "all".to_owned() } else { names.join(", ") };

@@ -1,4 +1,4 @@
-//! `tribune acl import`: takes over the policies, roles and tokens of a running Consul or another datacenter.
+//! `tribune acl import`: copies policies, roles and tokens from a running Consul or another datacenter.
 
 mod acl_objects;
 mod plan;
@@ -15,15 +15,15 @@ use crate::cli::output::{CommandResult, error_text, print};
 use acl_objects::AclObjects;
 use plan::ImportPlan;
 
-/// Takes over the policies, roles and tokens of a running Consul, so that every secret goes on working here.
+/// Imports the policies, roles and tokens of a running Consul, so that existing secrets keep working.
 ///
-/// What is here already stays as it is. If something of the same name says something else, nothing is written.
+/// Existing objects are unchanged. If an object with the same name has different content, nothing is imported.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclImportArguments {
-    /// Address of an agent that has them: host:port, http://…, https://… or unix:///path/to/socket.
+    /// Address of a source agent: host:port, http://…, https://… or unix:///path/to/socket.
     #[arg(long, value_name = "ADDRESS")]
     from: String,
-    /// A token with acl:write there, since others do not see secrets: the secret itself, @file, or - for standard input.
+    /// Source token with acl:write, which is required to read secrets: the secret, @file, or - for standard input.
     #[arg(long, value_name = "TOKEN")]
     from_token: String,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &AclImportArguments) -> CommandResult {
     let (source, target) = (Client::new(source)?, Client::new(own)?);
     block_on(async {
         let theirs = AclObjects::read(&source).await.with_context(|| format!("Error reading {}", arguments.from))?;
-        let ours = AclObjects::read(&target).await.context("Error reading what is here")?;
+        let ours = AclObjects::read(&target).await.context("Error reading the target's ACL objects")?;
         let plan = match ImportPlan::new(theirs, &ours) {
             Ok(plan) => plan,
             Err(conflicts) => bail!("Nothing was imported:\n   {}", conflicts.join("\n   ")),
@@ -49,7 +49,7 @@ pub(super) fn run(arguments: &AclImportArguments) -> CommandResult {
     })
 }
 
-/// Writes everything, links last; returns how many objects failed. One that fails takes no other along.
+/// Writes all objects in dependency order and returns the number of failures. Continues after a failure.
 async fn write(target: &Client, plan: &ImportPlan) -> usize {
     let failures = create_all(target, &plan.policies).await + create_all(target, &plan.roles).await;
     let failures = failures + create_all(target, &plan.tokens).await;
@@ -65,7 +65,7 @@ async fn create_all<T: ManagedObject>(target: &Client, objects: &[T]) -> usize {
     failures
 }
 
-/// Says what went wrong with an object, if anything did.
+/// Returns whether the write succeeded, and prints the error if it did not.
 fn is_written<T: ManagedObject>(result: Result<T, tribune_client::Error>, object: &T) -> bool {
     let Err(error) = result else { return true };
     let name = if object.name().is_empty() { object.key() } else { object.name() };

@@ -1,4 +1,4 @@
-//! `tribune acl lint`: what is odd about the rules in a file, before they are a policy.
+//! `tribune acl lint`: checks a rules file for likely mistakes.
 
 use std::process::ExitCode;
 
@@ -8,12 +8,12 @@ use tribune_api::acl::lint_rules;
 use crate::cli::flag::read_text;
 use crate::cli::output::{CommandResult, print};
 
-/// Checks the rules of a policy without asking anybody: names that are misspelt, and rules without effect.
+/// Checks policy rules offline for misspelled names and rules that have no effect.
 ///
-/// Consul takes them without a word. The exit code is 1 if there is anything to say.
+/// Consul accepts both silently. Exits with 1 if there are any findings.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclLintArguments {
-    /// The files, or - for standard input.
+    /// Rules files, or - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<String>,
 }

@@ -1,5 +1,4 @@
-//! What the commands for tokens, policies, roles, auth methods and binding rules have in common: finding an object,
-//! writing it, showing it, and the words for what went wrong.
+//! Lookup, write and error handling shared by the commands for tokens, policies, roles, auth methods and binding rules.
 
 use anyhow::{anyhow, bail};
 use tribune_client::acl::{self, AclEntry};
@@ -10,28 +9,28 @@ use super::object_text::ShownObject;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Length of a whole UUID: what is shorter is the beginning of one.
+/// Length of a full UUID. A shorter ID is treated as a prefix.
 const UUID_LENGTH: usize = 36;
 
-/// The token of requests without one.
+/// Accessor ID of the anonymous token.
 pub(super) const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 
-/// A kind of objects that commands make, change and remove.
+/// A kind of object that commands can create, update and delete.
 pub(in crate::cli) trait ManagedObject: AclEntry + ShownObject {
-    /// What people call it.
+    /// The name of the kind in messages.
     const NOUN: &'static str;
-    /// What its key is.
+    /// The name of the key field in messages.
     const KEY_NAME: &'static str = "ID";
-    /// A word that stands for the id of a built-in object, and that id.
+    /// An alias for a built-in object, and that object's ID.
     const ALIAS: Option<(&'static str, &'static str)> = None;
 
-    /// Its name, if it has one beside its key.
+    /// Returns the object's name, if it has one in addition to its key.
     fn name(&self) -> &str {
         ""
     }
 }
 
-/// The whole id of the object whose id begins with `start`.
+/// Returns the full ID of the object whose ID starts with `start`.
 pub(super) fn find_id<T: ManagedObject>(scope: &ScopeArguments, failure: &str, start: &str) -> anyhow::Result<String> {
     if let Some((_, id)) = T::ALIAS.filter(|(alias, _)| *alias == start) {
         return Ok(id.to_owned());
@@ -49,12 +48,12 @@ pub(super) fn find_id<T: ManagedObject>(scope: &ScopeArguments, failure: &str, s
     }
 }
 
-/// The whole id for the flag `-id`.
+/// Resolves the `-id` flag to a full ID.
 pub(super) fn determine_id<T: ManagedObject>(scope: &ScopeArguments, start: &str) -> anyhow::Result<String> {
     find_id::<T>(scope, &format!("Error determining {} ID", T::NOUN), start)
 }
 
-/// The whole id of an object that is to be changed.
+/// Resolves the `-id` flag of an update, where it is required.
 pub(super) fn determine_id_for_update<T: ManagedObject>(scope: &ScopeArguments, start: &str) -> anyhow::Result<String> {
     if start.is_empty() {
         bail!("Cannot update a {} without specifying the -id parameter", T::NOUN);
@@ -62,17 +61,17 @@ pub(super) fn determine_id_for_update<T: ManagedObject>(scope: &ScopeArguments, 
     determine_id::<T>(scope, start)
 }
 
-/// The object with this key. That it is not there is an error in words of its own.
+/// Reads the object with this key. Fails with a "not found" message if it does not exist.
 pub(super) fn read<T: ManagedObject>(scope: &ScopeArguments, failure: &str, key: &str) -> anyhow::Result<T> {
     query_one(scope, failure, acl::read(key), (T::KEY_NAME, key))
 }
 
-/// The object that is to be changed.
+/// Reads the current version of an object before an update.
 pub(super) fn read_current<T: ManagedObject>(scope: &ScopeArguments, key: &str) -> anyhow::Result<T> {
     read(scope, &format!("Error when retrieving current {}", T::NOUN), key)
 }
 
-/// The answer to a question for one object, which is looked for `by` this.
+/// Queries a single object. `by` is the field name and value for the "not found" message.
 pub(super) fn query_one<T: ManagedObject>(
     scope: &ScopeArguments,
     failure: &str,
@@ -88,13 +87,13 @@ pub(super) fn query_one<T: ManagedObject>(
     found.ok_or_else(|| anyhow!("{} not found with {} {:?}", capitalize(T::NOUN), by.0, by.1))
 }
 
-/// Writes a new object and prints what became of it.
+/// Creates an object and prints the result.
 pub(super) fn create<T: ManagedObject>(scope: &ScopeArguments, format: &ObjectFormat, object: &T) -> CommandResult {
     let create = async |client: Client| client.create_acl_object(object, scope.datacenter()).await;
     format.print(&scope.connection.send(&format!("Failed to create new {}", T::NOUN), create)?)
 }
 
-/// Writes over an object and prints what became of it.
+/// Updates an object and prints the result.
 pub(super) fn update<T: ManagedObject>(scope: &ScopeArguments, format: &ObjectFormat, object: &T) -> CommandResult {
     let update = async |client: Client| client.update_acl_object(object, scope.datacenter()).await;
     format.print(&scope.connection.send(&format!("Error updating {} {:?}", T::NOUN, object.key()), update)?)
@@ -110,7 +109,7 @@ fn capitalize(noun: &str) -> String {
     noun[..1].to_uppercase() + &noun[1..]
 }
 
-/// Replaces a field by what a flag says, if it says something.
+/// Sets `field` to the flag's value, unless that is empty.
 pub(super) fn set_if_given(field: &mut String, given: &str) {
     if !given.is_empty() {
         given.clone_into(field);

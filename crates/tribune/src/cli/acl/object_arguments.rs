@@ -1,4 +1,4 @@
-//! Flags that the commands for all kinds of objects share: which object, and how it is printed.
+//! Flags shared by the commands for all ACL object kinds: object selection and output format.
 
 use anyhow::bail;
 use tribune_api::json;
@@ -9,10 +9,10 @@ use super::object_text::{ShownObject, format_list};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// How objects are printed. A format that there is not is refused before anything is sent.
+/// Output options. An unknown format is rejected before any request is sent.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ObjectFormat {
-    /// How the result is written: `pretty` or `json`.
+    /// Output format: `pretty` or `json`.
     #[arg(long, value_name = "FORMAT", default_value = "pretty", value_parser = parse_format)]
     format: FormatName,
     /// Also shows hashes and Raft indexes.
@@ -50,16 +50,16 @@ impl ObjectFormat {
     }
 }
 
-/// Flags that say which object is meant.
+/// Flags that select an object.
 pub(in crate::cli) trait ObjectSelector: clap::Args {
-    /// The key of the object.
+    /// Returns the key of the selected object.
     fn find<T: ManagedObject>(&self, scope: &ScopeArguments) -> anyhow::Result<String>;
 }
 
-/// An object that is found by its id.
+/// Selects an object by ID.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ById {
-    /// Its id (of a token the accessor), or the beginning of it.
+    /// ID (for a token, the accessor ID) or a unique prefix.
     #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
 }
@@ -73,13 +73,13 @@ impl ObjectSelector for ById {
     }
 }
 
-/// An object that is found by its id, or by its name.
+/// Selects an object by ID or name.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ByIdOrName {
-    /// Its id, or the beginning of it.
+    /// ID of the object, or a unique prefix.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     pub(super) id: String,
-    /// Its name.
+    /// Name of the object.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub(super) name: String,
 }
@@ -101,10 +101,10 @@ impl ObjectSelector for ByIdOrName {
     }
 }
 
-/// An object whose name is its key.
+/// Selects an object whose key is its name.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ByName {
-    /// Its name.
+    /// Name of the object.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
 }
@@ -136,7 +136,7 @@ impl<S: ObjectSelector> ReadArguments<S> {
     }
 }
 
-/// Flags of a command that removes an object.
+/// Flags of a command that deletes an object.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct DeleteArguments<S: clap::Args> {
     #[command(flatten)]

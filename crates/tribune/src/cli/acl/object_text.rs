@@ -1,20 +1,20 @@
-//! How an object of access control is shown to people: labelled lines, then lists, then a text of its own.
+//! Human-readable output for ACL objects: labeled fields, then lists, then free text.
 
 use serde::Serialize;
 use tribune_api::json;
 
-/// Something that commands show.
+/// An object that commands can print.
 pub(in crate::cli) trait ShownObject: Serialize {
-    /// The field that stands above an entry in a list; without one, entries are shown as they are alone.
+    /// The field used as the heading of a list entry. With `None`, list entries use the single-object format.
     const HEADING: Option<&'static str>;
-    /// Where values begin when it is shown alone.
+    /// Column at which values start in the single-object format.
     const LABEL_WIDTH: usize = 14;
 
-    /// Everything there is to be shown; indexes and the hash only with `meta`.
+    /// Describes the object. Includes indexes and the hash only if `meta` is set.
     fn describe(&self, meta: bool) -> ObjectText;
 }
 
-/// Entries, and an empty line at the end if there is any.
+/// Formats a list of objects, followed by a blank line unless it is empty.
 pub(super) fn format_list<T: ShownObject>(objects: &[T], meta: bool) -> String {
     let format_entry = |object: &T| match T::HEADING {
         Some(heading) => object.describe(meta).format_entry(heading),
@@ -25,21 +25,21 @@ pub(super) fn format_list<T: ShownObject>(objects: &[T], meta: bool) -> String {
     entries.join(between) + if entries.is_empty() { "" } else { "\n" }
 }
 
-/// An object in words.
+/// The text representation of an object.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct ObjectText {
     /// Labels and values.
     fields: Vec<(&'static str, String)>,
     /// Titles and the lines below them.
     lists: Vec<(&'static str, Vec<String>)>,
-    /// What stands at the end as it is.
+    /// Text appended verbatim.
     ending: String,
 }
 
-/// How far an entry of a list and the lines below a title are indented.
+/// Indentation of list entries and of the lines under a title.
 const INDENT: &str = "   ";
 
-/// Where values begin in lists whose entries have headings.
+/// Column at which values start in list entries with headings.
 const LIST_LABEL_WIDTH: usize = 14;
 
 impl ObjectText {
@@ -48,7 +48,7 @@ impl ObjectText {
         self
     }
 
-    /// A field that is shown only if it says something.
+    /// Adds a field unless its value is missing or empty.
     pub(super) fn field_if_set(self, label: &'static str, value: Option<impl ToString>) -> Self {
         match value.map(|value| value.to_string()).filter(|text| !text.is_empty()) {
             Some(text) => self.field(label, text),
@@ -56,7 +56,7 @@ impl ObjectText {
         }
     }
 
-    /// What is shown only if it is asked for. Not every object has a hash.
+    /// Adds the hash and indexes if `wanted` is set. Not every object has a hash.
     pub(super) fn meta_if(self, wanted: bool, hash: &str, created: u64, modified: u64) -> Self {
         if !wanted {
             return self;
@@ -65,12 +65,12 @@ impl ObjectText {
         text.field("Create Index", created).field("Modify Index", modified)
     }
 
-    /// A point in time as the API writes it (`2026-12-20T05:07:14.37Z`), if there is one.
+    /// Adds an optional timestamp, given in the API's format (`2026-12-20T05:07:14.37Z`).
     pub(super) fn time(self, label: &'static str, time: Option<&str>) -> Self {
         self.field_if_set(label, time.map(format_time))
     }
 
-    /// A list with its title, unless it is empty.
+    /// Adds a titled list unless it is empty.
     pub(super) fn list(mut self, title: &'static str, lines: Vec<String>) -> Self {
         if !lines.is_empty() {
             self.lists.push((title, lines));
@@ -83,22 +83,22 @@ impl ObjectText {
         self
     }
 
-    /// Ends with a value as JSON, indented by two blanks.
+    /// Appends a value as JSON, indented by two spaces.
     pub(super) fn ending_json(self, title: &str, value: &impl Serialize) -> Self {
         let json = json::to_vec(value, json::Layout::Pretty).unwrap_or_default();
         let json = String::from_utf8_lossy(&json);
-        // It comes with four blanks per level; line feeds within a value are escaped.
+        // The encoder indents by four spaces. Newlines inside values are escaped, so halving is safe.
         let lines = json.lines().map(|line| &line[(line.len() - line.trim_start().len()) / 2..]);
         let text = lines.collect::<Vec<_>>().join("\n");
         self.ending(format!("{title}:\n{text}"))
     }
 
-    /// The object alone; values begin at column `width`.
+    /// Formats a single object, with values starting at column `width`.
     pub(super) fn format(&self, width: usize) -> String {
         self.lines(width, None) + &self.ending
     }
 
-    /// The object in a list, below the value that `heading` labels.
+    /// Formats a list entry under the value of the `heading` field.
     pub(super) fn format_entry(&self, heading: &str) -> String {
         let title = self.fields.iter().find(|(label, _)| *label == heading).map_or("", |(_, value)| value);
         let lines = self.lines(LIST_LABEL_WIDTH, Some(heading));
@@ -118,14 +118,14 @@ impl ObjectText {
     }
 }
 
-/// People know hashes in this form; the API has them in base64.
+/// Converts a hash from the API's base64 to hexadecimal for display.
 fn hex_of_base64(text: &str) -> String {
     use base64::Engine as _;
     let bytes = base64::engine::general_purpose::STANDARD.decode(text);
     bytes.map_or_else(|_| text.to_owned(), |bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A point in time as people know it from Consul's commands.
+/// Formats a timestamp like Consul's commands.
 fn format_time(text: &str) -> String {
     let Some((day, time)) = text.split_once('T') else { return text.to_owned() };
     if let Some(time) = time.strip_suffix('Z') {

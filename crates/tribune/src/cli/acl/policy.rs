@@ -1,4 +1,4 @@
-//! `tribune acl policy`: named rules.
+//! `tribune acl policy`: manages policies, which are named sets of rules.
 
 use anyhow::bail;
 use tribune_client::acl::PolicyEntry;
@@ -12,11 +12,11 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
 use crate::cli::output::CommandResult;
 
-/// Makes, shows, changes and removes policies: named rules.
+/// Manages policies, which are named sets of rules.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclPolicyCommand {
     Create(PolicyCreateArguments),
-    /// Removes a policy. Tokens and roles that have it lose it at once.
+    /// Deletes a policy. Tokens and roles that link to it lose it immediately.
     Delete(DeleteArguments<ByIdOrName>),
     /// Lists all policies, without their rules.
     List(ListArguments),
@@ -25,24 +25,24 @@ pub(in crate::cli) enum AclPolicyCommand {
     Update(PolicyUpdateArguments),
 }
 
-/// What a policy says.
+/// The fields of a policy.
 #[derive(Debug, clap::Args)]
 struct PolicyContent {
-    /// What it is for.
+    /// Description of the policy.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
-    /// The rules themselves, @file, or - for standard input.
+    /// The rules as text, @file, or - for standard input.
     #[arg(long, value_name = "RULES", default_value = "", hide_default_value = true)]
     rules: String,
-    /// Where it counts; without it, everywhere. May be given several times.
+    /// Datacenter in which the policy applies. Defaults to all. Can be repeated.
     #[arg(long, value_name = "DATACENTER")]
     valid_datacenter: Vec<String>,
 }
 
-/// Makes a policy.
+/// Creates a policy.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct PolicyCreateArguments {
-    /// Its name.
+    /// Name of the policy.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
     #[command(flatten)]
@@ -53,14 +53,14 @@ pub(in crate::cli) struct PolicyCreateArguments {
     scope: ScopeArguments,
 }
 
-/// Changes a policy. What is not given stays as it is. With -id and -name together it gets that name.
+/// Updates a policy. Omitted fields are unchanged. Pass both -id and -name to rename it.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct PolicyUpdateArguments {
     #[command(flatten)]
     selector: ByIdOrName,
     #[command(flatten)]
     content: PolicyContent,
-    /// Empties what is not given.
+    /// Clears omitted fields.
     #[arg(long)]
     no_merge: bool,
     #[command(flatten)]

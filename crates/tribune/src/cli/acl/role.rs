@@ -1,4 +1,4 @@
-//! `tribune acl role`: named bundles of grants.
+//! `tribune acl role`: manages roles, which are named sets of grants.
 
 use anyhow::bail;
 use tribune_client::acl::{self, RoleEntry};
@@ -10,11 +10,11 @@ use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::CommandResult;
 
-/// Makes, shows, changes and removes roles: named bundles of grants.
+/// Manages roles, which are named sets of policies and identities.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclRoleCommand {
     Create(RoleCreateArguments),
-    /// Removes a role. Tokens that have it lose it at once.
+    /// Deletes a role. Tokens that link to it lose it immediately.
     Delete(DeleteArguments<ByIdOrName>),
     /// Lists all roles.
     List(ListArguments),
@@ -23,13 +23,13 @@ pub(in crate::cli) enum AclRoleCommand {
     Update(RoleUpdateArguments),
 }
 
-/// Makes a role.
+/// Creates a role.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RoleCreateArguments {
-    /// Its name.
+    /// Name of the role.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// What it is for.
+    /// Description of the role.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
@@ -40,21 +40,21 @@ pub(in crate::cli) struct RoleCreateArguments {
     scope: ScopeArguments,
 }
 
-/// Changes a role. Grants are added to those that it has; what is not given stays as it is.
+/// Updates a role. Grants are added to the existing ones, and omitted fields are unchanged.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RoleUpdateArguments {
-    /// Its id, or the beginning of it.
+    /// ID of the role, or a unique prefix.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     id: String,
-    /// Its new name.
+    /// New name of the role.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
-    /// What it is for.
+    /// Description of the role.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
     grants: GrantArguments,
-    /// Empties what is not given.
+    /// Clears omitted fields.
     #[arg(long)]
     no_merge: bool,
     #[command(flatten)]
@@ -89,7 +89,7 @@ fn create(arguments: &RoleCreateArguments) -> CommandResult {
     object::create(scope, format, &role)
 }
 
-/// A name is looked up by the servers, who pay no attention to its letter case.
+/// Shows a role. Names are resolved by the servers, which ignore case.
 fn read(arguments: &ReadArguments<ByIdOrName>) -> CommandResult {
     let ReadArguments { selector: ByIdOrName { id, name }, format, scope } = arguments;
     if !id.is_empty() || name.is_empty() {

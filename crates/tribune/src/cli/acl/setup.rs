@@ -1,4 +1,4 @@
-//! `tribune acl setup`: access control for a datacenter whose agents have no tokens yet, in one go.
+//! `tribune acl setup`: one-step ACL setup for a datacenter whose agents have no tokens yet.
 
 mod admission;
 mod agent_access;
@@ -18,17 +18,17 @@ use crate::cli::output::{CommandResult, print, request_failed};
 use agent_access::AgentAccess;
 use agent_tokens::AgentTokens;
 
-/// Gives the agents of a datacenter the tokens that they need once access control is on.
+/// Creates and assigns the tokens that a datacenter's agents need once ACLs are enabled.
 ///
-/// Makes the first token (unless -token names one that may do everything), a policy for DNS, and for each agent a token
-/// for its own node only; has the agents use them; and looks whether the catalog and DNS have all answers. It can be run
-/// again, as for agents that have joined since: what is there already is used.
+/// Bootstraps ACLs (unless -token is a management token), creates a DNS policy and one node token per agent, assigns
+/// the tokens, and verifies that the catalog and DNS are complete. It reuses existing objects, so it is safe to run
+/// again, for example after more agents have joined.
 ///
-/// In a secondary datacenter, give it a management token of the primary: it first has the primary admit this datacenter.
+/// In a secondary datacenter, pass a management token of the primary. The command first admits this datacenter in the
+/// primary.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclSetupArguments {
-    /// HTTP address of a further agent, if it is not that of its node with the port of -http-addr. May be given several
-    /// times.
+    /// HTTP address of another agent, if it differs from its node address with the port of -http-addr. Can be repeated.
     #[arg(long, value_name = "ADDRESS")]
     agent: Vec<String>,
     #[command(flatten)]
@@ -59,21 +59,21 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
         print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
         let missing = missing_answers::wait_until_complete(&manager, &agents).await?;
         if missing.is_empty() {
-            print("The catalog and DNS have all answers.\n")?;
+            print("The catalog and DNS are complete.\n")?;
             return Ok(exit_code);
         }
-        print(format!("Answers that are missing:\n   {}\n", missing.join("\n   ")))?;
+        print(format!("Missing from the catalog or DNS:\n   {}\n", missing.join("\n   ")))?;
         Ok(ExitCode::FAILURE)
     })
 }
 
-/// Makes the first token and prints it at once: whatever fails later, it must not be lost.
+/// Creates the management token and prints it immediately, so that a later failure cannot lose it.
 async fn bootstrap(config: &Config) -> anyhow::Result<SecretString> {
     let failure = "Failed ACL bootstrapping";
     let token: TokenEntry = match Client::new(config.clone())?.bootstrap_acl(None, None).await {
         Ok(token) => token,
         Err(Error::Refused { status: 403, message }) => {
-            bail!("{failure}: {message}\nName a token that may do everything with -token or CONSUL_HTTP_TOKEN.")
+            bail!("{failure}: {message}\nPass a management token with -token or CONSUL_HTTP_TOKEN.")
         }
         Err(Error::Refused { status: 401, message }) => {
             bail!("{failure}: {message}\nSet acl.enabled = true in the configuration of all agents, servers first.")
@@ -81,6 +81,6 @@ async fn bootstrap(config: &Config) -> anyhow::Result<SecretString> {
         Err(error) => return Err(request_failed(failure, &error)),
     };
     let text = token.describe(false).format(TokenEntry::LABEL_WIDTH);
-    print(format!("This token may do everything. Keep it: it is shown only now.\n\n{text}\n"))?;
+    print(format!("This is the management token. Save it now: it is shown only once.\n\n{text}\n"))?;
     Ok(SecretString::new(token.secret_id.unwrap_or_default()))
 }

@@ -1,4 +1,4 @@
-//! `tribune acl status`: who lacks which right, and who would with `default_policy = "deny"`.
+//! `tribune acl status`: lists the permissions that tokens lack, now or under `default_policy = "deny"`.
 
 use jiff::Timestamp;
 use tribune_client::acl::{self, RefusalBody, RefusalsBody};
@@ -9,13 +9,13 @@ use crate::cli::output::{CommandResult, succeed_with};
 use crate::cli::status::format_age;
 use crate::columns::align_columns;
 
-/// Names that are shown of each row; all are in the API's answer.
+/// Maximum number of names shown per row. The API response has all of them.
 const NAMES_MAX: usize = 3;
 
-/// Shows what access control has refused in the last hour, by token, and what it would refuse with default_policy = "deny".
+/// Shows ACL denials of the last hour by token, including requests that default_policy = "deny" would deny.
 ///
-/// Switch access control on with acl.enabled = true and default_policy = "allow" first: nothing is refused then, but
-/// everything that "deny" would refuse is counted here. Set default_policy = "deny" once nothing is left.
+/// First enable ACLs with acl.enabled = true and default_policy = "allow". Nothing is denied then, but every request
+/// that "deny" would reject is counted here. Set default_policy = "deny" once the list is empty.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclStatusArguments {
     #[command(flatten)]
@@ -23,30 +23,30 @@ pub(in crate::cli) struct AclStatusArguments {
 }
 
 pub(super) fn run(arguments: &AclStatusArguments) -> CommandResult {
-    let refusals = arguments.connection.query("Error querying refusals", acl::refusals())?;
+    let refusals = arguments.connection.query("Error querying ACL denials", acl::refusals())?;
     succeed_with(format_status(&refusals, Timestamp::now()))
 }
 
 fn format_status(status: &RefusalsBody, now: Timestamp) -> String {
     let (would, did): (Vec<_>, Vec<_>) = status.refusals.iter().partition(|refusal| refusal.dry_run);
-    let mut text = format!("Access control is on, with default_policy = {:?}.\n", status.default_policy);
+    let mut text = format!("ACLs are enabled with default_policy = {:?}.\n", status.default_policy);
     if !would.is_empty() {
-        text.push_str("\n\"deny\" would have refused in the last hour:\n\n");
+        text.push_str("\nRequests in the last hour that \"deny\" would reject:\n\n");
         text.push_str(&table(&would, now));
     }
     if !did.is_empty() {
-        text.push_str("\nRefused in the last hour:\n\n");
+        text.push_str("\nDenied in the last hour:\n\n");
         text.push_str(&table(&did, now));
     }
     for server in &status.unanswered {
-        text.push_str(&format!("\nNot known: what {server}\n"));
+        text.push_str(&format!("\nNo report from {server}\n"));
     }
     text.push_str(&next_steps(status));
     text
 }
 
 fn table(refusals: &[&RefusalBody], now: Timestamp) -> String {
-    let header = ["Token", "Lacks", "On", "Times", "Last"].map(str::to_owned).to_vec();
+    let header = ["Token", "Lacks", "On", "Count", "Last"].map(str::to_owned).to_vec();
     let rows = refusals.iter().map(|refusal| {
         let last = refusal.last.parse().map_or_else(|_| refusal.last.clone(), |last| format_age(last, now) + " ago");
         let permission = format!("{}:{}", refusal.resource, refusal.access);
@@ -69,35 +69,35 @@ fn describe_names(names: &[String]) -> String {
     format!("{}{more}", shown.collect::<Vec<_>>().join(", "))
 }
 
-/// What to do about it, with a command for each.
+/// Returns suggested fixes, each with a command.
 fn next_steps(status: &RefusalsBody) -> String {
     let mut steps = Vec::new();
     let (without, with): (Vec<_>, Vec<_>) =
         status.refusals.iter().partition(|refusal| refusal.accessor_id == ANONYMOUS_ID);
     if !without.is_empty() {
         steps.push(
-            "Agents and DNS without a token get theirs by: tribune acl setup\n   Other programs need one of their own: \
-             tribune acl token create -h"
+            "To assign agent and DNS tokens: tribune acl setup\n   To create tokens for applications: tribune acl \
+             token create -h"
                 .to_owned(),
         );
     }
     if let Some(first) = with.first() {
         let (id, name) = (&first.accessor_id, first.names.first().map_or("", String::as_str));
         steps.push(format!(
-            "Which rule a token lacks is told by: tribune acl why -accessor={id} {}:{} {name}",
+            "To see which rule a token lacks: tribune acl why -accessor={id} {}:{} {name}",
             first.resource, first.access
         ));
     }
     if steps.is_empty() && status.default_policy == "allow" && status.unanswered.is_empty() {
-        return "\nNothing that \"deny\" would refuse was asked for in the last hour.\nIf all programs have run since, set \
-                acl.default_policy = \"deny\" on all agents, and restart the servers one by one.\n"
+        return "\nNo request in the last hour would be rejected by \"deny\".\nIf all applications ran in that time, \
+             set acl.default_policy = \"deny\" on all agents and restart the servers one at a time.\n"
             .to_owned();
     }
     if steps.is_empty() {
-        return "\nNothing was refused in the last hour.\n".to_owned();
+        return "\nNo requests were denied in the last hour.\n".to_owned();
     }
     let steps: String = steps.iter().map(|step| format!("   {}\n", step.trim_end())).collect();
-    format!("\nWhat to do:\n{steps}   What is mended disappears here at once, or an hour after it was last seen.\n")
+    format!("\nNext steps:\n{steps}   A fixed entry disappears immediately, or an hour after it was last seen.\n")
 }
 
 #[cfg(test)]
@@ -130,19 +130,19 @@ mod tests {
             refusal("5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800", ("key", "write"), &["a", "b", "c", "d"], true),
         ];
         let expected = "\
-Access control is on, with default_policy = \"allow\".
+ACLs are enabled with default_policy = \"allow\".
 
-\"deny\" would have refused in the last hour:
+Requests in the last hour that \"deny\" would reject:
 
-Token        Lacks      On          Times  Last
+Token        Lacks      On          Count  Last
 (none)       node:read  (all), n1   12     2 min ago
 5f6a4fa9 CI  key:write  a, b, c, …  12     2 min ago
 
-What to do:
-   Agents and DNS without a token get theirs by: tribune acl setup
-   Other programs need one of their own: tribune acl token create -h
-   Which rule a token lacks is told by: tribune acl why -accessor=5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800 key:write a
-   What is mended disappears here at once, or an hour after it was last seen.
+Next steps:
+   To assign agent and DNS tokens: tribune acl setup
+   To create tokens for applications: tribune acl token create -h
+   To see which rule a token lacks: tribune acl why -accessor=5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800 key:write a
+   A fixed entry disappears immediately, or an hour after it was last seen.
 ";
         check("allow", refusals, expected);
     }
@@ -150,14 +150,14 @@ What to do:
     #[test]
     fn an_empty_list_says_that_the_switch_may_be_flipped() {
         let expected = "\
-Access control is on, with default_policy = \"allow\".
+ACLs are enabled with default_policy = \"allow\".
 
-Nothing that \"deny\" would refuse was asked for in the last hour.
-If all programs have run since, set acl.default_policy = \"deny\" on all agents, and restart the servers one by one.
+No request in the last hour would be rejected by \"deny\".
+If all applications ran in that time, set acl.default_policy = \"deny\" on all agents and restart the servers one at a time.
 ";
         check("allow", vec![], expected);
         let expected =
-            "Access control is on, with default_policy = \"deny\".\n\nNothing was refused in the last hour.\n";
+            "ACLs are enabled with default_policy = \"deny\".\n\nNo requests were denied in the last hour.\n";
         check("deny", vec![], expected);
     }
 }

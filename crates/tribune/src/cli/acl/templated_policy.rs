@@ -1,4 +1,4 @@
-//! `tribune acl templated-policy`: templates that policies are made from.
+//! `tribune acl templated-policy`: lists, shows and previews policy templates.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::CommandResult;
 
-/// Shows the templates that policies are made from.
+/// Shows and previews policy templates.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum AclTemplatedPolicyCommand {
     List(TemplateListArguments),
@@ -29,7 +29,7 @@ pub(in crate::cli) struct TemplateListArguments {
     scope: ScopeArguments,
 }
 
-/// Shows the policy that a template makes. Nothing is stored.
+/// Shows the policy that a template generates, without storing it.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct TemplatePreviewArguments {
     /// The template, such as builtin/service.
@@ -104,7 +104,7 @@ impl ShownObject for PolicyTemplateBody {
     }
 }
 
-/// Names and descriptions of the variables that a JSON schema asks for.
+/// Returns the names and descriptions of the variables in a JSON schema.
 fn variables_of(schema: &str) -> Vec<String> {
     let schema: Value = serde_json::from_str(schema).unwrap_or_default();
     let properties: BTreeMap<String, Value> = serde_json::from_value(schema["properties"].clone()).unwrap_or_default();

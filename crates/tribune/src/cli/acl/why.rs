@@ -1,4 +1,4 @@
-//! `tribune acl why`: which rule lets a token do something, or keeps it from it.
+//! `tribune acl why`: explains which rule allows or denies an operation.
 
 use anyhow::{Context, bail};
 use tribune_client::acl::{AclExplanation, AclQuestion, AclRuleSource, TokenEntry};
@@ -8,15 +8,15 @@ use super::object;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Says which rule lets a token do something, or keeps it from it, and what would have to change.
+/// Explains which rule allows or denies an operation for a token, and how to change the outcome.
 ///
 /// For example: tribune acl why -token 019bf07f-… key:write app/x
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclWhyArguments {
-    /// Accessor of the token, or the beginning of it; without it, the token that the command is sent with.
+    /// Accessor ID of the token, or a unique prefix. Defaults to the token used for this request.
     #[arg(long, alias = "accessor-id", value_name = "ID", default_value = "", hide_default_value = true)]
     accessor: String,
-    /// What it is about and how (key:write, service:read, operator:read …), then the name, if such things have names.
+    /// The permission (key:write, service:read, operator:read …), then the resource's name if it has one.
     #[arg(value_name = "RESOURCE:ACCESS [NAME]")]
     words: Vec<String>,
     #[command(flatten)]
@@ -33,13 +33,13 @@ pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         explained => explained.map(Some),
     };
-    let Some(explanation) = scope.connection.send("Error asking why", explain)? else {
-        bail!("Error asking why: the agent cannot say, for it is a Consul or an older Tribune");
+    let Some(explanation) = scope.connection.send("Error explaining the ACL decision", explain)? else {
+        bail!("Error explaining the ACL decision: not supported by Consul or older Tribune agents");
     };
     succeed_with(format_explanation(&words.join(" "), &explanation))
 }
 
-/// `key:write app/x`.
+/// Parses arguments such as `key:write app/x`.
 fn parse_question(words: &[String]) -> anyhow::Result<AclQuestion> {
     let (permission, name) = match words {
         [] => bail!("Error! Missing RESOURCE:ACCESS argument, such as key:write app/x"),
@@ -49,7 +49,7 @@ fn parse_question(words: &[String]) -> anyhow::Result<AclQuestion> {
     };
     let (resource, access) = permission
         .split_once(':')
-        .with_context(|| format!("{permission:?} is no permission: write key:write or alike"))?;
+        .with_context(|| format!("invalid permission {permission:?}: expected RESOURCE:ACCESS, such as key:write"))?;
     Ok(AclQuestion {
         resource: resource.to_owned(),
         access: access.to_owned(),
@@ -62,13 +62,11 @@ fn format_explanation(asked: &str, explanation: &AclExplanation) -> String {
     let AclExplanation { allowed, rule, default_policy, granted_by, change } = explanation;
     let mut text = format!("{asked} is {}\n", if *allowed { "allowed" } else { "denied" });
     if rule.is_empty() {
-        text.push_str(&format!(
-            "   because no rule of the token is about it, and default_policy is {default_policy:?}\n"
-        ));
+        text.push_str(&format!("   because no rule of the token matches, and default_policy is {default_policy:?}\n"));
     } else {
         text.push_str(&format!("   because of the rule {rule}\n"));
         let sources =
-            granted_by.iter().map(|source| format!("   which the token has by {}\n", describe_source(source)));
+            granted_by.iter().map(|source| format!("   which the token gets from {}\n", describe_source(source)));
         text.extend(sources);
     }
     let turned = if *allowed { "denied" } else { "allowed" };
@@ -122,7 +120,7 @@ mod tests {
         let expected = "\
 key:write a is denied
    because of the rule OLD
-   which the token has by the policy \"ops\" of the role \"dev\"
+   which the token gets from the policy \"ops\" of the role \"dev\"
 It would be allowed with NEW instead of OLD
 ";
         assert_eq!(format_explanation("key:write a", &explanation), expected);

@@ -1,4 +1,4 @@
-//! The flags of `tribune agent`: each sets a key of the configuration over whatever the files say.
+//! The flags of `tribune agent`. Each sets a configuration key and overrides the files.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ use crate::cli::flag::config_format_parser;
 #[derive(Debug)]
 pub(in super::super) struct AgentArguments(pub(super) ConfigSources);
 
-/// A flag that sets a key.
+/// A flag that sets a configuration key.
 struct ConfigFlag {
     name: &'static str,
     key: &'static str,
@@ -21,20 +21,20 @@ struct ConfigFlag {
     help: &'static str,
 }
 
-/// What follows a flag.
+/// The kind of value that a flag takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FlagValueKind {
     /// A string.
     Text,
     /// Nothing, or `=true` or `=false`.
     Switch,
-    /// A whole number.
+    /// An integer.
     Number,
-    /// A whole number, or `auto`.
+    /// An integer, or `auto`.
     Port,
-    /// A string; may be given several times.
+    /// A string. Can be repeated.
     Texts,
-    /// `key:value`; may be given several times.
+    /// `key:value`. Can be repeated.
     Pair,
 }
 
@@ -54,65 +54,65 @@ const FLAGS: &[ConfigFlag] = &[
         "Network from which the HTTP API accepts writes; may be repeated",
     ),
     flag("alt-domain", "alt_domain", Text, "Second DNS domain"),
-    flag("auto-reload-config", "auto_reload_config", Switch, "Read changed configuration files by itself"),
+    flag("auto-reload-config", "auto_reload_config", Switch, "Reload configuration files when they change"),
     flag("bind", "bind_addr", Text, "Address for traffic between nodes"),
-    flag("bootstrap", "bootstrap", Switch, "Bootstrap a datacenter of one server"),
-    flag("bootstrap-expect", "bootstrap_expect", Number, "Bootstrap when so many servers have joined"),
-    flag("check_output_max_size", "check_output_max_size", Number, "Bytes of a check's output that are kept"),
-    flag("client", "client_addr", Text, "Addresses on which HTTP and DNS are served, separated by blanks"),
-    flag("data-dir", "data_dir", Text, "Where everything durable is kept"),
+    flag("bootstrap", "bootstrap", Switch, "Bootstrap a single-server datacenter"),
+    flag("bootstrap-expect", "bootstrap_expect", Number, "Bootstrap once this many servers have joined"),
+    flag("check_output_max_size", "check_output_max_size", Number, "Maximum size of a check's stored output, in bytes"),
+    flag("client", "client_addr", Text, "Space-separated addresses on which to serve HTTP and DNS"),
+    flag("data-dir", "data_dir", Text, "Directory for persistent state"),
     flag("datacenter", "datacenter", Text, "Name of the datacenter"),
-    flag("default-query-time", "default_query_time", Text, "How long a blocking query waits by default"),
-    flag("disable-host-node-id", "disable_host_node_id", Switch, "Generate a random node id (always done)"),
-    flag("disable-keyring-file", "disable_keyring_file", Switch, "Keep no file of gossip keys"),
-    flag("dns-port", "ports.dns", Port, "Port of DNS; -1 or 0 turns it off"),
+    flag("default-query-time", "default_query_time", Text, "Default wait time of a blocking query"),
+    flag("disable-host-node-id", "disable_host_node_id", Switch, "Generate a random node ID (always the case)"),
+    flag("disable-keyring-file", "disable_keyring_file", Switch, "Do not save gossip keys to a file"),
+    flag("dns-port", "ports.dns", Port, "DNS port; -1 or 0 disables DNS"),
     flag("domain", "domain", Text, "DNS domain"),
-    flag("enable-local-script-checks", "enable_local_script_checks", Switch, "Allow script checks from files"),
-    flag("enable-script-checks", "enable_script_checks", Switch, "Allow script checks from files and by HTTP"),
-    flag("encrypt", "encrypt", Text, "Key of the gossip encryption"),
-    flag("grpc-port", "ports.grpc", Number, "Port of gRPC"),
-    flag("grpc-tls-port", "ports.grpc_tls", Number, "Port of gRPC over TLS"),
-    flag("http-port", "ports.http", Port, "Port of HTTP; -1 or 0 turns it off"),
-    flag("https-port", "ports.https", Port, "Port of HTTPS"),
-    flag("join", "start_join", Texts, "Address of a node to join at start"),
-    flag("join-wan", "start_join_wan", Texts, "Address of a server of another datacenter to join at start"),
-    flag("log-file", "log_file", Text, "Write the log to this file besides"),
-    flag("log-json", "log_json", Switch, "Write the log as JSON"),
-    flag("log-level", "log_level", Text, "Least severe level that is logged: trace, debug, info, warn, error"),
-    flag("log-rotate-bytes", "log_rotate_bytes", Number, "Rotate the log file after so many bytes"),
+    flag("enable-local-script-checks", "enable_local_script_checks", Switch, "Allow script checks from local files"),
+    flag("enable-script-checks", "enable_script_checks", Switch, "Allow script checks from files and the HTTP API"),
+    flag("encrypt", "encrypt", Text, "Gossip encryption key"),
+    flag("grpc-port", "ports.grpc", Number, "gRPC port"),
+    flag("grpc-tls-port", "ports.grpc_tls", Number, "gRPC TLS port"),
+    flag("http-port", "ports.http", Port, "HTTP port; -1 or 0 disables HTTP"),
+    flag("https-port", "ports.https", Port, "HTTPS port"),
+    flag("join", "start_join", Texts, "Address of a node to join at startup"),
+    flag("join-wan", "start_join_wan", Texts, "Address of a server in another datacenter to join at startup"),
+    flag("log-file", "log_file", Text, "Also write logs to this file"),
+    flag("log-json", "log_json", Switch, "Write logs as JSON"),
+    flag("log-level", "log_level", Text, "Log level: trace, debug, info, warn or error"),
+    flag("log-rotate-bytes", "log_rotate_bytes", Number, "Rotate the log file after this many bytes"),
     flag("log-rotate-duration", "log_rotate_duration", Text, "Rotate the log file after this time"),
-    flag("log-rotate-max-files", "log_rotate_max_files", Number, "Older log files that are kept"),
-    flag("max-query-time", "max_query_time", Text, "How long a blocking query may wait"),
+    flag("log-rotate-max-files", "log_rotate_max_files", Number, "Number of rotated log files to keep"),
+    flag("max-query-time", "max_query_time", Text, "Maximum wait time of a blocking query"),
     flag("node", "node_name", Text, "Name of this node"),
     flag("node-id", "node_id", Text, "UUID of this node"),
     flag("node-meta", "node_meta", Pair, "Metadata of this node, key:value; may be repeated"),
-    flag("non-voting-server", "non_voting_server", Switch, "Serve without a vote"),
-    flag("pid-file", "pid_file", Text, "File that holds the process id"),
+    flag("non-voting-server", "non_voting_server", Switch, "Run as a non-voting server"),
+    flag("pid-file", "pid_file", Text, "File to write the process ID to"),
     flag("primary-gateway", "primary_gateways", Texts, "Mesh gateway of the primary datacenter"),
     flag("protocol", "protocol", Number, "Protocol version"),
     flag("raft-protocol", "raft_protocol", Number, "Raft protocol version"),
-    flag("read-replica", "read_replica", Switch, "Serve without a vote"),
-    flag("recursor", "recursors", Texts, "DNS server for other names; may be repeated"),
-    flag("rejoin", "rejoin_after_leave", Switch, "Join again after having left"),
-    flag("retry-interval", "retry_interval", Text, "Time between attempts to join"),
-    flag("retry-interval-wan", "retry_interval_wan", Text, "Time between attempts to join other datacenters"),
-    flag("retry-join", "retry_join", Texts, "Address to join, again and again; may be repeated"),
-    flag("retry-join-wan", "retry_join_wan", Texts, "Address of another datacenter to join, again and again"),
-    flag("retry-max", "retry_max", Number, "Most attempts to join"),
-    flag("retry-max-wan", "retry_max_wan", Number, "Most attempts to join other datacenters"),
+    flag("read-replica", "read_replica", Switch, "Run as a non-voting server"),
+    flag("recursor", "recursors", Texts, "Upstream DNS server for names outside the domain; may be repeated"),
+    flag("rejoin", "rejoin_after_leave", Switch, "Rejoin the cluster after a previous leave"),
+    flag("retry-interval", "retry_interval", Text, "Interval between join attempts"),
+    flag("retry-interval-wan", "retry_interval_wan", Text, "Interval between WAN join attempts"),
+    flag("retry-join", "retry_join", Texts, "Address to join, retrying on failure; may be repeated"),
+    flag("retry-join-wan", "retry_join_wan", Texts, "Address in another datacenter to join, retrying on failure"),
+    flag("retry-max", "retry_max", Number, "Maximum number of join attempts"),
+    flag("retry-max-wan", "retry_max_wan", Number, "Maximum number of WAN join attempts"),
     flag("segment", "segment", Text, "Network segment"),
-    flag("serf-lan-allowed-cidrs", "serf_lan_allowed_cidrs", Texts, "Network that may gossip here"),
-    flag("serf-lan-bind", "serf_lan", Text, "Address for gossip in the datacenter"),
-    flag("serf-lan-port", "ports.serf_lan", Port, "Port of gossip in the datacenter"),
-    flag("serf-wan-allowed-cidrs", "serf_wan_allowed_cidrs", Texts, "Network that may gossip between datacenters"),
-    flag("serf-wan-bind", "serf_wan", Text, "Address for gossip between datacenters"),
-    flag("serf-wan-port", "ports.serf_wan", Port, "Port of gossip between datacenters; -1 or 0 turns it off"),
-    flag("server", "server", Switch, "Be a server"),
-    flag("server-port", "ports.server", Port, "Port between servers"),
-    flag("syslog", "enable_syslog", Switch, "Write the log to syslog"),
-    flag("ui", "ui", Switch, "Serve the web interface"),
-    flag("ui-content-path", "ui_content_path", Text, "Path of the web interface"),
-    flag("ui-dir", "ui_dir", Text, "Files of the web interface"),
+    flag("serf-lan-allowed-cidrs", "serf_lan_allowed_cidrs", Texts, "Network from which LAN gossip is accepted"),
+    flag("serf-lan-bind", "serf_lan", Text, "Bind address for LAN gossip"),
+    flag("serf-lan-port", "ports.serf_lan", Port, "LAN gossip port"),
+    flag("serf-wan-allowed-cidrs", "serf_wan_allowed_cidrs", Texts, "Network from which WAN gossip is accepted"),
+    flag("serf-wan-bind", "serf_wan", Text, "Bind address for WAN gossip"),
+    flag("serf-wan-port", "ports.serf_wan", Port, "WAN gossip port; -1 or 0 disables WAN gossip"),
+    flag("server", "server", Switch, "Run as a server"),
+    flag("server-port", "ports.server", Port, "Server RPC port"),
+    flag("syslog", "enable_syslog", Switch, "Write logs to syslog"),
+    flag("ui", "ui", Switch, "Serve the web UI"),
+    flag("ui-content-path", "ui_content_path", Text, "URL path of the web UI"),
+    flag("ui-dir", "ui_dir", Text, "Directory of web UI files"),
 ];
 
 impl clap::Args for AgentArguments {
@@ -125,18 +125,18 @@ impl clap::Args for AgentArguments {
                 Arg::new("dev")
                     .long("dev")
                     .action(ArgAction::SetTrue)
-                    .help("Try things out: one server in memory on 127.0.0.1, no files needed"),
+                    .help("Development mode: one in-memory server on 127.0.0.1, no configuration needed"),
             )
             .arg(files("config-file", "Configuration file in HCL or JSON; may be repeated").value_name("FILE"))
-            .arg(files("config-dir", "Folder of *.hcl and *.json files; may be repeated").value_name("DIRECTORY"))
-            .arg(files("hcl", "Configuration as text in HCL; may be repeated").value_name("TEXT"))
+            .arg(files("config-dir", "Directory of *.hcl and *.json files; may be repeated").value_name("DIRECTORY"))
+            .arg(files("hcl", "Inline configuration in HCL; may be repeated").value_name("TEXT"))
             .arg(
                 Arg::new("config-format")
                     .long("config-format")
                     .value_parser(config_format_parser())
-                    .help("Format of all configuration files, whatever their names"),
+                    .help("Format of all configuration files, regardless of their extension"),
             );
-        // Start scripts add flags to those of whoever calls them, so the last of a kind counts.
+        // Startup scripts append flags to their caller's, so the last occurrence wins.
         let command = command.args_override_self(true);
         FLAGS.iter().fold(command, |command, flag| command.arg(flag.to_clap_argument()))
     }
@@ -164,7 +164,7 @@ impl clap::FromArgMatches for AgentArguments {
     }
 }
 
-/// Files and folders in the order in which they were named, whichever flag named them; then fragments.
+/// Returns files and directories in command-line order across both flags, followed by the `-hcl` fragments.
 fn collect_sources(matches: &ArgMatches) -> Vec<ConfigSource> {
     let named = |flag: &str| -> Vec<(usize, String)> {
         let texts = matches.get_many::<String>(flag).into_iter().flatten().cloned();
@@ -199,7 +199,7 @@ impl ConfigFlag {
         argument.help(self.help)
     }
 
-    /// The key and its value, if the flag was given.
+    /// Returns the key and its value, if the flag was given.
     fn read_value(&self, matches: &ArgMatches) -> Option<(String, ConfigNode)> {
         if matches.value_source(self.name) != Some(ValueSource::CommandLine) {
             return None;

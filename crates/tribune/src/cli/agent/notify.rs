@@ -1,4 +1,4 @@
-//! Reports the agent's state to systemd, when it was started by it (`Type=notify`).
+//! Reports the agent's state to systemd when running as a `Type=notify` service.
 
 use std::env;
 use std::io;
@@ -7,15 +7,15 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use tracing::warn;
 
-/// Reports one of the states that systemd knows, such as `READY=1`.
+/// Sends a state such as `READY=1` to systemd.
 pub(super) fn notify_systemd(state: &str) {
     let Some(name) = env::var_os("NOTIFY_SOCKET").and_then(|name| name.into_string().ok()) else { return };
     if let Err(error) = send_to_socket(&name, state) {
-        warn!(%error, socket = name, "the agent's state could not be reported to systemd");
+        warn!(%error, socket = name, "failed to notify systemd");
     }
 }
 
-/// A name that begins with `@` is not a path but a name in the system's own space.
+/// Sends a datagram. A name that starts with `@` is in the abstract socket namespace.
 fn send_to_socket(name: &str, message: &str) -> io::Result<()> {
     let address = match name.strip_prefix('@') {
         Some(rest) => SocketAddr::from_abstract_name(rest)?,

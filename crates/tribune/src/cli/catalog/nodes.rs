@@ -14,19 +14,19 @@ use crate::cli::output::{CommandResult, align_columns, row, succeed_with};
 /// Lists the nodes of a datacenter.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CatalogNodesArguments {
-    /// Shows whole IDs, all addresses and the metadata.
+    /// Shows full IDs, all addresses and metadata.
     #[arg(long)]
     detailed: bool,
-    /// Only what this expression selects.
+    /// Lists only nodes that match this filter expression.
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<String>,
-    /// The nearest to this node first; `_agent` is the node that is asked.
+    /// Sorts by round-trip time from this node. `_agent` means the queried agent.
     #[arg(long, value_name = "NODE")]
     near: Option<String>,
-    /// Only nodes with this pair in their metadata; may be given several times.
+    /// Lists only nodes with this metadata pair. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     node_meta: Vec<(String, String)>,
-    /// Only nodes that run this service.
+    /// Lists only nodes that run this service.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
@@ -63,7 +63,7 @@ fn query_filtered<T: DeserializeOwned>(
     arguments.scope.query("Error listing nodes", question)
 }
 
-/// The node that an instance runs on.
+/// Returns the node that an instance runs on.
 fn node_of_instance(instance: CatalogService) -> NodeBody {
     NodeBody {
         id: instance.id,

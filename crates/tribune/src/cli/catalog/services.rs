@@ -9,7 +9,7 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::parse_pair;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Blanks between the longest name and the tags.
+/// Number of spaces between the longest name and the tags.
 const GAP: usize = 6;
 
 type TagsByService = BTreeMap<String, Vec<String>>;
@@ -17,13 +17,13 @@ type TagsByService = BTreeMap<String, Vec<String>>;
 /// Lists the services of a datacenter.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CatalogServicesArguments {
-    /// Only services on this node.
+    /// Lists only services on this node.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Only services on nodes with this pair in their metadata; may be given several times.
+    /// Lists only services on nodes with this metadata pair. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     node_meta: Vec<(String, String)>,
-    /// Shows the tags beside each service.
+    /// Shows each service's tags.
     #[arg(long)]
     tags: bool,
     #[command(flatten)]
@@ -54,7 +54,7 @@ fn apply_filters<T>(question: ApiQuery<T>, arguments: &CatalogServicesArguments)
     arguments.node_meta.iter().fold(question, |question, (key, value)| question.node_meta(key, value))
 }
 
-/// One service per line. Only the last line has no blanks behind it: that is how Consul's tool prints it.
+/// Formats one service per line. As in Consul, only the last line has its trailing spaces trimmed.
 fn format_services(services: TagsByService, with_tags: bool) -> String {
     let width = services.keys().map(|name| name.chars().count()).max().unwrap_or(0) + GAP;
     let line = |(name, mut tags): (String, Vec<String>)| {

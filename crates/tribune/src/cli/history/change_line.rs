@@ -1,4 +1,4 @@
-//! A change as a line for people: when, what it is about, what happened.
+//! Formats a change as a human-readable line: time, subject and description.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,13 +6,13 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::history::PastChangeBody;
 
-/// Longer outputs and values are cut: whoever wants all of them asks for JSON.
+/// Check output and values are truncated to this many characters. JSON output has them in full.
 const TEXT_CHARACTERS_MAX: usize = 100;
 
 /// Subjects are aligned up to this width.
 const SUBJECT_WIDTH_MAX: usize = 40;
 
-/// Writes lines whose columns stay aligned from page to page.
+/// Formats changes, keeping columns aligned across pages.
 #[derive(Debug)]
 pub(super) struct ChangePrinter {
     has_colours: bool,
@@ -25,7 +25,7 @@ impl ChangePrinter {
         Self { has_colours, time_zone: TimeZone::system(), subject_width: 0 }
     }
 
-    /// The lines of these changes.
+    /// Formats one line per change.
     pub(super) fn render(&mut self, changes: &[PastChangeBody]) -> String {
         let subjects: Vec<String> = changes.iter().map(subject).collect();
         let widest = subjects.iter().map(|subject| subject.chars().count()).max().unwrap_or(0);
@@ -44,7 +44,7 @@ impl ChangePrinter {
         }
     }
 
-    /// What happened, in words.
+    /// Describes a change.
     fn describe(&self, change: &PastChangeBody) -> String {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
         match change.kind.as_str() {
@@ -74,7 +74,7 @@ impl ChangePrinter {
             }
             "session" => join_details(&change.what, &[text(&change.session_name), text(&change.reason)]),
             "leader" => format!("elected leader of term {}", change.term.unwrap_or_default()),
-            "gap" => "what happened before is not known to this server".to_owned(),
+            "gap" => "earlier changes are unavailable on this server".to_owned(),
             _ => change.what.clone(),
         }
     }
@@ -89,7 +89,7 @@ impl ChangePrinter {
     }
 }
 
-/// What a change is about.
+/// Returns the subject of a change.
 fn subject(change: &PastChangeBody) -> String {
     let node = change.node.as_deref().unwrap_or("a server");
     let subject = match (&change.key, &change.service_id, &change.session) {
@@ -103,7 +103,7 @@ fn subject(change: &PastChangeBody) -> String {
     printable(&subject)
 }
 
-/// The first word with what else is known, as far as anything is.
+/// Appends the non-empty details to `what`.
 fn join_details(what: &str, details: &[String]) -> String {
     let details: Vec<&str> = details.iter().map(String::as_str).filter(|detail| !detail.is_empty()).collect();
     if details.is_empty() { what.to_owned() } else { format!("{what}  {}", printable(&details.join(": "))) }
@@ -122,7 +122,7 @@ fn show_value(base64: &str) -> String {
     }
 }
 
-/// Outputs and values come from strangers, and must not control the terminal.
+/// Truncates untrusted text and replaces control characters, so that it cannot manipulate the terminal.
 fn printable(text: &str) -> String {
     let plain = text.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
     let mut shown: String = plain.clone().take(TEXT_CHARACTERS_MAX).collect();
@@ -173,7 +173,7 @@ mod tests {
             "Dec 20 08:31:07  web-7 on n1   passing → critical  HTTP: 503  [2J\n\
              Dec 20 08:31:07  key config/a  written  new\n\
              Dec 20 08:31:07  s2            elected leader of term 7\n\
-             Dec 20 08:31:07  -             what happened before is not known to this server\n"
+             Dec 20 08:31:07  -             earlier changes are unavailable on this server\n"
         );
         printer.has_colours = true;
         assert!(printer.render(&changes[..1]).contains("\x1b[31mcritical\x1b[0m"));

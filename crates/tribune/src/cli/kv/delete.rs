@@ -1,4 +1,4 @@
-//! `tribune kv delete`: removes a key, or all keys under a prefix.
+//! `tribune kv delete`: deletes a key, or all keys under a prefix.
 
 use anyhow::bail;
 use tribune_client::kv::KvDeleteRequest;
@@ -8,16 +8,16 @@ use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::{at_most_one, parse_whole_number};
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Removes a key, or all keys under a prefix.
+/// Deletes a key, or all keys under a prefix.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvDeleteArguments {
-    /// Removes all keys that start with the text.
+    /// Deletes all keys with the given prefix.
     #[arg(long)]
     recurse: bool,
-    /// Removes the key only when it last changed at the index that -modify-index names.
+    /// Deletes the key only if its modify index equals -modify-index.
     #[arg(long)]
     cas: bool,
-    /// The index that the key must have last changed at.
+    /// Expected modify index, for -cas.
     #[arg(long, value_name = "INDEX", value_parser = parse_whole_number, default_value_t = 0, hide_default_value = true)]
     modify_index: u64,
     /// The key, or the prefix with -recurse.

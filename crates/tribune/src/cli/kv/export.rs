@@ -13,21 +13,21 @@ use crate::cli::output::{CommandResult, succeed_with};
 /// Prints all keys under a prefix as JSON, for `kv import`.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvExportArguments {
-    /// Where to begin; without it, everything.
+    /// Prefix to export. Defaults to all keys.
     #[arg(value_name = "PREFIX")]
     prefixes: Vec<String>,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
-/// A key as `kv export` prints it and `kv import` reads it; also as the HTTP API shows it.
+/// A key in the format of `kv export` and `kv import`. Also accepts the HTTP API's field names.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ExportedKey {
     #[serde(alias = "Key")]
     pub(super) key: String,
     #[serde(default, alias = "Flags")]
     pub(super) flags: u64,
-    /// In base64.
+    /// Base64-encoded.
     #[serde(default, alias = "Value", deserialize_with = "text_or_null")]
     pub(super) value: String,
 }
@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &KvExportArguments) -> CommandResult {
     succeed_with(format_json(arguments.scope.query("Error querying Consul agent", kv::get_tree(prefix))?)?)
 }
 
-/// Indented by tabs, as people compare such files.
+/// Formats keys as JSON, indented with tabs so that exports can be diffed.
 fn format_json(pairs: Vec<KvPair>) -> anyhow::Result<Vec<u8>> {
     let exported: Vec<ExportedKey> = pairs.into_iter().map(ExportedKey::from).collect();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"\t");

@@ -16,16 +16,16 @@ pub(in crate::cli) struct KvGetArguments {
     /// Shows values in base64.
     #[arg(long)]
     base64: bool,
-    /// Shows all that is known of a key.
+    /// Shows the key's metadata as well as its value.
     #[arg(long)]
     detailed: bool,
-    /// Lists the names of the keys that start with the text.
+    /// Lists the names of the keys with the given prefix.
     #[arg(long)]
     keys: bool,
-    /// Lists the keys that start with the text, with their values.
+    /// Lists the keys with the given prefix and their values.
     #[arg(long)]
     recurse: bool,
-    /// Where -keys cuts names; empty shows them whole.
+    /// Separator at which -keys truncates names. Empty shows full names.
     #[arg(long, value_name = "TEXT", default_value = "/")]
     separator: String,
     /// The key, or the prefix with -keys and -recurse.
@@ -73,7 +73,7 @@ fn format_tree(pairs: &[KvPair], arguments: &KvGetArguments) -> Vec<u8> {
     out
 }
 
-/// A value may be any bytes; they are shown as they are.
+/// Returns the value's raw bytes, or their base64 encoding.
 fn format_value(pair: &KvPair, base64: bool) -> Vec<u8> {
     if base64 { STANDARD.encode(&pair.value).into_bytes() } else { pair.value.clone() }
 }

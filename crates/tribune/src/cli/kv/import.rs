@@ -12,10 +12,10 @@ use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::flag::read_data;
 use crate::cli::output::{CommandResult, print, request_failed};
 
-/// Writes keys from JSON as `kv export` prints it.
+/// Imports keys from JSON in the format of `kv export`.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvImportArguments {
-    /// Puts this before the name of every key.
+    /// Prefix to prepend to every key.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
     /// The JSON itself, @file, or - for standard input.

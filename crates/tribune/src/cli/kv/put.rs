@@ -1,4 +1,4 @@
-//! `tribune kv put`: writes a value, also to lock and to unlock a key.
+//! `tribune kv put`: writes a value, optionally acquiring or releasing the key's lock.
 
 use anyhow::{anyhow, bail};
 use base64::Engine as _;
@@ -12,25 +12,25 @@ use crate::cli::output::{CommandResult, succeed_with};
 /// Writes a value.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvPutArguments {
-    /// Writes only when the session holds the lock of the key or can acquire it.
+    /// Writes only if the session holds or can acquire the key's lock.
     #[arg(long)]
     acquire: bool,
-    /// Writes only when the session holds the lock of the key, and releases it.
+    /// Writes only if the session holds the key's lock, and releases it.
     #[arg(long)]
     release: bool,
     /// The session for -acquire and -release.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     session: String,
-    /// The value is given in base64.
+    /// Decodes the value from base64.
     #[arg(long)]
     base64: bool,
-    /// Writes only when the key last changed at the index that -modify-index names; 0: only when it is not there.
+    /// Writes only if the key's modify index equals -modify-index. With 0, writes only if the key does not exist.
     #[arg(long)]
     cas: bool,
-    /// The index that the key must have last changed at.
+    /// Expected modify index, for -cas.
     #[arg(long, value_name = "INDEX", value_parser = parse_whole_number)]
     modify_index: Option<u64>,
-    /// A number that is kept with the key.
+    /// An unsigned integer stored with the key.
     #[arg(long, value_name = "NUMBER", value_parser = parse_whole_number, default_value_t = 0, hide_default_value = true)]
     flags: u64,
     /// The key, then the value: the text itself, @file, or - for standard input.

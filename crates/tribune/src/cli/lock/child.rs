@@ -1,4 +1,4 @@
-//! The program that runs under a lock, in a process group of its own, so that all it started is stopped with it.
+//! The child process of `tribune lock`. It runs in its own process group, so that its descendants stop with it.
 
 use std::io;
 use std::process::Stdio;
@@ -12,10 +12,10 @@ use tribune_agent::shell;
 /// Grace period between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Time between two checks whether anything that it started still runs.
+/// Interval between checks for remaining processes in the group.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A program that runs.
+/// A running child process.
 #[derive(Debug)]
 pub(super) struct ChildProcess {
     child: tokio::process::Child,
@@ -24,14 +24,14 @@ pub(super) struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts the program that `words` name.
+    /// Starts the command line in `words`.
     pub(super) fn start(words: &[String], with_shell: bool, pass_stdin: bool) -> io::Result<Self> {
         let words = shell::words(words, with_shell);
         let input = if pass_stdin { Stdio::inherit() } else { Stdio::null() };
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).env("CONSUL_LOCK_HELD", "true").stdin(input).kill_on_drop(true);
         if !pass_stdin {
-            // Reading from the terminal needs the group that the terminal belongs to.
+            // A child that reads the terminal must stay in the foreground process group, so only detach the others.
             command.process_group(0);
         }
         let child = command.spawn()?;
@@ -43,16 +43,16 @@ impl ChildProcess {
         self.id
     }
 
-    /// Waits until it exits; returns whether it succeeded.
+    /// Waits for the child to exit and returns whether it succeeded.
     pub(super) async fn wait_for_success(&mut self) -> bool {
         self.child.wait().await.is_ok_and(|status| status.success())
     }
 
-    /// Sends SIGTERM to it and all that it started; returns whether they exited within the grace period.
+    /// Sends SIGTERM to the child and its descendants. Returns whether they exited within the grace period.
     pub(super) async fn terminate(&mut self) -> bool {
         self.send_signal(Signal::SIGTERM);
         let gone = async {
-            // The system reports only the exit of the program itself.
+            // `wait` only reports the child itself, so poll for the rest of the group.
             let _ = self.child.wait().await;
             while self.leads_group && killpg(Pid::from_raw(self.id), None).is_ok() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -69,7 +69,7 @@ impl ChildProcess {
     }
 
     fn send_signal(&self, signal: Signal) {
-        // A number is not given to another while a program that was not waited for has it, or any of its group lives.
+        // A PID is not reused while its process is unreaped or its process group has members.
         if self.id <= 0 || (!self.leads_group && self.child.id().is_none()) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Service definitions in files, written as in the agent's configuration and read in the same way.
+//! Reads service definitions from files in the agent's configuration format.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use tribune_agent::config::{ConfigSource, ConfigSources};
 use tribune_agent::settings;
 use tribune_api::agent::{DefinitionOrigin, ServiceDefinition};
 
-/// The services that `files` define. Whatever else a configuration may hold is passed over.
+/// Returns the services defined in `files`, ignoring all other configuration.
 pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Vec<ServiceDefinition>> {
     let mut all = Vec::new();
     for file in files {

@@ -1,4 +1,4 @@
-//! `tribune services deregister`: removes what files or an id name.
+//! `tribune services deregister`: deregisters services by ID or definition file.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,10 +9,10 @@ use super::definitions;
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, print, request_failed};
 
-/// Removes services from the local agent, by id or by the files that they were registered from.
+/// Deregisters services from the local agent, by ID or by their definition files.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ServicesDeregisterArguments {
-    /// Id of the service to remove.
+    /// ID of the service to deregister.
     #[arg(long)]
     id: Option<String>,
     /// Files with a `service` or `services`.

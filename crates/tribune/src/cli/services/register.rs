@@ -1,4 +1,4 @@
-//! `tribune services register`: registers what files or flags describe.
+//! `tribune services register`: registers services from files or flags.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -25,28 +25,28 @@ pub(in crate::cli) struct ServicesRegisterArguments {
 /// One service, described by flags.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 struct ServiceFlags {
-    /// Unique on the node; without it, the name.
+    /// ID of the service, unique on the node. Defaults to the name.
     #[arg(long)]
     id: Option<String>,
     /// Name of the service.
     #[arg(long)]
     name: Option<String>,
-    /// What it is in a service mesh, such as mesh-gateway; an ordinary service has no kind.
+    /// Service mesh kind, such as mesh-gateway. Omit it for an ordinary service.
     #[arg(long)]
     kind: Option<String>,
-    /// Address; without it, that of the node.
+    /// Address of the service. Defaults to the node's address.
     #[arg(long)]
     address: Option<String>,
-    /// Port.
+    /// Port of the service.
     #[arg(long)]
     port: Option<u16>,
-    /// A tag; may be given several times.
+    /// A tag. Can be repeated.
     #[arg(long)]
     tag: Vec<String>,
-    /// A pair of metadata; may be given several times.
+    /// A metadata pair. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = crate::cli::flag::parse_pair)]
     meta: Vec<(String, String)>,
-    /// An address by purpose, such as wan=1.2.3.4:80; may be given several times.
+    /// A tagged address, such as wan=1.2.3.4:80. Can be repeated.
     #[arg(long, value_name = "KEY=ADDRESS:PORT", value_parser = crate::cli::flag::parse_pair)]
     tagged_address: Vec<(String, String)>,
 }

@@ -1,4 +1,4 @@
-//! `tribune snapshot inspect`: what a file holds.
+//! `tribune snapshot inspect`: verifies and summarizes a snapshot file.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -11,7 +11,7 @@ use tribune_api::snapshot::{self, ArchiveInspection};
 use super::single_file;
 use crate::cli::output::{CommandResult, align_columns, indent_json, row, succeed_with};
 
-/// Shows what a file holds, and verifies it.
+/// Verifies a snapshot file and summarizes its contents.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotInspectArguments {
     /// Output format.

@@ -1,4 +1,4 @@
-//! `tribune snapshot restore`: puts the state from a file in the place of the present one.
+//! `tribune snapshot restore`: replaces the current state with a snapshot.
 
 use std::fs;
 use std::io::Read as _;
@@ -10,7 +10,7 @@ use super::single_file;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Puts the state from a file in the place of the present one. All that was written since is gone.
+/// Replaces the current state with a snapshot. All writes since the snapshot are lost.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotRestoreArguments {
     /// The file to restore from; - for standard input.

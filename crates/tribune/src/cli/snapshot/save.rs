@@ -14,8 +14,8 @@ use super::single_file;
 use crate::cli::connection::{ScopeArguments, block_on};
 use crate::cli::output::{CommandResult, request_failed, succeed_with};
 
-/// Writes the state of a datacenter to a file, which is verified before it gets its name; or to standard output, a
-/// device or a pipe.
+/// Saves a verified snapshot of a datacenter's state to a file, standard output, a device or a pipe. A file is renamed
+/// into place only after verification.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotSaveArguments {
     /// The file to write; - for standard output.
@@ -30,7 +30,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     if matches!(file.to_str(), Some("-" | "/dev/stdout")) {
         return save_to(arguments, || Ok(io::stdout().lock()));
     }
-    // What is no ordinary file must stay what it is: a device, a pipe, or a link to either.
+    // Do not replace a device, pipe or symlink by renaming over it.
     if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
         return save_to(arguments, || {
             let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(file);
@@ -40,7 +40,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotSaveArguments) -> CommandResult {
     let unverified = file.with_added_extension("unverified");
     let saved = download_snapshot(arguments, &unverified).and_then(|()| verify_snapshot(&unverified));
     let meta = saved.inspect_err(|_| {
-        // What is not verified is of no use to anybody; that it cannot be removed changes nothing.
+        // Remove the unverified file on a best-effort basis.
         let _ = fs::remove_file(&unverified);
     })?;
     fs::rename(&unverified, file)
@@ -52,8 +52,8 @@ fn saved_message(meta: &ArchiveMeta) -> String {
     format!("Saved and verified snapshot to index {}\n", meta.index)
 }
 
-/// Writes a state to what `open` opens, once it is verified. What is said about it goes to standard error, out of the way
-/// of the data.
+/// Verifies a snapshot and then writes it to the target that `open` returns. Messages go to standard error, to keep
+/// them out of the data.
 fn save_to<W: Write>(arguments: &SnapshotSaveArguments, open: impl FnOnce() -> anyhow::Result<W>) -> CommandResult {
     let folder = std::env::temp_dir();
     let passing = folder.join(format!("tribune-snapshot-{}.unverified", uuid::Uuid::new_v4()));
@@ -63,7 +63,7 @@ fn save_to<W: Write>(arguments: &SnapshotSaveArguments, open: impl FnOnce() -> a
         copied.and_then(|_| target.flush()).context("Error writing snapshot")?;
         Ok(meta)
     });
-    // It is in the way of nobody if it stays.
+    // A leftover temporary file is harmless.
     let _ = fs::remove_file(&passing);
     eprint!("{}", saved_message(&saved?));
     Ok(ExitCode::SUCCESS)
@@ -76,7 +76,7 @@ fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> an
     block_on(async {
         let pieces = client.save_snapshot(scope.datacenter(), scope.stale).await.map_err(failed)?;
         let mut pieces = std::pin::pin!(pieces);
-        // A state holds what nobody else on this machine is to read.
+        // Snapshots contain secrets, so only the owner may read the file.
         let mut options = OpenOptions::new();
         let opened = options.write(true).create(true).truncate(true).mode(0o600).open(unverified);
         let mut file = opened.context("Error creating unverified snapshot file")?;

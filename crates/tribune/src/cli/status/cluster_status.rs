@@ -1,4 +1,4 @@
-//! What an agent and the servers behind it say of the cluster at one time.
+//! Collects a point-in-time view of the cluster from an agent and its servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,18 +19,18 @@ use tribune_gossip::MemberStatus;
 
 use crate::cli::output::{error_text, request_failed};
 
-/// How long one answer may take. What takes longer is as good as down for whoever depends on it.
+/// Timeout for one request. Anything slower is effectively down for its clients.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Datacenters that are asked at a time.
+/// Maximum number of datacenters queried concurrently.
 const REQUESTS_MAX: usize = 16;
 
-/// A datacenter, the others as far as they are seen from there, and what is critical in it.
+/// The status of a datacenter, its view of the other datacenters, and its critical checks.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ClusterStatus {
     /// The agent's datacenter.
     pub(super) datacenter: String,
-    /// The agent that was asked.
+    /// The queried agent.
     pub(super) node: String,
     /// Whether there is a leader.
     pub(super) has_leader: bool,
@@ -41,14 +41,14 @@ pub(super) struct ClusterStatus {
     pub(super) critical_checks: Vec<CriticalCheck>,
     /// Failed nodes that the mass-failure guard keeps in service.
     pub(super) kept_nodes: Vec<String>,
-    /// The copy of the primary datacenter's access control; `None` where there is none.
+    /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
     pub(super) acl_copy: Option<AclCopy>,
-    /// What access control keeps this agent from registering, and why.
+    /// This agent's registrations that ACLs deny, with the reasons.
     #[serde(rename = "BlockedByACLs")]
     pub(super) blocked_by_acls: BTreeMap<String, String>,
-    /// What the files of this agent define wrongly, so that it is not there: where it is written, and why.
+    /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub(super) left_out: BTreeMap<String, String>,
-    /// Questions without an answer, and why.
+    /// Queries that failed, with the reasons.
     pub(super) unanswered: Vec<String>,
 }
 
@@ -58,15 +58,15 @@ pub(super) struct ClusterStatus {
 pub(super) struct ServerStatus {
     pub(super) name: String,
     pub(super) address: String,
-    /// `leader`, `voter`, `non-voter`, or empty if nobody knows.
+    /// `leader`, `voter`, `non-voter`, or empty if unknown.
     pub(super) role: String,
-    /// Whether the members reach it.
+    /// Whether gossip reports it as alive.
     pub(super) is_alive: bool,
-    /// Whether autopilot relies on it; without a leader, whether it is alive.
+    /// Whether Autopilot considers it healthy. Without a leader, whether it is alive.
     pub(super) is_healthy: bool,
-    /// Since when it has been as healthy as that.
+    /// The time at which its health last changed.
     pub(super) since: Option<Timestamp>,
-    /// Log entries that it is behind the leader.
+    /// Number of log entries by which it trails the leader.
     pub(super) lag: Option<u64>,
     /// Milliseconds since the leader last heard from it.
     pub(super) last_contact_ms: Option<u64>,
@@ -76,32 +76,32 @@ pub(super) struct ServerStatus {
     pub(super) certificate_ends: Option<Timestamp>,
 }
 
-/// A datacenter as it is seen from the agent's.
+/// A datacenter as seen from the agent's datacenter.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DatacenterStatus {
     pub(super) name: String,
     pub(super) servers_alive: usize,
     pub(super) servers: usize,
-    /// How long a request there and back takes, in milliseconds; `None` for the agent's own, and without an answer.
+    /// Round-trip time of a request in milliseconds. `None` for the local datacenter or if the request failed.
     pub(super) round_trip_ms: Option<f64>,
-    /// Why it cannot be used.
+    /// The reason it is unavailable.
     pub(super) error: Option<String>,
 }
 
-/// The copy of the primary datacenter's access control.
+/// The status of ACL replication from the primary datacenter.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct AclCopy {
     /// The primary datacenter.
     pub(super) source: String,
-    /// When it was last known to be the same; `None` when it never was.
+    /// The time of the last successful replication, or `None` if there was none.
     pub(super) confirmed: Option<Timestamp>,
-    /// Why it is not copied now.
+    /// The reason replication is currently failing.
     pub(super) error: Option<String>,
 }
 
-/// A check that is critical.
+/// A critical check.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct CriticalCheck {
@@ -111,14 +111,14 @@ pub(super) struct CriticalCheck {
     pub(super) name: String,
     /// The service it belongs to, or empty.
     pub(super) service: String,
-    /// `None` if it has been so since before the server that was asked started.
+    /// The time it became critical, or `None` if that was before the responding server started.
     pub(super) since: Option<Timestamp>,
     /// The first line of its output.
     pub(super) output: String,
 }
 
 impl ClusterStatus {
-    /// Asks the agent. Only one that does not answer at all is an error: whatever else is missing is part of the status.
+    /// Queries the agent. Fails only if the first request fails. Later failures are recorded in the status.
     pub(super) async fn query(client: &Client) -> anyhow::Result<Self> {
         let mut own = match client.query(&agent::info()).await {
             Ok(own) => own.value,
@@ -133,7 +133,7 @@ impl ClusterStatus {
             ask(client, agent::members().wan()),
             ask(client, operator::autopilot_state()),
             ask(client, catalog::datacenters()),
-            // Whoever has no leader wants to see them too.
+            // Use stale reads, so that checks are also shown without a leader.
             ask(client, health::state("critical").stale()),
             ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}"))),
             ask(client, operator::status_since()),
@@ -145,8 +145,8 @@ impl ClusterStatus {
         let names = or_note(names, "the datacenters", &mut unanswered);
         let checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
-        // Nobody makes a report without a leader, and a new one has none for a moment.
-        let autopilot = has_leader.then(|| or_note(autopilot, "the health of the servers", &mut unanswered));
+        // Autopilot has no state without a leader, and briefly none after an election.
+        let autopilot = has_leader.then(|| or_note(autopilot, "the servers' health", &mut unanswered));
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
         let since = since.unwrap_or_default().into_iter();
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
@@ -157,7 +157,7 @@ impl ClusterStatus {
             datacenters: query_datacenters(client, &own.datacenter, names, &members, &wan.unwrap_or_default()).await,
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
-            // Without access control the question is refused.
+            // The replication request is rejected if ACLs are disabled.
             blocked_by_acls,
             left_out,
             acl_copy: acl_copy.ok().and_then(read_acl_copy),
@@ -168,20 +168,20 @@ impl ClusterStatus {
     }
 }
 
-/// Adds the replication error to a refusal: a secondary that has never replicated rejects every token.
+/// Adds the replication error to a denial: a secondary that has never replicated rejects every token.
 async fn explain_failure(client: &Client, error: &tribune_client::Error) -> anyhow::Error {
     let failure = request_failed("Error querying agent", error);
     if matches!(error, tribune_client::Error::Refused { status: 403, .. })
         && let Ok(replication) = ask(client, operator::acl_replication()).await
         && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
     {
-        return anyhow::anyhow!("{failure:#}\nAccess control is not copied from {source}: {why}");
+        return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {why}");
     }
     failure
 }
 
 fn read_acl_copy(answer: AclReplicationBody) -> Option<AclCopy> {
-    // What never was is in the year 1.
+    // The API represents "never" as the year 1.
     let time = |text: &str| text.parse().ok().filter(|at: &Timestamp| at.as_second() > 0);
     let (confirmed, failed) = (time(&answer.last_success), time(&answer.last_error));
     let is_failing = failed > confirmed || (confirmed.is_none() && !answer.last_error_message.is_empty());
@@ -192,7 +192,7 @@ fn read_acl_copy(answer: AclReplicationBody) -> Option<AclCopy> {
     })
 }
 
-/// The answer, or nothing and a note why.
+/// Returns the response, or records the failure and returns the default value.
 fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut Vec<String>) -> T {
     answer.unwrap_or_else(|why| {
         unanswered.push(format!("{what} ({why})"));
@@ -205,7 +205,7 @@ async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> Res
     match timeout(ANSWER_TIMEOUT, Box::pin(client.query(&question))).await {
         Ok(Ok(answer)) => Ok(answer.value),
         Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
-        Err(_) => Err(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
     }
 }
 
@@ -217,7 +217,7 @@ fn is_alive(member: &MemberBody) -> bool {
     MemberStatus::from_number(member.status) == Some(MemberStatus::Alive)
 }
 
-/// The servers that have not left.
+/// Returns the servers that have not left.
 fn servers(members: &[MemberBody]) -> impl Iterator<Item = &MemberBody> {
     let there = |member: &&MemberBody| MemberStatus::from_number(member.status) != Some(MemberStatus::Left);
     members.iter().filter(|member| tag(member, "role") == Some("consul")).filter(there)
@@ -247,7 +247,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
     servers(members).map(of_member).collect()
 }
 
-/// Adds what the leader knows of a server.
+/// Adds Autopilot's data about a server.
 fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Option<u64>) {
     let heard: Option<GoDuration> = report.last_contact.parse().ok();
     server.role.clone_from(&report.status);
@@ -266,7 +266,7 @@ async fn query_datacenters(
     lan: &[MemberBody],
     wan: &[MemberBody],
 ) -> Vec<DatacenterStatus> {
-    // One whose servers have all failed is no longer listed by everybody.
+    // Some agents omit a datacenter whose servers have all failed.
     let seen = servers(wan).filter_map(|member| tag(member, "dc")).map(str::to_owned);
     let names: BTreeSet<String> = names.into_iter().chain(seen).chain([own.to_owned()]).collect();
     let statuses = names.into_iter().map(|name| async move {
@@ -303,7 +303,7 @@ fn critical_checks(checks: Vec<HealthCheck>, since: &BTreeMap<(String, String), 
         service: check.service_name,
     };
     let mut critical: Vec<CriticalCheck> = checks.into_iter().map(seen).collect();
-    // What broke last is what somebody was called for.
+    // Most recent failures first, because those are the likely reason for running the command.
     critical.sort_by(|a, b| (b.since, &a.node, &a.name).cmp(&(a.since, &b.node, &b.name)));
     critical
 }

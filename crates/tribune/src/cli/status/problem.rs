@@ -1,4 +1,4 @@
-//! What is wrong with a cluster, the worst first, and what to do next about each.
+//! Diagnoses a cluster's problems, most severe first, and suggests a fix for each.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -6,16 +6,16 @@ use tribune_agent::membership::AWAITS_LOG;
 
 use super::cluster_status::{AclCopy, ClusterStatus, DatacenterStatus, ServerStatus};
 
-/// A certificate that ends sooner wants a new one.
+/// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
 
-/// Something that is not as it should be.
+/// A problem and its suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Problem {
-    /// In one sentence.
+    /// A one-sentence description.
     pub(super) what: String,
-    /// What to do about it.
+    /// The suggested next step.
     pub(super) next: String,
 }
 
@@ -23,7 +23,7 @@ fn problem(what: String, next: String) -> Problem {
     Problem { what, next }
 }
 
-/// Everything that is wrong. All is well if there is nothing.
+/// Returns all problems, or an empty list if the cluster is healthy.
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
     problems.extend(mass_failure(status));
@@ -40,8 +40,8 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     problems.extend(status.servers.iter().filter_map(|server| old_certificate(server, now)));
     let unanswered = status.unanswered.iter();
     problems.extend(unanswered.map(|what| {
-        let next = format!("Ask another agent with -http-addr, and look into the log of {}.", status.node);
-        problem(format!("Not known: {what}."), next)
+        let next = format!("Query another agent with -http-addr, and check the log of {}.", status.node);
+        problem(format!("Failed to query {what}."), next)
     }));
     problems
 }
@@ -52,18 +52,19 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     }
     let alive = status.servers.iter().filter(|server| server.is_alive).count();
     let next = match status.servers.len() {
-        0 => "No server is known here: join one with tribune join ADDRESS, or look into this agent's log.".to_owned(),
+        0 => "This agent knows no servers. Join one with tribune join ADDRESS, or check this agent's log.".to_owned(),
         all if alive > all / 2 => {
-            "Wait some seconds, then look into the logs of the servers. A new datacenter begins when as many run as \
-             bootstrap_expect says."
+            "Wait a few seconds, then check the server logs. A new datacenter elects a leader once bootstrap_expect \
+             servers are running."
                 .to_owned()
         }
         all => format!(
-            "Start servers until {} of {all} run. Only if they are gone for good: tribune operator raft recover -h",
+            "Start servers until {} of {all} are running. Only if they are permanently lost: tribune operator raft \
+             recover -h",
             all / 2 + 1
         ),
     };
-    let what = format!("{} has no leader: nothing can be written, and only stale reads work.", status.datacenter);
+    let what = format!("{} has no leader: writes fail, and only stale reads work.", status.datacenter);
     Some(problem(what, next))
 }
 
@@ -81,12 +82,13 @@ fn mass_failure(status: &ClusterStatus) -> Option<Problem> {
 fn failed(status: &ClusterStatus, server: &ServerStatus, now: Timestamp) -> Problem {
     let ago = server.since.map(|since| format!(" {} ago", format_age(since, now))).unwrap_or_default();
     let outlook = match status.failure_tolerance {
-        Some(0) => format!(" {} stands still if one more fails.", status.datacenter),
-        Some(1) => " One more may fail.".to_owned(),
-        Some(more) => format!(" {more} more may fail."),
+        Some(0) => format!(" {} loses quorum if one more fails.", status.datacenter),
+        Some(1) => " The cluster can tolerate 1 more failure.".to_owned(),
+        Some(more) => format!(" The cluster can tolerate {more} more failures."),
         None => String::new(),
     };
-    let next = format!("Start it on {}. If it is gone for good: tribune force-leave {}", server.address, server.name);
+    let next =
+        format!("Restart it on {}. If it is permanently lost: tribune force-leave {}", server.address, server.name);
     problem(format!("Server {} failed{ago}.{outlook}", server.name), next)
 }
 
@@ -103,14 +105,14 @@ fn recovering(server: &ServerStatus) -> Option<Problem> {
 fn unhealthy(server: &ServerStatus) -> Problem {
     let lag = server.lag.filter(|&lag| lag > 0).map(|lag| format!(", {lag} entries behind the leader"));
     let lag = lag.unwrap_or_default();
-    // Autopilot gives a new server its vote when it can be relied on.
+    // Autopilot promotes a new server to voter once it is stable.
     let (what, moment) = match server.role.as_str() {
         "leader" | "voter" => {
-            (format!("Server {} cannot be relied on{lag}.", server.name), "It has just failed or just come back.")
+            (format!("Server {} is unhealthy{lag}.", server.name), "It has just failed or restarted.")
         }
-        _ => (format!("Server {} cannot be relied on yet{lag}.", server.name), "A new server needs some seconds."),
+        _ => (format!("Server {} is not healthy yet{lag}.", server.name), "A new server needs a few seconds."),
     };
-    let next = format!("{moment} If it stays so, look at the disk, the network and the log of {}.", server.address);
+    let next = format!("{moment} If this persists, check the disk, network and log of {}.", server.address);
     problem(what, next)
 }
 
@@ -118,37 +120,35 @@ fn cut_off(datacenter: &DatacenterStatus) -> Option<Problem> {
     let why = datacenter.error.as_ref()?;
     let name = &datacenter.name;
     let next = match datacenter.servers_alive {
-        0 => "Look at the line between the datacenters and at port 8302 of its servers: tribune members -wan",
-        // Members are missed some time after the line is cut.
-        _ => "Look at the line between the datacenters. If it is well, ask a server there: tribune status -http-addr",
+        0 => "Check the network between the datacenters and port 8302 of its servers: tribune members -wan",
+        // Gossip takes some time to mark members as failed after a partition.
+        _ => "Check the network between the datacenters. If it works, query a server there: tribune status -http-addr",
     };
-    Some(problem(format!("Datacenter {name} does not answer: {why}."), next.to_owned()))
+    Some(problem(format!("Datacenter {name} is unreachable: {why}."), next.to_owned()))
 }
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
     let (source, why) = (&copy.source, copy.error.as_ref()?);
     let next = format!(
-        "Tokens that were deleted in {source} meanwhile still work here. Look at {source} too: tribune status -http-addr"
+        "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr"
     );
-    Some(problem(format!("Access control is not copied from {source}: {why}."), next))
+    Some(problem(format!("ACL replication from {source} is failing: {why}."), next))
 }
 
 fn blocked_registrations(status: &ClusterStatus) -> Option<Problem> {
     let (subject, reason) = status.blocked_by_acls.first_key_value()?;
     let more = and_more(status.blocked_by_acls.len());
-    let what = format!("{subject}{more} of {} cannot be registered: {reason}", status.node);
+    let what = format!("{subject}{more} on {} cannot be registered: {reason}", status.node);
     let next = match subject.split_once(' ') {
         Some(("node", _)) => "Give the agent a token for its node: tribune acl setup".to_owned(),
-        _ => {
-            "Register it with a token that may write it, or give the agent one for all that come without: tribune acl \
-              set-agent-token default TOKEN"
-                .to_owned()
-        }
+        _ => "Register it with a token that has write access, or give the agent a default token for requests without \
+             one: tribune acl set-agent-token default TOKEN"
+            .to_owned(),
     };
     Some(problem(what.trim_end_matches('.').to_owned() + ".", next))
 }
 
-/// Others than the first of so many.
+/// Returns " and N more" for all but the first of `count` items.
 fn and_more(count: usize) -> String {
     if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
 }
@@ -156,8 +156,8 @@ fn and_more(count: usize) -> String {
 fn left_out_definitions(status: &ClusterStatus) -> Option<Problem> {
     let (place, why) = status.left_out.first_key_value()?;
     let more = and_more(status.left_out.len());
-    let what = format!("{} runs without what stands at {place}{more}: {why}.", status.node);
-    let next = "Correct the files of that agent until tribune validate finds nothing, then run tribune reload there.";
+    let what = format!("{} skipped the invalid definition at {place}{more}: {why}.", status.node);
+    let next = "Fix that agent's files until tribune validate passes, then run tribune reload there.";
     Some(problem(what, next.to_owned()))
 }
 
@@ -169,8 +169,8 @@ fn critical(status: &ClusterStatus) -> Option<Problem> {
         count => format!("{count} checks are critical, see below."),
     };
     let next = match first.check_id.as_str() {
-        "serfHealth" => format!("Start with {}: its agent or the whole machine does not answer.", first.node),
-        _ => format!("Start with what broke last: {} on {}.", first.name, first.node),
+        "serfHealth" => format!("Start with {}: its agent or the whole machine is unreachable.", first.node),
+        _ => format!("Start with the most recent failure: {} on {}.", first.name, first.node),
     };
     Some(problem(what, next))
 }
@@ -179,18 +179,18 @@ fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
     let ends = server.certificate_ends?;
     let days = (ends.as_second() - now.as_second()).div_euclid(24 * 3600);
     let when = match days {
-        ..0 => "has ended".to_owned(),
-        0 => "ends today".to_owned(),
-        1 => "ends tomorrow".to_owned(),
-        days if days < CERTIFICATE_DAYS_MIN => format!("ends in {days} days"),
+        ..0 => "has expired".to_owned(),
+        0 => "expires today".to_owned(),
+        1 => "expires tomorrow".to_owned(),
+        days if days < CERTIFICATE_DAYS_MIN => format!("expires in {days} days"),
         _ => return None,
     };
-    let next = "Make a new one with tribune tls cert create -server, put it in place of the old one, and run tribune \
-                reload there.";
+    let next =
+        "Create a new one with tribune tls cert create -server, replace the old one, and run tribune reload there.";
     Some(problem(format!("The certificate of server {} {when}.", server.name), next.to_owned()))
 }
 
-/// How long ago something was, in one unit.
+/// Formats the time elapsed since `since` with a single unit.
 pub(in crate::cli) fn format_age(since: Timestamp, now: Timestamp) -> String {
     let seconds = (now.as_second() - since.as_second()).max(0);
     match seconds {

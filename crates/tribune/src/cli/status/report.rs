@@ -1,4 +1,4 @@
-//! The status as text that lines up from 80 columns on. What is wrong has a mark before it, and on a terminal a colour.
+//! Renders the status as text for 80 or more columns. Problems are marked, and colored on a terminal.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -7,18 +7,18 @@ use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, DatacenterSta
 use super::problem::{Problem, format_age};
 use crate::columns::{align_columns, wrap_text};
 
-/// Narrower terminals break lines themselves.
+/// Minimum layout width. Narrower terminals wrap the lines themselves.
 pub(super) const COLUMNS_MIN: usize = 80;
-/// Longest name in a table; whole ones are in the JSON.
+/// Maximum length of a name in a table. The JSON output has full names.
 const NAME_MAX: usize = 21;
-/// Checks that are shown: who has more wants another view.
+/// Maximum number of critical checks shown.
 const CHECKS_MAX: usize = 20;
 
 const RED: &str = "31";
 const GREEN: &str = "32";
 const BOLD: &str = "1";
 
-/// What the text is written for.
+/// The capabilities of the output device.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportStyle {
     pub(super) columns: usize,
@@ -30,7 +30,7 @@ impl ReportStyle {
         if self.has_colours { format!("\x1b[{colour}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    /// A table whose first line is its heading. Rows that begin with the mark are wrong.
+    /// Renders a table whose first row is the header. Rows that start with the mark are problems.
     fn table(self, rows: &[Vec<String>]) -> String {
         let mut text = String::from("\n");
         for (at, line) in align_columns(rows).lines().enumerate() {
@@ -46,18 +46,18 @@ impl ReportStyle {
     }
 }
 
-/// Stands before what is wrong, for those who see no colours.
+/// Prefix that marks a problem without relying on color.
 const MARK: &str = "! ";
 
-/// The whole status.
+/// Renders the full report.
 pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let verdict = match problems.len() {
-        0 => style.coloured(GREEN, &format!("{}: all is well", status.datacenter)),
+        0 => style.coloured(GREEN, &format!("{}: healthy", status.datacenter)),
         1 => style.coloured(RED, &format!("{}: 1 problem", status.datacenter)),
         count => style.coloured(RED, &format!("{}: {count} problems", status.datacenter)),
     };
-    let mut text = format!("{verdict} at {clock}, seen from {}\n", status.node);
+    let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
     for Problem { what, next } in problems {
         text.push_str(&format!("\n{}\n", style.coloured(RED, &paragraph(MARK, what, style))));
         text.push_str(&format!("{}\n", paragraph("  ", next, style)));
@@ -115,11 +115,11 @@ fn datacenter_rows(status: &ClusterStatus) -> Vec<Vec<String>> {
     let heading = ["  Datacenters", "Servers", "Round trip"].map(str::to_owned);
     let rows = sorted.into_iter().map(|it| {
         let round_trip = match (&it.error, it.round_trip_ms) {
-            (Some(_), _) => "no answer".to_owned(),
+            (Some(_), _) => "unreachable".to_owned(),
             (None, Some(time)) => format!("{time:.0} ms"),
-            (None, None) => "this one".to_owned(),
+            (None, None) => "local".to_owned(),
         };
-        // A client agent does not know the servers of others.
+        // A client agent does not know the servers of other datacenters.
         let servers = if it.servers == 0 { "-".to_owned() } else { format!("{} of {}", it.servers_alive, it.servers) };
         vec![marked(it.error.is_some(), &it.name), servers, round_trip]
     });
@@ -128,22 +128,22 @@ fn datacenter_rows(status: &ClusterStatus) -> Vec<Vec<String>> {
 
 fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     let confirmed = match copy.confirmed {
-        Some(at) => format!("the same {} ago", format_age(at, now)),
-        None => "nothing yet".to_owned(),
+        Some(at) => format!("in sync {} ago", format_age(at, now)),
+        None => "never synced".to_owned(),
     };
     let mark = if copy.error.is_some() { MARK } else { "  " };
-    let line = fit(&format!("{mark}Access control copied from {}: {confirmed}", copy.source), style.columns);
+    let line = fit(&format!("{mark}ACL replication from {}: {confirmed}", copy.source), style.columns);
     format!("\n{}\n", if copy.error.is_some() { style.coloured(RED, &line) } else { line })
 }
 
-/// Where and since when, and below what the check said.
+/// Renders a check's location and age, with its output on a second line.
 fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> String {
     let since = match check.since {
         Some(since) => {
             let clock = since.to_zoned(TimeZone::system()).strftime("%H:%M").to_string();
             format!("since {clock}, {}", format_age(since, now))
         }
-        None => "since long ago".to_owned(),
+        None => "start unknown".to_owned(),
     };
     let service = if check.service.is_empty() { String::new() } else { format!("{}: ", check.service) };
     let width = style.columns - since.chars().count() - 2;
@@ -155,7 +155,7 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
     text
 }
 
-/// The text, cut where it is too long. What would move the cursor is left out: outputs of checks are anybody's words.
+/// Truncates text to `width` and removes control characters, because check output is untrusted.
 fn fit(text: &str, width: usize) -> String {
     let shown: Vec<char> = text.chars().filter(|letter| !letter.is_control()).collect();
     match shown.len() > width {
@@ -164,7 +164,7 @@ fn fit(text: &str, width: usize) -> String {
     }
 }
 
-/// The text in lines behind a mark, or behind blanks.
+/// Wraps text into an indented paragraph that starts with `mark`.
 fn paragraph(mark: &str, text: &str, style: ReportStyle) -> String {
     let lines = wrap_text(text, style.columns - MARK.len());
     format!("{mark}{}", lines.join("\n  "))
@@ -255,15 +255,15 @@ mod tests {
         // The first line and the times of day depend on the time zone.
         let lines: Vec<&str> = report.lines().skip(1).collect();
         let expected = "
-! Server gamma failed 4 min ago. dc1 stands still if one more fails.
-  Start it on 10.0.0.3. If it is gone for good: tribune force-leave gamma
+! Server gamma failed 4 min ago. dc1 loses quorum if one more fails.
+  Restart it on 10.0.0.3. If it is permanently lost: tribune force-leave gamma
 
-! Datacenter dc3 does not answer: No path to datacenter.
-  Look at the line between the datacenters and at port 8302 of its servers:
+! Datacenter dc3 is unreachable: No path to datacenter.
+  Check the network between the datacenters and port 8302 of its servers:
   tribune members -wan
 
 ! 3 checks are critical, see below.
-  Start with gamma: its agent or the whole machine does not answer.
+  Start with gamma: its agent or the whole machine is unreachable.
 
   Servers  State   Lag  Last contact  Version  TLS until
 ! gamma    failed  -    4 min ago     0.1.0    2027-04-25
@@ -271,8 +271,8 @@ mod tests {
   beta     voter   0    12 ms         0.1.0    2027-04-25
 
   Datacenters  Servers  Round trip
-! dc3          0 of 3   no answer
-  dc1          2 of 3   this one
+! dc3          0 of 3   unreachable
+  dc1          2 of 3   local
   dc2          3 of 3   18 ms
 
   Critical checks";
@@ -282,7 +282,7 @@ mod tests {
             report.contains("\n    Get \"http://10.0.1.3:80/health\": dial tcp 10.0.1.3:80: connection"),
             "{report}"
         );
-        assert!(report.ends_with("since long ago\n"), "{report}");
+        assert!(report.ends_with("start unknown\n"), "{report}");
         assert!(report.lines().all(|line| line.chars().count() <= COLUMNS_MIN), "{report}");
         assert!(!report.contains('\u{1b}'), "outputs of checks must not write on the terminal");
     }
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn when_all_is_well_nothing_is_marked() {
         let report = report(&well());
-        assert!(report.starts_with("dc1: all is well at "), "{report}");
+        assert!(report.starts_with("dc1: healthy at "), "{report}");
         assert!(!report.contains(MARK) && !report.contains("Critical"), "{report}");
     }
 
@@ -299,10 +299,10 @@ mod tests {
         let copy = AclCopy { source: "dc2".into(), confirmed: Some(at(7)), error: None };
         let report_of = |copy| report(&ClusterStatus { acl_copy: Some(copy), ..well() });
         let healthy = report_of(copy.clone());
-        assert!(healthy.contains("\n  Access control copied from dc2: the same 7 s ago\n"), "{healthy}");
+        assert!(healthy.contains("\n  ACL replication from dc2: in sync 7 s ago\n"), "{healthy}");
         let failing = report_of(AclCopy { error: Some("it lacks permission 'acl:write'".into()), ..copy });
-        assert!(failing.contains("\n! Access control is not copied from dc2: it lacks permission"), "{failing}");
-        assert!(failing.contains("\n! Access control copied from dc2: the same 7 s ago\n"), "{failing}");
+        assert!(failing.contains("\n! ACL replication from dc2 is failing: it lacks permission"), "{failing}");
+        assert!(failing.contains("\n! ACL replication from dc2: in sync 7 s ago\n"), "{failing}");
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
         let blocked_by_acls = ["service web", "service x"].map(|it| (it.to_owned(), reason.to_owned())).into();
         let report = report(&ClusterStatus { blocked_by_acls, ..well() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
-        assert!(report.contains("service web and 1 more of alpha cannot be registered: Permission denied"), "{report}");
+        assert!(report.contains("service web and 1 more on alpha cannot be registered: Permission denied"), "{report}");
         assert!(report.contains("set-agent-token default TOKEN"), "{report}");
     }
 
@@ -321,7 +321,7 @@ mod tests {
         let report = report(&ClusterStatus { left_out, ..well() }).replace("\n  ", " ");
         assert!(report.starts_with("dc1: 1 problem"), "{report}");
         assert!(
-            report.contains("alpha runs without what stands at a.hcl:3:1 and 1 more: service \"web\": why."),
+            report.contains("alpha skipped the invalid definition at a.hcl:3:1 and 1 more: service \"web\": why."),
             "{report}"
         );
     }
@@ -334,8 +334,8 @@ mod tests {
             report(&status).replace("\n  ", " ")
         };
         let (old, new) = (report_of("voter"), report_of("non-voter"));
-        assert!(old.contains("cannot be relied on. It has just failed or just come back."), "{old}");
-        assert!(new.contains("cannot be relied on yet. A new server needs some seconds."), "{new}");
+        assert!(old.contains("is unhealthy. It has just failed or restarted."), "{old}");
+        assert!(new.contains("is not healthy yet. A new server needs a few seconds."), "{new}");
     }
 
     #[test]
@@ -346,9 +346,9 @@ mod tests {
         status.servers[1].is_alive = false;
         let report = report(&status).replace("\n  ", " ");
         for part in [
-            "! dc1 has no leader: nothing can be written",
-            "Start servers until 2 of 3 run.",
-            "The certificate of server alpha ends in 3 days.",
+            "! dc1 has no leader: writes fail",
+            "Start servers until 2 of 3 are running.",
+            "The certificate of server alpha expires in 3 days.",
         ] {
             assert!(report.contains(part), "{part}\n{report}");
         }

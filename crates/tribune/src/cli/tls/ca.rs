@@ -1,4 +1,4 @@
-//! `tribune tls ca create`: makes the CA of a federation.
+//! `tribune tls ca create`: creates the CA of a federation.
 
 use std::path::Path;
 
@@ -9,47 +9,47 @@ use tribune_net::ca::{self, CaRequest};
 use super::files::KeyPairFiles;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Makes the CA.
+/// Creates the certificate authority.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum TlsCaCommand {
     Create(CaCreateArguments),
 }
 
-/// Makes a CA in the current folder: `<domain>-agent-ca.pem`, which every node gets, and `<domain>-agent-ca-key.pem`,
-/// which stays where certificates are made.
+/// Creates a CA in the current directory: `<domain>-agent-ca.pem`, which every node needs, and
+/// `<domain>-agent-ca-key.pem`, which stays on the machine that issues certificates.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CaCreateArguments {
-    /// For how many days it is valid.
+    /// Validity period in days.
     #[arg(long, default_value_t = 1825)]
     days: u32,
-    /// The domain of the names it certifies; the agent's `domain`.
+    /// Domain of the certified names. Must match the agent's `domain`.
     #[arg(long, default_value = "consul")]
     domain: String,
-    /// Restricts it to names in its domain and to localhost: certificates for other names are not accepted.
+    /// Restricts the CA to names in its domain and localhost. Certificates for other names are rejected.
     #[arg(long)]
     name_constraint: bool,
-    /// One more domain it may certify, with -name-constraint; may be given several times.
+    /// Additional domain to allow with -name-constraint. Can be repeated.
     #[arg(long, value_name = "DOMAIN")]
     additional_name_constraint: Vec<String>,
     /// Common name of the CA.
     #[arg(long)]
     common_name: Option<String>,
-    /// Identifier of the cluster, which becomes a SPIFFE name of the CA.
+    /// Cluster ID, added to the CA as a SPIFFE name.
     #[arg(long, value_name = "ID")]
     cluster_id: Option<String>,
 }
 
 pub(super) fn create(arguments: &CaCreateArguments) -> CommandResult {
     if !arguments.name_constraint && !arguments.additional_name_constraint.is_empty() {
-        bail!("-additional-name-constraint only has a meaning with -name-constraint: give both or neither");
+        bail!("-additional-name-constraint requires -name-constraint");
     }
     let domain = naming::parse_domain(&arguments.domain).map_err(|why| anyhow!("-domain {why}"))?;
     let pair = KeyPairFiles::for_ca(&domain);
     for taken in [&pair.certificate, &pair.key] {
         if Path::new(taken).exists() {
             bail!(
-                "{taken} already exists. A new CA would not be trusted by nodes that have the old one: move both files \
-                 away first if that is meant"
+                "{taken} already exists. Nodes that have the old CA would not trust a new one. To replace it, move \
+                 both files away first"
             );
         }
     }

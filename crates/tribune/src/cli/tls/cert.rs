@@ -1,4 +1,4 @@
-//! `tribune tls cert create`: makes a certificate with the key of the CA.
+//! `tribune tls cert create`: issues a certificate signed by the CA.
 
 use std::net::IpAddr;
 
@@ -9,48 +9,48 @@ use tribune_net::ca::{self, CertificateHolder, CertificateRequest};
 use super::files::KeyPairFiles;
 use crate::cli::output::{CommandResult, succeed_with};
 
-const SERVER_WARNING: &str = "==> WARNING: whoever has this certificate and its key can be a server of the datacenter\n    and read and change everything in it. Copy them to servers only, and guard them like\n    the key of the CA.";
+const SERVER_WARNING: &str = "==> WARNING: anyone with this certificate and its key can act as a server of the datacenter\n    and read and change all of its data. Copy them only to servers, and protect them like\n    the CA key.";
 
-/// Makes certificates.
+/// Creates certificates.
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum TlsCertCommand {
     Create(CertCreateArguments),
 }
 
-/// Makes a certificate and its key in the current folder, for a server, a client agent or a person.
+/// Creates a certificate and key in the current directory for a server, a client agent or a CLI user.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct CertCreateArguments {
-    /// For a server.
+    /// Creates a server certificate.
     #[arg(long)]
     server: bool,
-    /// For a client agent.
+    /// Creates a client agent certificate.
     #[arg(long)]
     client: bool,
-    /// For a person with a command line.
+    /// Creates a certificate for a CLI user.
     #[arg(long)]
     cli: bool,
-    /// The datacenter.
+    /// Name of the datacenter.
     #[arg(long, default_value = "dc1")]
     dc: String,
-    /// The domain; the agent's `domain`.
+    /// Domain of the certified names. Must match the agent's `domain`.
     #[arg(long, default_value = "consul")]
     domain: String,
-    /// For how many days it is valid.
+    /// Validity period in days.
     #[arg(long, default_value_t = 365)]
     days: u32,
-    /// Name of the server, if it shall stand in the certificate too.
+    /// Node name of the server, to include in the certificate.
     #[arg(long)]
     node: Option<String>,
-    /// File with the certificate of the CA; without it, `<domain>-agent-ca.pem`.
+    /// CA certificate file. Defaults to `<domain>-agent-ca.pem`.
     #[arg(long, value_name = "FILE")]
     ca: Option<String>,
-    /// File with the key of the CA; without it, `<domain>-agent-ca-key.pem`.
+    /// CA key file. Defaults to `<domain>-agent-ca-key.pem`.
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
-    /// One more DNS name; may be given several times.
+    /// Additional DNS name. Can be repeated.
     #[arg(long, value_name = "NAME")]
     additional_dnsname: Vec<String>,
-    /// One more address; may be given several times.
+    /// Additional IP address. Can be repeated.
     #[arg(long, value_name = "ADDRESS")]
     additional_ipaddress: Vec<IpAddr>,
 }

@@ -1,4 +1,4 @@
-//! The files that certificates are kept in: their names, and writing them so that nobody else can read a key.
+//! Names, reads and writes certificate and key files. Keys are readable only by their owner.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -8,14 +8,14 @@ use std::path::Path;
 use anyhow::Context;
 use tribune_net::ca::CertificateAndKey;
 
-/// Only the owner reads keys; everyone may read certificates.
+/// Keys are readable only by their owner, and certificates by everyone.
 const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
 
-/// How many certificates of one kind may lie in one folder.
+/// Maximum number of certificates of one kind in a directory.
 const NUMBER_MAX: u32 = 10_000;
 
-/// A certificate's file and its key's.
+/// The paths of a certificate and its key.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct KeyPairFiles {
     pub(super) certificate: String,
@@ -27,7 +27,7 @@ impl KeyPairFiles {
         Self { certificate: format!("{domain}-agent-ca.pem"), key: format!("{domain}-agent-ca-key.pem") }
     }
 
-    /// The names with the first number that no file has.
+    /// Returns the paths with the lowest unused number.
     pub(super) fn first_free(prefix: &str) -> anyhow::Result<Self> {
         let numbered = (0..NUMBER_MAX).map(|number| Self {
             certificate: format!("{prefix}-{number}.pem"),
@@ -35,24 +35,25 @@ impl KeyPairFiles {
         });
         let is_free = |pair: &Self| !Path::new(&pair.certificate).exists() && !Path::new(&pair.key).exists();
         let mut free = numbered.filter(is_free);
-        free.next().with_context(|| format!("all {NUMBER_MAX} names {prefix}-<n>.pem are taken: clean up this folder"))
+        free.next()
+            .with_context(|| format!("all {NUMBER_MAX} names {prefix}-<n>.pem are taken: clean up this directory"))
     }
 
     pub(super) fn read(&self) -> anyhow::Result<CertificateAndKey> {
         let read = |path: &str, flag: &str| {
             fs::read_to_string(path).with_context(|| {
-                format!("Error reading {path}: make a CA here with `tribune tls ca create`, or name it with -{flag}")
+                format!("Error reading {path}: create a CA here with `tribune tls ca create`, or pass -{flag}")
             })
         };
         Ok(CertificateAndKey { certificate: read(&self.certificate, "ca")?, key: read(&self.key, "key")? })
     }
 
-    /// Writes both, over no file that exists.
+    /// Writes both files. Fails instead of overwriting an existing one.
     pub(super) fn write(&self, pem: &CertificateAndKey) -> anyhow::Result<()> {
         write_new_file(&self.key, &pem.key, KEY_MODE)?;
         let written = write_new_file(&self.certificate, &pem.certificate, CERTIFICATE_MODE);
         if written.is_err() {
-            // A key without its certificate would only be in the way of the next attempt.
+            // A leftover key would block the next attempt.
             let _removed = fs::remove_file(&self.key);
         }
         written

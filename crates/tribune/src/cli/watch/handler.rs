@@ -1,4 +1,4 @@
-//! The program that a watch runs: the view as JSON on its standard input, the index in `CONSUL_INDEX`.
+//! Runs a watch handler with the view as JSON on standard input and the index in `CONSUL_INDEX`.
 
 use std::process::Stdio;
 
@@ -15,7 +15,7 @@ pub(super) struct ChildCommand {
 }
 
 impl ChildCommand {
-    /// The handler for the words behind the flags, if there are any.
+    /// Returns the handler for the positional arguments, or `None` if there are none.
     pub(super) fn new(words: &[String], with_shell: bool) -> Option<Self> {
         (!words.is_empty()).then(|| Self { words: shell::words(words, with_shell) })
     }
@@ -39,7 +39,7 @@ impl ChildCommand {
     }
 }
 
-/// Writes one line of JSON and closes the input. A program that does not read it is within its rights.
+/// Writes one line of JSON and closes standard input. Errors are ignored, because a handler need not read it.
 async fn write_input(child: &mut Child, json: &str) {
     if let Some(mut input) = child.stdin.take() {
         let _ = input.write_all(format!("{json}\n").as_bytes()).await;

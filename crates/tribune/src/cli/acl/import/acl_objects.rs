@@ -7,10 +7,11 @@ use tribune_client::{Client, Error};
 
 use crate::cli::output::{error_text, request_failed};
 
-/// Objects that are read at a time: lists leave out rules, and of older servers also secrets.
+/// Maximum number of concurrent reads. Each object is read separately, because lists omit rules and, on older servers,
+/// secrets.
 const REQUESTS_MAX: usize = 16;
 
-/// What a reader without acl:write sees of a secret.
+/// The placeholder for a secret in responses to callers without acl:write.
 const REDACTED: &str = "<hidden>";
 
 #[derive(Debug, Default)]
@@ -18,7 +19,7 @@ pub(super) struct AclObjects {
     pub(super) policies: Vec<PolicyEntry>,
     pub(super) roles: Vec<RoleEntry>,
     pub(super) tokens: Vec<TokenEntry>,
-    /// How many auth methods there are; they are not taken over.
+    /// Number of auth methods, which are not imported.
     pub(super) auth_methods: usize,
 }
 
@@ -27,7 +28,7 @@ impl AclObjects {
         let policies = read_whole(client, list(client).await?).await?;
         let tokens: Vec<TokenEntry> = read_whole(client, list(client).await?).await?;
         if tokens.iter().any(|token| token.secret_id.as_deref().is_none_or(|secret| secret == REDACTED)) {
-            bail!("the token sees no secrets: it needs acl:write");
+            bail!("the token cannot read secrets: acl:write is required");
         }
         let auth_methods = list::<acl::AuthMethodEntry>(client).await?.len();
         Ok(Self { policies, roles: list(client).await?, tokens, auth_methods })
@@ -41,7 +42,7 @@ async fn list<T: AclEntry>(client: &Client) -> anyhow::Result<Vec<T>> {
     }
 }
 
-/// The same objects with everything that a list leaves out. What was removed since is left out.
+/// Reads each listed object in full. Skips objects that were deleted in the meantime.
 async fn read_whole<T: AclEntry>(client: &Client, listed: Vec<T>) -> anyhow::Result<Vec<T>> {
     let read = async |object: T| match client.query(&acl::read::<T>(object.key())).await {
         Ok(answer) => Ok(Some(answer.value)),

@@ -1,4 +1,4 @@
-//! What an import writes, worked out before anything is written.
+//! The plan of an ACL import, computed before anything is written.
 
 use tribune_client::acl::{AclLink, GrantsEntry, PolicyEntry, RoleEntry, TokenEntry};
 
@@ -6,25 +6,25 @@ use super::AclObjects;
 use crate::cli::acl::grants::KeptGrants;
 use crate::cli::acl::object::ANONYMOUS_ID;
 
-/// Ids that every datacenter has begin so.
+/// ID prefix of the built-in objects that every datacenter has.
 const BUILTIN_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 
-/// What is to be written.
+/// The objects to write.
 #[derive(Debug, Default)]
 pub(super) struct ImportPlan {
     pub(super) policies: Vec<PolicyEntry>,
     pub(super) roles: Vec<RoleEntry>,
     pub(super) tokens: Vec<TokenEntry>,
-    /// The anonymous token with what it has there and here.
+    /// The anonymous token with the merged grants of source and target.
     pub(super) anonymous: Option<TokenEntry>,
-    /// How many objects are here already.
+    /// Number of objects that already exist in the target.
     present: usize,
-    /// What cannot be taken over, and why.
+    /// Objects that cannot be imported, with the reasons.
     left_out: Vec<String>,
 }
 
 impl ImportPlan {
-    /// Compares what is there with what is here. The error lists what is in the way.
+    /// Compares the source with the target. The error lists the conflicts.
     pub(super) fn new(theirs: AclObjects, ours: &AclObjects) -> Result<Self, Vec<String>> {
         let (mut plan, mut conflicts) = (Self::default(), Vec::new());
         for policy in theirs.policies.into_iter().filter(|policy| !policy.id.starts_with(BUILTIN_PREFIX)) {
@@ -32,7 +32,7 @@ impl ImportPlan {
             match same_name {
                 None => plan.policies.push(without_id(policy)),
                 Some(own) if own.rules == policy.rules && own.datacenters == policy.datacenters => plan.present += 1,
-                Some(own) => conflicts.push(format!("there is a policy {:?} here with other rules", own.name)),
+                Some(own) => conflicts.push(format!("policy {:?} already exists with different rules", own.name)),
             }
         }
         for role in theirs.roles {
@@ -45,7 +45,7 @@ impl ImportPlan {
                     ..RoleEntry::default()
                 }),
                 Some(own) if is_same(&link_by_name(own.grants.clone()), &grants) => plan.present += 1,
-                Some(own) => conflicts.push(format!("there is a role {:?} here with other grants", own.name)),
+                Some(own) => conflicts.push(format!("role {:?} already exists with different grants", own.name)),
             }
         }
         for token in theirs.tokens {
@@ -59,7 +59,7 @@ impl ImportPlan {
 
     fn add_token(&mut self, token: TokenEntry, ours: &[TokenEntry], conflicts: &mut Vec<String>) {
         let accessor = &token.accessor_id;
-        // Both may know a secret that stood in their configuration, under different accessors.
+        // Source and target may share a secret from their configuration under different accessor IDs.
         let is_same_token =
             |own: &&TokenEntry| own.accessor_id.eq_ignore_ascii_case(accessor) || own.secret_id == token.secret_id;
         let own = ours.iter().find(is_same_token);
@@ -72,13 +72,13 @@ impl ImportPlan {
         } else if let Some(own) = own {
             match own.secret_id == token.secret_id {
                 true => self.present += 1,
-                false => conflicts.push(format!("there is a token {accessor} here with another secret")),
+                false => conflicts.push(format!("token {accessor} already exists with a different secret")),
             }
         } else if !token.auth_method.is_empty() {
             let method = &token.auth_method;
-            self.left_out.push(format!("token {accessor}: it comes from the auth method {method:?}; log in again"));
+            self.left_out.push(format!("token {accessor}: issued by auth method {method:?}; log in again"));
         } else if token.legacy == Some(true) {
-            self.left_out.push(format!("token {accessor}: it has rules of its own, as before Consul 1.4"));
+            self.left_out.push(format!("token {accessor}: legacy token with embedded rules (before Consul 1.4)"));
         } else {
             self.tokens.push(TokenEntry {
                 accessor_id: token.accessor_id,
@@ -92,12 +92,12 @@ impl ImportPlan {
         }
     }
 
-    /// What was done, when this many objects failed.
+    /// Summarizes the import, given the number of objects that failed.
     pub(super) fn format_result(&self, failures: usize) -> String {
         let written =
             self.policies.len() + self.roles.len() + self.tokens.len() + usize::from(self.anonymous.is_some());
         let mut text = format!(
-            "Imported {} of {written} objects: {} policies, {} roles and {} tokens are new, {} were here already.\n",
+            "Imported {} of {written} objects: {} policies, {} roles and {} tokens are new, {} already existed.\n",
             written - failures,
             self.policies.len(),
             self.roles.len(),
@@ -105,10 +105,10 @@ impl ImportPlan {
             self.present,
         );
         if self.anonymous.is_some() {
-            text.push_str("The anonymous token got what it may do there.\n");
+            text.push_str("The anonymous token received its permissions from the source.\n");
         }
-        text.push_str("Accessors, secrets and expiration times of tokens are kept. Not kept are:\n");
-        text.push_str("   ids of policies and roles: new ones are given, and links go by name\n");
+        text.push_str("Token accessor IDs, secrets and expiration times are preserved. Not preserved:\n");
+        text.push_str("   policy and role IDs: new IDs are assigned, and links are resolved by name\n");
         text.push_str("   creation times and indexes\n");
         self.left_out.iter().for_each(|line| text.push_str(&format!("   {line}\n")));
         text
@@ -120,7 +120,7 @@ fn without_id(policy: PolicyEntry) -> PolicyEntry {
     PolicyEntry { name, description, rules, datacenters, ..PolicyEntry::default() }
 }
 
-/// Links as another datacenter understands them: there other policies and roles have these ids, but for built-in ones.
+/// Rewrites links to use names, because IDs differ in the target. Built-in objects stay linked by ID.
 fn link_by_name(mut grants: GrantsEntry) -> GrantsEntry {
     for link in grants.policies.iter_mut().chain(&mut grants.roles) {
         let AclLink { id, name } = link;
@@ -129,7 +129,7 @@ fn link_by_name(mut grants: GrantsEntry) -> GrantsEntry {
     grants
 }
 
-/// Whether both give the same, in whatever order.
+/// Returns whether both have the same grants, ignoring order.
 fn is_same(one: &GrantsEntry, other: &GrantsEntry) -> bool {
     let lines = |grants: &GrantsEntry| {
         let GrantsEntry { policies, roles, service_identities, node_identities, templated_policies } = grants;
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(plan.policies[0].id, "");
         assert_eq!(plan.tokens[0].secret_id.as_deref(), Some("s1"));
         assert_eq!(plan.tokens[0].grants.policies, [AclLink { id: String::new(), name: "ops".into() }]);
-        assert!(plan.format_result(0).contains("token 2: it comes from the auth method \"m\""));
+        assert!(plan.format_result(0).contains("token 2: issued by auth method \"m\""));
     }
 
     #[test]

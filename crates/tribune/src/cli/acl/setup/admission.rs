@@ -1,4 +1,5 @@
-//! Admits a secondary datacenter to ACL replication. Until then its agents know no token, not even the operator's.
+//! Admits a secondary datacenter to ACL replication. Until then its agents cannot resolve any token, including the
+//! operator's.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use tribune_client::{Client, acl, catalog, operator};
 
 use crate::cli::output::{print, request_failed};
 
-/// How long replication may take. A refused secondary retries every five seconds.
+/// Maximum time to wait for replication. A rejected secondary retries every five seconds.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between two checks for it.
+/// Interval between replication status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Admits the agent's datacenter if it is a secondary that does not replicate, and waits until it does.
@@ -19,8 +20,8 @@ pub(super) async fn admit_own_datacenter(manager: &Client) -> anyhow::Result<()>
     let Some((primary, _)) = replication_problem(manager).await? else { return Ok(()) };
     let datacenters = manager.query(&catalog::datacenters()).await;
     let datacenters = datacenters.map_err(|error| request_failed("Error listing datacenters", &error))?.value;
-    // The nearest is first.
-    let own = datacenters.first().context("the agent knows no datacenter")?;
+    // The list is sorted by distance, so the local datacenter is first.
+    let own = datacenters.first().context("the agent returned no datacenters")?;
     let admitted = manager.admit_datacenter(own, Some(&primary)).await;
     admitted.map_err(|error| request_failed(&format!("Failed to admit datacenter {own} in {primary}"), &error))?;
     print(format!("Datacenter {own} is admitted to replicate ACLs from {primary}.\n"))?;
@@ -28,7 +29,8 @@ pub(super) async fn admit_own_datacenter(manager: &Client) -> anyhow::Result<()>
     while let Some((_, error)) = replication_problem(manager).await? {
         if Instant::now() > deadline {
             bail!(
-                "{own} does not replicate ACLs from {primary} yet ({error}): check tribune status, and run this again"
+                "{own} is not replicating ACLs from {primary} yet ({error}): check tribune status, then run this \
+                 command again"
             );
         }
         sleep(POLL_INTERVAL).await;
@@ -36,8 +38,8 @@ pub(super) async fn admit_own_datacenter(manager: &Client) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Waits until a new token has been replicated to the agent's datacenter. An agent that is given a token before that would
-/// remember it as unknown.
+/// Waits until a new token has been replicated to the agent's datacenter. An agent that received the token earlier
+/// would cache it as unknown.
 pub(super) async fn wait_for_token(manager: &Client, accessor: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + REPLICATION_TIMEOUT;
     while let Err(error) = manager.query(&acl::read::<TokenEntry>(accessor)).await {
@@ -49,8 +51,8 @@ pub(super) async fn wait_for_token(manager: &Client, accessor: &str) -> anyhow::
     Ok(())
 }
 
-/// Names the other datacenters that are not admitted. They are not admitted here, because any server with a certificate can
-/// appear in this list.
+/// Lists the other datacenters that are not admitted. They are not admitted automatically, because any server with a
+/// certificate can appear in this list.
 pub(super) async fn describe_unadmitted(manager: &Client, own: &str) -> String {
     let (Ok(known), Ok(admitted)) =
         (manager.query(&catalog::datacenters()).await, manager.query(&acl::admissions()).await)

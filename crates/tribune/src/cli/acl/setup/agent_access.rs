@@ -1,4 +1,4 @@
-//! The agents of a datacenter, as far as their HTTP interfaces can be reached.
+//! Finds the agents of a datacenter and connects to their HTTP APIs where possible.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,22 +13,22 @@ use tribune_gossip::MemberStatus;
 
 use crate::cli::output::{error_text, request_failed};
 
-/// How long an agent may take to answer. Most that cannot be reached listen on their own machine only.
+/// Timeout for a request to an agent. Most unreachable agents listen only on localhost.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Agents that are asked at a time.
+/// Maximum number of agents queried concurrently.
 const REQUESTS_MAX: usize = 16;
 
-/// An agent that answers.
+/// A reachable agent.
 #[derive(Debug)]
 pub(super) struct AgentAccess {
     pub(super) node: String,
     pub(super) datacenter: String,
     pub(super) client: Client,
-    /// Where it answers DNS, and the domain.
+    /// The agent's DNS address and domain.
     pub(super) dns: Option<(SocketAddr, String)>,
-    /// Whether tokens that it is given outlast its next start.
+    /// Whether the agent persists its tokens across restarts.
     pub(super) keeps_tokens: bool,
-    /// What it has registered without any token: ids with the names of the services.
+    /// Services registered without a token, as a map from service ID to name.
     pub(super) services_without_token: BTreeMap<String, String>,
 }
 
@@ -37,14 +37,14 @@ pub(super) struct AgentAccess {
 pub(super) struct Agents {
     pub(super) datacenter: String,
     pub(super) reached: Vec<AgentAccess>,
-    /// Nodes whose agent does not answer, with the reason.
+    /// Nodes whose agent is unreachable, with the reason.
     pub(super) unreached: Vec<(String, String)>,
 }
 
 impl AgentAccess {
-    /// Asks the agent at the address of `config`, those at `more`, and all members that are alive.
+    /// Contacts the agent in `config`, the agents in `more`, and all live members.
     pub(super) async fn find_all(config: &Config, more: &[String]) -> anyhow::Result<Agents> {
-        let own_address = config.addresses.first().context("no agent address is given")?;
+        let own_address = config.addresses.first().context("no agent address specified")?;
         let own = Self::ask(config, own_address).await.map_err(|why| anyhow::anyhow!("Error querying agent: {why}"))?;
         let datacenter = own.datacenter.clone();
         let members = own.client.query(&agent::members()).await;
@@ -53,7 +53,7 @@ impl AgentAccess {
         let mut reached = vec![own];
         for address in more {
             let found = Self::ask(config, &address.parse()?).await;
-            reached.push(found.map_err(|why| anyhow::anyhow!("the agent at {address} does not answer: {why}"))?);
+            reached.push(found.map_err(|why| anyhow::anyhow!("failed to reach the agent at {address}: {why}"))?);
         }
         let is_left = |member: &MemberBody| {
             member.status == MemberStatus::Alive as u8 && !reached.iter().any(|agent| agent.node == member.name)
@@ -62,12 +62,12 @@ impl AgentAccess {
         let ask = async |member: MemberBody| {
             let found = match address_of(&member, own_address) {
                 Some(address) => Self::ask(config, &address).await,
-                None => Err("its address is not known; name it with -agent".to_owned()),
+                None => Err("address unknown; specify it with -agent".to_owned()),
             };
-            // Something else may listen there, such as another agent behind the same address.
+            // Another agent may be listening on the same address.
             let found = found.and_then(|agent| match agent.node == member.name {
                 true => Ok(agent),
-                false => Err(format!("{} answers at its address; name its own with -agent", agent.node)),
+                false => Err(format!("{} responded at this address; specify the correct one with -agent", agent.node)),
             });
             found.map_err(|reason| (member.name, reason))
         };
@@ -86,7 +86,7 @@ impl AgentAccess {
     async fn ask(config: &Config, address: &AgentAddress) -> Result<Self, String> {
         let config = Config { addresses: vec![address.clone()], request_timeout: ANSWER_TIMEOUT, ..config.clone() };
         let client = Client::new(config).map_err(|error| error.to_string())?;
-        // The advice behind a semicolon is for those who have named the address themselves.
+        // The advice after the semicolon only applies to addresses that the user specified.
         let reason = |error| error_text(&error).split(';').next().unwrap_or_default().to_owned();
         let mut info = client.query(&agent::info()).await.map_err(reason)?.value;
         let services_without_token = info.stats.remove("without_token").unwrap_or_default();
@@ -97,7 +97,7 @@ impl AgentAccess {
     }
 }
 
-/// Where the agent of a member answers, if all use the same port.
+/// Returns the HTTP address of a member's agent, assuming that all agents use the same port.
 fn address_of(member: &MemberBody, own: &AgentAddress) -> Option<AgentAddress> {
     let AgentAddress::Tcp(url) = own else { return None };
     let mut url = url.clone();
@@ -105,7 +105,7 @@ fn address_of(member: &MemberBody, own: &AgentAddress) -> Option<AgentAddress> {
     Some(AgentAddress::Tcp(url))
 }
 
-/// Where an agent answers DNS over UDP. One that listens everywhere is asked where its HTTP interface is.
+/// Returns an agent's UDP DNS address and domain. A wildcard address is replaced by the host of its HTTP address.
 fn find_dns(info: &AgentSelf, address: &AgentAddress) -> Option<(SocketAddr, String)> {
     let addresses = info.debug_config.get("DNSAddrs")?.as_array()?;
     let mut udp = addresses.iter().filter_map(|address| address.as_str()?.strip_prefix("udp://")?.parse().ok());

@@ -1,4 +1,4 @@
-//! The tokens that agents need: one for each node, and one for DNS that all share.
+//! The tokens that agents need: one per node, and a shared one for DNS.
 
 use anyhow::bail;
 use tribune_api::acl::HIDDEN;
@@ -11,7 +11,7 @@ use super::admission::wait_for_token;
 use crate::cli::acl::object::ANONYMOUS_ID;
 use crate::cli::output::{print, request_failed};
 
-/// The policy of whoever answers DNS queries, and its rules: everything that has a name may be seen.
+/// Name of the DNS policy, which grants read access to all nodes, services and prepared queries.
 const DNS_POLICY: &str = "dns-lookups";
 const DNS_RULES: &str = "\
 node_prefix \"\" {
@@ -24,19 +24,19 @@ query_prefix \"\" {
   policy = \"read\"
 }
 ";
-/// What the token for DNS is called, by which it is found again.
+/// Description of the DNS token, by which later runs find it.
 const DNS_TOKEN: &str = "DNS lookups of all agents";
 
 /// The tokens of a datacenter's agents.
 pub(super) struct AgentTokens<'a> {
     manager: &'a Client,
-    /// Those that there were.
+    /// The tokens that existed before this run.
     known: Vec<TokenEntry>,
     dns_secret: String,
 }
 
 impl<'a> AgentTokens<'a> {
-    /// Makes the policy and the token for DNS, unless they are there.
+    /// Creates the DNS policy and token unless they exist.
     pub(super) async fn prepare(manager: &'a Client) -> anyhow::Result<Self> {
         make_dns_policy(manager).await?;
         let known = manager.query(&acl::list::<TokenEntry>()).await;
@@ -47,37 +47,37 @@ impl<'a> AgentTokens<'a> {
         Ok(tokens)
     }
 
-    /// Has an agent use its tokens.
+    /// Assigns an agent its tokens.
     pub(super) async fn give_to(&self, agent: &AgentAccess) -> anyhow::Result<()> {
         let node = &agent.node;
-        let failure = format!("Failed to give {node} its tokens");
+        let failure = format!("Failed to set the tokens of {node}");
         let secret = self.node_secret(node, &agent.datacenter).await?;
         let set = agent.client.set_agent_token(AgentTokenKind::Agent, &secret).await;
         set.map_err(|error| request_failed(&failure, &error))?;
-        let mut text = format!("{node} has a token for its own node.\n");
+        let mut text = format!("{node}: agent token set.\n");
         match agent.client.set_agent_token(AgentTokenKind::Dns, &self.dns_secret).await {
-            Ok(()) => text = format!("{node} has a token for its own node, and one for DNS.\n"),
-            // Older agents answer DNS queries with the rights of requests that have no token.
+            Ok(()) => text = format!("{node}: agent and DNS tokens set.\n"),
+            // Older agents answer DNS queries with the permissions of requests that have no token.
             Err(Error::Refused { status: 404, .. }) => {
                 self.open_catalog().await?;
                 text.push_str(
-                    "   It is too old for a token for DNS alone, so the anonymous token may now read the catalog.\n",
+                    "   This agent does not support a DNS token, so the anonymous token can now read the catalog.\n",
                 );
             }
             Err(error) => return Err(request_failed(&failure, &error)),
         }
         if !agent.keeps_tokens {
             text.push_str(
-                "   It forgets them at its next start: set acl.enable_token_persistence = true there, restart it and run \
-                 this again.\n",
+                "   The tokens are lost on restart: set acl.enable_token_persistence = true on this agent, restart \
+                 it and run this command again.\n",
             );
         }
         print(text)
     }
 
-    /// Lets the anonymous token see what DNS answers, beside what else it may do.
+    /// Adds the DNS policy to the anonymous token.
     async fn open_catalog(&self) -> anyhow::Result<()> {
-        let failed = |error| request_failed("Failed to change the anonymous token", &error);
+        let failed = |error| request_failed("Failed to update the anonymous token", &error);
         let mut anonymous = self.manager.query(&acl::read::<TokenEntry>(ANONYMOUS_ID)).await.map_err(failed)?.value;
         if !anonymous.grants.policies.iter().any(|link| link.name == DNS_POLICY) {
             anonymous.grants.policies.push(dns_policy_link());
@@ -86,30 +86,30 @@ impl<'a> AgentTokens<'a> {
         Ok(())
     }
 
-    /// What somebody has to type on a node whose agent cannot be reached from here.
+    /// Returns the commands to run on a node whose agent is unreachable from here.
     pub(super) async fn instructions_for(&self, node: &str, datacenter: &str, reason: &str) -> anyhow::Result<String> {
         let secret = self.node_secret(node, datacenter).await?;
         let dns = &self.dns_secret;
         Ok(format!(
-            "{node} cannot be reached from here ({reason}). With a token that may do everything, run there:\n   \
-             tribune acl set-agent-token agent {secret}\n   tribune acl set-agent-token dns {dns}\n"
+            "{node} is unreachable ({reason}). Run this on that node with a management token:\n   tribune acl \
+             set-agent-token agent {secret}\n   tribune acl set-agent-token dns {dns}\n"
         ))
     }
 
-    /// The secret of the token for one node.
+    /// Returns the secret of a node's agent token.
     async fn node_secret(&self, node: &str, datacenter: &str) -> anyhow::Result<String> {
         let identity = NodeIdentityBody { node_name: node.to_owned(), datacenter: datacenter.to_owned() };
         let grants = GrantsEntry { node_identities: vec![identity], ..GrantsEntry::default() };
         self.find_or_make(format!("Agent of {node} in {datacenter}"), grants).await
     }
 
-    /// The secret of the token with this description, which is made if it is not there.
+    /// Returns the secret of the token with this description, creating the token if necessary.
     async fn find_or_make(&self, description: String, grants: GrantsEntry) -> anyhow::Result<String> {
         // A promoted datacenter has only the hashes of the tokens that were created before its promotion.
         let is_readable = |token: &TokenEntry| token.secret_id.as_deref() != Some(HIDDEN);
         let known = self.known.iter().find(|token| token.description == description && is_readable(token));
         let token = match known {
-            // Older servers leave secrets out of the list.
+            // Older servers omit secrets from the list.
             Some(token) => {
                 self.manager.query(&acl::read::<TokenEntry>(&token.accessor_id)).await.map(|read| read.value)
             }
@@ -140,13 +140,13 @@ async fn make_dns_policy(manager: &Client) -> anyhow::Result<()> {
         let rules = manager.query(&acl::read::<PolicyEntry>(&policy.id)).await;
         let rules = rules.map_err(|error| request_failed("Error reading policy", &error))?.value.rules;
         if rules.as_deref() != Some(DNS_RULES) {
-            bail!("there is a policy {DNS_POLICY:?} with other rules: rename it, and run this again");
+            bail!("policy {DNS_POLICY:?} already exists with different rules: rename it and run this command again");
         }
         return Ok(());
     }
     let policy = PolicyEntry {
         name: DNS_POLICY.to_owned(),
-        description: "What agents need to answer DNS queries".to_owned(),
+        description: "Permissions that agents need to answer DNS queries".to_owned(),
         rules: Some(DNS_RULES.to_owned()),
         ..PolicyEntry::default()
     };

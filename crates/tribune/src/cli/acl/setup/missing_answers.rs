@@ -1,4 +1,4 @@
-//! Whether the catalog knows all that agents have, and DNS answers for all that the catalog has.
+//! Verifies that the catalog has every agent's registrations and that DNS resolves every catalog entry.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,33 +14,33 @@ use super::agent_access::{AgentAccess, Agents};
 use crate::cli::output::request_failed;
 use crate::dns_client;
 
-/// How long agents may take to register again after they got their tokens. Some go by what they knew of a token for 30 s
+/// Maximum time to wait for agents to re-register after receiving their tokens. Some cache a token for 30 s
 /// (`acl.token_ttl`).
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(45);
-/// How often it is looked.
+/// Interval between checks.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long one DNS query may take.
+/// Timeout for one DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
-/// DNS queries that are sent at a time.
+/// Maximum number of concurrent DNS queries.
 const QUERIES_MAX: usize = 16;
-/// Names that each agent is asked for: if its token is wrong, the first one tells.
+/// Maximum number of names queried per agent. A wrong token already shows with the first one.
 const NAMES_MAX: usize = 100;
 
-/// From when on it is told what is waited for.
+/// Delay before progress messages are printed.
 const SILENT_WAIT: Duration = Duration::from_secs(2);
-/// How long an agent may take to try again what was refused before it got its tokens.
+/// Time that an agent may take to retry a registration that was denied before it had its tokens.
 const RETRY_TIME: Duration = Duration::from_secs(5);
 
-/// An answer that should be there.
+/// An entry that is missing from the catalog or DNS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MissingAnswer {
-    /// Which one, and what to do about it.
+    /// A description of the entry and the fix.
     text: String,
-    /// Whether access control refuses what it depends on: then it does not come by waiting.
+    /// Whether ACLs deny the registration, in which case waiting does not help.
     is_refused: bool,
 }
 
-/// Waits until nothing is missing, or returns what still is. What is waited for is told meanwhile.
+/// Waits until nothing is missing, printing progress. Returns the entries that are still missing.
 pub(super) async fn wait_until_complete(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<String>> {
     let began = Instant::now();
     let mut told = BTreeSet::new();
@@ -52,7 +52,7 @@ pub(super) async fn wait_until_complete(manager: &Client, agents: &Agents) -> an
         if began.elapsed() > SILENT_WAIT {
             for MissingAnswer { text, .. } in missing {
                 if told.insert(text.clone()) {
-                    eprintln!("Waiting, at most {} s: {text}", COMPLETE_TIMEOUT.as_secs());
+                    eprintln!("Waiting up to {} s: {text}", COMPLETE_TIMEOUT.as_secs());
                 }
             }
         }
@@ -60,7 +60,7 @@ pub(super) async fn wait_until_complete(manager: &Client, agents: &Agents) -> an
     }
 }
 
-/// Whether it is of no use to wait longer.
+/// Returns whether to stop waiting.
 fn is_settled(missing: &[MissingAnswer], waited: Duration) -> bool {
     waited > COMPLETE_TIMEOUT || (missing.iter().all(|it| it.is_refused) && (missing.is_empty() || waited > RETRY_TIME))
 }
@@ -80,7 +80,7 @@ async fn find_missing(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<M
     Ok(missing)
 }
 
-/// What an agent has and could not register.
+/// Returns the agent's registrations that are missing from the catalog.
 async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Result<Vec<MissingAnswer>> {
     let node = &agent.node;
     let services = ask(&agent.client, agent::services()).await?;
@@ -92,14 +92,14 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
     if missing.is_empty() {
         return Ok(Vec::new());
     }
-    // Other programs than ours do not tell why.
+    // Only Tribune agents report the reason.
     let blocked = ask(&agent.client, agent::info()).await?.stats.remove("blocked_by_acls").unwrap_or_default();
     let describe = |(id, service): (String, NodeService)| {
         let reason = blocked.get(&format!("service {id}"));
         let why = reason.map(|reason| format!(" ({})", reason.trim_end_matches('.'))).unwrap_or_default();
         let text = format!(
-            "the catalog has no service {id:?} on {node}{why}: register it with a token that may write it (tribune acl \
-             token create -service-identity={})",
+            "the catalog has no service {id:?} on {node}{why}: register it with a token that has write access \
+             (tribune acl token create -service-identity={})",
             service.service
         );
         MissingAnswer { text, is_refused: reason.is_some() }
@@ -107,7 +107,7 @@ async fn missing_in_catalog(manager: &Client, agent: &AgentAccess) -> anyhow::Re
     Ok(missing.into_iter().map(describe).collect())
 }
 
-/// Names that must be answered: all nodes, and services with an instance that is not critical.
+/// Returns the names that must resolve: all nodes, and services with a non-critical instance.
 async fn names_in_catalog(manager: &Client, datacenter: &str) -> anyhow::Result<BTreeSet<String>> {
     let nodes = ask(manager, catalog::nodes()).await?;
     let mut names: BTreeSet<String> = nodes.iter().map(|node| format!("{}.node.{datacenter}", node.node)).collect();
@@ -120,13 +120,13 @@ async fn names_in_catalog(manager: &Client, datacenter: &str) -> anyhow::Result<
     Ok(names)
 }
 
-/// Names that an agent does not answer for.
+/// Returns the names that an agent fails to resolve.
 async fn missing_in_dns(node: &str, (server, domain): (SocketAddr, &str), names: &BTreeSet<String>) -> Vec<String> {
     let query =
         async |name: &String| match dns_client::query_code(server, &format!("{name}.{domain}."), DNS_TIMEOUT).await {
             Ok(ResponseCode::NoError) => None,
-            Ok(code) => Some(format!("DNS of {node}: {name}.{domain} is answered {code}")),
-            Err(error) => Some(format!("DNS of {node}: {name}.{domain}: {error:#}")),
+            Ok(code) => Some(format!("DNS on {node}: {name}.{domain} returned {code}")),
+            Err(error) => Some(format!("DNS on {node}: {name}.{domain}: {error:#}")),
         };
     stream::iter(names.iter().take(NAMES_MAX))
         .map(query)

@@ -1,4 +1,4 @@
-//! What is registered without a token, and so would not be any more with `default_policy = "deny"`.
+//! Reports registrations made without a token, which `default_policy = "deny"` would reject.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,9 @@ use tribune_client::acl::{self, RefusalsBody};
 use super::agent_access::Agents;
 use crate::cli::acl::object::ANONYMOUS_ID;
 
-/// Names it with what to do, or returns nothing.
+/// Describes the registrations and the fix. Returns an empty string if there are none.
 pub(super) async fn describe(manager: &Client, agents: &Agents) -> String {
-    // Consul and older servers count no refusals.
+    // Consul and older servers do not count denials.
     let refusals = manager.query(&acl::refusals()).await.map(|answer| answer.value).unwrap_or_default();
     let of_agents = agents.reached.iter().flat_map(|agent| {
         let services = agent.services_without_token.iter();
@@ -20,7 +20,8 @@ pub(super) async fn describe(manager: &Client, agents: &Agents) -> String {
     format_registrations(&of_agents.collect(), &nodes, &refusals)
 }
 
-/// `services` are those that agents have, each with its name. The nodes of `agents` have just got their tokens.
+/// Formats the report. `services` pairs the name of each agent service with its description. `agents` are the nodes
+/// that just received their tokens.
 fn format_registrations(
     services: &BTreeSet<(String, String)>,
     agents: &BTreeSet<&str>,
@@ -38,14 +39,14 @@ fn format_registrations(
             _ => services.iter().any(|(service, _)| service == name),
         };
         let others = refusal.names.iter().filter(|name| !is_named(name));
-        found.extend(others.map(|name| format!("{} {name}, by a program that registers it itself", refusal.resource)));
+        found.extend(others.map(|name| format!("{} {name}, registered directly by an application", refusal.resource)));
     }
     if found.is_empty() {
         return String::new();
     }
     format!(
-        "Registered without a token, which default_policy = \"deny\" refuses:\n   {}\nRegister each with a token that may \
-         write it: tribune acl token create -service-identity=NAME\n",
+        "Registered without a token, which default_policy = \"deny\" will not allow:\n   {}\nRegister each with a \
+         token that has write access: tribune acl token create -service-identity=NAME\n",
         found.join("\n   ")
     )
 }
@@ -74,11 +75,11 @@ mod tests {
         let refusals = RefusalsBody { refusals, ..RefusalsBody::default() };
         let services = BTreeSet::from([("web".to_owned(), "service web-1 on n1".to_owned())]);
         let expected = "\
-Registered without a token, which default_policy = \"deny\" refuses:
+Registered without a token, which default_policy = \"deny\" will not allow:
    service web-1 on n1
-   service legacy, by a program that registers it itself
-   node printer, by a program that registers it itself
-Register each with a token that may write it: tribune acl token create -service-identity=NAME
+   service legacy, registered directly by an application
+   node printer, registered directly by an application
+Register each with a token that has write access: tribune acl token create -service-identity=NAME
 ";
         assert_eq!(format_registrations(&services, &BTreeSet::from(["n1"]), &refusals), expected);
         assert_eq!(format_registrations(&BTreeSet::new(), &BTreeSet::new(), &RefusalsBody::default()), "");

@@ -8,36 +8,36 @@ use tribune_client::operator::{self, AutopilotConfiguration};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, print, succeed_with};
 
-/// Changes Autopilot's configuration. What is not given stays as it is.
+/// Updates Autopilot's configuration. Omitted settings are unchanged.
 #[derive(Debug, Default, clap::Args)]
 struct AutopilotChanges {
-    /// Whether failed servers are removed from the Raft peers when enough others are there.
+    /// Whether to remove failed servers from the Raft peers when enough others remain.
     #[arg(long, value_name = "BOOL")]
     cleanup_dead_servers: Option<bool>,
-    /// Longest time since the leader's last contact with a healthy server, such as 200ms.
+    /// Maximum time since leader contact for a server to count as healthy, such as 200ms.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     last_contact_threshold: Option<String>,
-    /// Most log entries a healthy server lags.
+    /// Maximum number of log entries by which a healthy server may lag.
     #[arg(long, value_name = "COUNT")]
     max_trailing_logs: Option<u64>,
-    /// Cleaning up never leaves fewer voters.
+    /// Minimum number of voters to keep when removing failed servers.
     #[arg(long, value_name = "COUNT")]
     min_quorum: Option<u64>,
-    /// How long a new server is healthy before it votes, such as 10s.
+    /// Time for which a new server must be healthy before it becomes a voter, such as 10s.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     server_stabilization_time: Option<String>,
-    /// Kept for those who read it back; not acted on.
+    /// Stored for compatibility. Has no effect.
     #[arg(long, value_name = "TAG")]
     redundancy_zone_tag: Option<String>,
-    /// Kept for those who read it back; not acted on.
+    /// Stored for compatibility. Has no effect.
     #[arg(long, value_name = "BOOL")]
     disable_upgrade_migration: Option<bool>,
-    /// Kept for those who read it back; not acted on.
+    /// Stored for compatibility. Has no effect.
     #[arg(long, value_name = "TAG")]
     upgrade_version_tag: Option<String>,
 }
 
-/// Changes Autopilot's configuration. What is not given stays as it is.
+/// Updates Autopilot's configuration. Omitted settings are unchanged.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AutopilotSetConfigArguments {
     #[command(flatten)]

@@ -46,7 +46,7 @@ fn format_state(state: &AutopilotState) -> String {
 
 fn write_ids(text: &mut String, ids: &[String]) {
     for id in ids {
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "   {id}");
     }
 }
@@ -75,9 +75,9 @@ fn write_server(text: &mut String, server: &AutopilotServer) {
     }
 }
 
-/// The API writes `-1ns` for a server that has not answered the present leader.
+/// Formats the last contact. The API returns `-1ns` for a server that has not responded to the current leader.
 fn describe_last_contact(written: &str) -> &str {
-    if written.starts_with('-') { "never, since this leader was elected" } else { written }
+    if written.starts_with('-') { "never (since this leader was elected)" } else { written }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use tribune_client::operator::{self, RaftServerBody};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, align_columns, row, succeed_with};
 
-/// Shown for an index that the server that answered does not know.
+/// Shown for an index that the responding server does not know.
 const UNKNOWN: &str = "unknown";
 
 /// Lists the Raft peers.

@@ -1,5 +1,5 @@
-//! `tribune operator raft recover`: brings a datacenter back whose majority is lost for good. Works on the data
-//! directory of a stopped server, and shows what to type when no servers are named.
+//! `tribune operator raft recover`: recovers a datacenter after permanent loss of quorum. Operates on a stopped
+//! server's data directory, and prints instructions if no servers are specified.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,14 +11,14 @@ use tribune_raft::ServerInfo;
 
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Makes the servers that are left the datacenter, after more than half of them are lost for good. Stop the servers
-/// that are left, run it on each with the same list, and start them again.
+/// Rebuilds a datacenter from its surviving servers after permanent loss of quorum. Stop the survivors, run this on
+/// each with the same server list, and restart them.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RaftRecoverArguments {
     /// The data directory of this server, which must be stopped.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// A server that is left, ID=IP:PORT; may be repeated. Without any, what to type is shown and nothing is done.
+    /// A surviving server, as ID=IP:PORT. Can be repeated. If omitted, prints instructions and changes nothing.
     #[arg(long = "server", value_name = "ID=IP:PORT")]
     servers: Vec<String>,
     /// If the log's journal is damaged, keep the writes before the damage and discard the rest. Use this only if no other
@@ -32,12 +32,12 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
     let own = data_dir.node_id();
     if arguments.servers.is_empty() {
         return succeed_with(format!(
-            "This is server {own} of datacenter {datacenter}. Nothing was done.\n\n\
-             If more than half of the servers are lost for good, stop those that are left and run on each of them,\n\
-             with the same list of all that are left:\n\n  \
+            "This is server {own} of datacenter {datacenter}. Nothing was changed.\n\n\
+             If more than half of the servers are permanently lost, stop the survivors and run this on each of them,\n\
+             with the same list of all survivors:\n\n  \
              tribune operator raft recover -data-dir={} -server={own}=IP:8300 [-server=ID=IP:8300 …]\n\n\
-             The ids are in the files node-id of their data directories. Servers that are not in the list are refused\n\
-             from then on. Take a copy of the data directories before.\n",
+             Each server's ID is in the node-id file of its data directory. Servers that are not listed will be\n\
+             rejected afterward. Back up the data directories first.\n",
             arguments.data_dir.display()
         ));
     }
@@ -45,9 +45,9 @@ pub(in crate::cli) fn run(arguments: &RaftRecoverArguments) -> CommandResult {
     let folder = data_dir.create_folder(RAFT_FOLDER)?;
     let done = tribune_raft::recover_membership(&folder, &datacenter, own, &servers, arguments.salvage_journal)?;
     succeed_with(format!(
-        "Recovered: the log up to entry {} is kept, and {} server(s) make up datacenter {datacenter}.\n\
-         What was done is written in {}. Start the servers when this was run on all of them;\n\
-         a lost one that turns up again needs an empty data directory.\n",
+        "Recovered: kept the log up to entry {}. Datacenter {datacenter} now has {} server(s).\n\
+         The details are in {}. Start the servers once you have run this on all of them.\n\
+         A lost server needs an empty data directory before it can rejoin.\n",
         done.last,
         servers.len(),
         done.note.display()
@@ -58,11 +58,11 @@ fn parse_server(text: &str) -> anyhow::Result<ServerInfo> {
     let Some((id, address)) = text.split_once('=') else {
         bail!("-server must be ID=IP:PORT, such as 6d4a2f3c-0b1e-4c5d-8f7a-9e0b1c2d3e4f=10.0.0.1:8300, not {text:?}");
     };
-    let id = uuid::Uuid::parse_str(id).with_context(|| format!("{id:?} is not the id of a server"))?;
+    let id = uuid::Uuid::parse_str(id).with_context(|| format!("{id:?} is not a valid server ID"))?;
     let id = id.to_string();
     let address: SocketAddr =
-        address.parse().with_context(|| format!("{address:?} is not an address with its port, IP:PORT"))?;
-    // A placeholder until gossip brings the name.
+        address.parse().with_context(|| format!("{address:?} is not a valid address: expected IP:PORT"))?;
+    // A placeholder until the name arrives through gossip.
     let name = NodeName::new(id.as_str())?;
     Ok(ServerInfo { id, name, address })
 }

@@ -6,13 +6,13 @@ use tribune_client::operator::PeerSelector;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Removes a server that is gone for good from the Raft peers.
+/// Removes a permanently failed server from the Raft peers.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RaftRemovePeerArguments {
-    /// Its address, ip:port.
+    /// Address of the server, as ip:port.
     #[arg(long, default_value = "", hide_default_value = true)]
     address: String,
-    /// Its id.
+    /// ID of the server.
     #[arg(long, default_value = "", hide_default_value = true)]
     id: String,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use crate::cli::output::{CommandResult, succeed_with};
 /// Transfers leadership to another server, for example before this one is stopped.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct RaftTransferLeaderArguments {
-    /// The id of the new leader; without it, the server with the newest log.
+    /// ID of the new leader. Defaults to the server with the most up-to-date log.
     #[arg(long)]
     id: Option<String>,
     #[command(flatten)]
