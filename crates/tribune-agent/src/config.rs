@@ -12,7 +12,7 @@
 mod check;
 mod definition;
 mod environment;
-mod inert;
+mod ignored_keys;
 mod port;
 mod sources;
 mod unenforced;
@@ -31,7 +31,7 @@ pub(crate) use definition::DefinitionKind;
 pub use port::ConfiguredPort;
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
-use inert::{INERT_KEYS, TypeCheck};
+use ignored_keys::{INERT_KEYS, TypeCheck};
 use sources::ParsedSource;
 use value::{check_type, whole_number};
 

@@ -52,8 +52,8 @@ impl CoordinateUpdater {
     }
 
     /// Runs one update. Failed reads and writes are retried in the next round.
-    async fn run_round(&mut self, measured: &[PeerRoundTrip], chance: u64) {
-        let updated = self.update_coordinate(measured, chance).await;
+    async fn run_round(&mut self, measured: &[PeerRoundTrip], seed: u64) {
+        let updated = self.update_coordinate(measured, seed).await;
         let was_denied = std::mem::replace(&mut self.is_denied, updated.as_ref().is_err_and(CallError::is_denied));
         match updated {
             Err(error) if self.is_denied && !was_denied => {
@@ -64,16 +64,16 @@ impl CoordinateUpdater {
         }
     }
 
-    async fn update_coordinate(&mut self, measured: &[PeerRoundTrip], chance: u64) -> Result<(), CallError> {
+    async fn update_coordinate(&mut self, measured: &[PeerRoundTrip], seed: u64) -> Result<(), CallError> {
         let (catalog, reader) = (&*self.catalog, &self.authorizer.reader());
         let stored = read_coordinate(catalog, reader, self.node.as_str()).await?;
         let locator =
             self.locator.get_or_insert_with(|| stored.map(CoordinateEstimator::starting_at).unwrap_or_default());
         let before = locator.coordinate();
         locator.retain_peers(|peer| measured.iter().any(|(node, _)| node == peer));
-        for (number, (node, round_trip)) in choose_peers(catalog, reader, measured, chance).into_iter().enumerate() {
+        for (number, (node, round_trip)) in choose_peers(catalog, reader, measured, seed).into_iter().enumerate() {
             if let Some(peer_coordinate) = read_coordinate(catalog, reader, node).await? {
-                locator.record_round_trip(node, &peer_coordinate, *round_trip, chance.wrapping_add(number as u64));
+                locator.record_round_trip(node, &peer_coordinate, *round_trip, seed.wrapping_add(number as u64));
             }
         }
         let coordinate = locator.coordinate();
@@ -105,11 +105,11 @@ fn choose_peers<'m>(
     catalog: &dyn Catalog,
     reader: &Authority,
     measured: &'m [PeerRoundTrip],
-    chance: u64,
+    seed: u64,
 ) -> Vec<&'m PeerRoundTrip> {
-    let is_here = catalog.at_hand(&Topic::Coordinates, reader).is_some();
+    let is_here = catalog.cached(&Topic::Coordinates, reader).is_some();
     let most = if is_here { usize::MAX } else { PEERS_ASKED_MAX };
-    let start = usize::try_from(chance % measured.len().max(1) as u64).unwrap_or(0);
+    let start = usize::try_from(seed % measured.len().max(1) as u64).unwrap_or(0);
     measured.iter().cycle().skip(start).take(measured.len().min(most)).collect()
 }
 
@@ -151,9 +151,9 @@ mod tests {
             CoordinateUpdater::new(Arc::new(replica.clone()), Arc::new(tribune_local::OwnAuthority), name)
         };
         let (mut first, mut second) = (updater("n1"), updater("n2"));
-        for chance in 0..200 {
-            first.run_round(&[("n2".to_owned(), Duration::from_millis(40))], chance).await;
-            second.run_round(&[("n1".to_owned(), Duration::from_millis(40))], chance + 1000).await;
+        for seed in 0..200 {
+            first.run_round(&[("n2".to_owned(), Duration::from_millis(40))], seed).await;
+            second.run_round(&[("n1".to_owned(), Duration::from_millis(40))], seed + 1000).await;
         }
         let state = replica.state();
         let distance = state.coordinate("n1").unwrap().distance_to(state.coordinate("n2").unwrap());

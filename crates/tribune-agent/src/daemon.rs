@@ -30,7 +30,6 @@ use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config;
 use crate::coordinate_updater::CoordinateUpdater;
 use crate::data_dir::DataDir;
-use crate::joining::PoolJoiner;
 use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
@@ -39,6 +38,7 @@ use crate::node::{
     TokenAuthorities, UnixSocketFile, bind_all, serve_dns_over_https, serve_dns_over_tls, share_open_files,
     start_lan_pool,
 };
+use crate::retry_join::PoolJoiner;
 use crate::settings::Settings;
 use crate::telemetry::{self, MetricsSender};
 use crate::watch::ConfiguredWatches;

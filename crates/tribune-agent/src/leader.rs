@@ -16,7 +16,7 @@ mod isolated_leader;
 mod mass_failure_guard;
 mod member_restriction;
 mod restored_nodes;
-pub(crate) mod sessions;
+pub(crate) mod session_expiry;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

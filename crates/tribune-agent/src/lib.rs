@@ -19,9 +19,9 @@ pub mod runtimes;
 mod agent_tokens;
 mod bootstrap;
 mod coordinate_updater;
-mod joining;
 mod leader;
 pub mod membership;
+mod retry_join;
 pub mod shell;
 pub mod watch;
 

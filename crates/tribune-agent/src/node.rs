@@ -10,12 +10,13 @@ mod client_agent;
 mod cluster_affinity;
 mod connection_limits;
 mod cross_site;
+mod encrypted_dns;
 mod events;
 mod federation;
 mod gossip_pools;
+mod host_info;
 mod http_frontend;
 mod keyring_servers;
-mod machine;
 mod operator;
 mod raft_transport;
 mod recursors;
@@ -24,7 +25,6 @@ mod request_token;
 mod reverse_tunnels;
 mod role;
 mod rpc_server;
-mod secured_dns;
 mod security;
 mod server_addresses;
 mod server_agent;
@@ -34,7 +34,7 @@ mod token_authority;
 mod unix_socket;
 mod verified_servers;
 mod wan_service;
-mod web_interface;
+mod web_ui;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -62,21 +62,21 @@ use tribune_remote::DcLayer;
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config::ConfigSources;
-use crate::joining;
 use crate::leader::record_replication_gauges;
 use crate::logging::{LogFormat, LogHandle};
 use crate::membership::AdvertisedAddresses;
+use crate::retry_join;
 use crate::settings::Settings;
 use crate::watch::ConfiguredWatches;
 use crate::{membership, telemetry, version};
 
 pub(crate) use certificate_issuer::CertificateIssuer;
 pub(crate) use connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
+pub(crate) use encrypted_dns::{serve_dns_over_https, serve_dns_over_tls};
 pub(crate) use federation::Federation;
 pub(crate) use gossip_pools::start_lan_pool;
 pub(crate) use http_frontend::HttpFrontend;
 pub(crate) use role::RunningRole;
-pub(crate) use secured_dns::{serve_dns_over_https, serve_dns_over_tls};
 pub(crate) use security::NodeSecurity;
 pub(crate) use sockets::{BoundSockets, ServedAddresses, bind_all};
 pub(crate) use start::StartContext;
@@ -87,7 +87,7 @@ use agent_authorizer::AgentAuthorizer;
 use cross_site::CrossSiteGuard;
 use http_frontend::{Backend, HttpAccessRules};
 use operator::host_error;
-use web_interface::WebInterface;
+use web_ui::WebInterface;
 
 /// The running parts of a node that its API and its tasks use.
 pub(crate) struct RunningParts {
@@ -332,7 +332,7 @@ impl AgentOperations for RunningNode {
     }
 
     fn machine_info(&self) -> BTreeMap<String, Value> {
-        machine::describe_machine(&self.settings.load())
+        host_info::describe_machine(&self.settings.load())
     }
 
     fn metrics(&self) -> AgentMetrics {
@@ -370,7 +370,7 @@ impl AgentOperations for RunningNode {
 
     async fn join_pool(&self, address: &str, wan: bool) -> Result<(), OperationError> {
         let pool = self.gossip_pool(wan)?;
-        let addresses = joining::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
+        let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
         let outcome = pool.join(&addresses).await;
         if outcome.joined + outcome.own > 0 {
             return Ok(());

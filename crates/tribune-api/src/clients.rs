@@ -16,13 +16,13 @@ pub struct ClientsBody {
     /// Servers that did not report their queries, with the reason.
     pub unanswered: Vec<String>,
     /// The services, most queried first.
-    pub services: Vec<AskedServiceBody>,
+    pub services: Vec<RequestedServiceBody>,
 }
 
 /// A service that clients query.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct AskedServiceBody {
+pub struct RequestedServiceBody {
     /// Service name in lowercase.
     pub service: String,
     /// Requests and DNS queries per second, as a decaying average over the last 30 seconds.
@@ -42,7 +42,7 @@ pub struct ServiceClientBody {
     pub address: String,
     /// The client's `User-Agent`, or `DNS`.
     pub program: String,
-    /// See [`AskedServiceBody::per_second`].
+    /// See [`RequestedServiceBody::per_second`].
     pub per_second: f64,
     /// Number of the client's blocking queries in progress.
     pub waiting: u32,
@@ -52,9 +52,9 @@ pub struct ServiceClientBody {
 
 impl ClientsBody {
     /// Merges the queries reported by another server.
-    pub fn add(&mut self, services: Vec<AskedServiceBody>) {
+    pub fn add(&mut self, services: Vec<RequestedServiceBody>) {
         let known = std::mem::take(&mut self.services).into_iter();
-        let mut all: BTreeMap<String, AskedServiceBody> = known.map(|it| (it.service.clone(), it)).collect();
+        let mut all: BTreeMap<String, RequestedServiceBody> = known.map(|it| (it.service.clone(), it)).collect();
         for other in services {
             match all.entry(other.service.clone()) {
                 Entry::Occupied(mut known) => known.get_mut().add(other),
@@ -67,7 +67,7 @@ impl ClientsBody {
     }
 }
 
-impl AskedServiceBody {
+impl RequestedServiceBody {
     fn add(&mut self, other: Self) {
         self.per_second += other.per_second;
         self.waiting += other.waiting;
@@ -100,7 +100,8 @@ mod tests {
             per_second: 0.5,
             ..ServiceClientBody::default()
         };
-        let asked = |clients| AskedServiceBody { service: "web".to_owned(), clients, ..AskedServiceBody::default() };
+        let asked =
+            |clients| RequestedServiceBody { service: "web".to_owned(), clients, ..RequestedServiceBody::default() };
         let mut body = ClientsBody::default();
         body.add(vec![asked(vec![client("10.0.0.1", 1, "2026-01-01T00:00:05Z")])]);
         let others = vec![client("10.0.0.2", 3, "2026-01-01T00:00:01Z"), client("10.0.0.1", 1, "2026-01-01T00:00:02Z")];

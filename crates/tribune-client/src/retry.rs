@@ -29,11 +29,11 @@ impl RetryPolicy {
         Self { attempts_max: 1, ..Self::default() }
     }
 
-    /// Returns the delay after `attempt` failed attempts (1 or more). `chance` is a random number between 0 and 1.
-    pub fn backoff_delay(&self, attempt: u32, chance: f64) -> Duration {
+    /// Returns the delay after `attempt` failed attempts (1 or more). `random` is a random number between 0 and 1.
+    pub fn backoff_delay(&self, attempt: u32, random: f64) -> Duration {
         let doublings = attempt.saturating_sub(1).min(31);
         let bound = self.delay_base.saturating_mul(1 << doublings).min(self.delay_max);
-        bound.mul_f64(chance.clamp(0.0, 1.0))
+        bound.mul_f64(random.clamp(0.0, 1.0))
     }
 }
 

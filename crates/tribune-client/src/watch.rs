@@ -175,12 +175,12 @@ impl WatchPacing {
         }
     }
 
-    fn next_delay(self, policy: &RetryPolicy, chance: f64) -> Duration {
+    fn next_delay(self, policy: &RetryPolicy, random: f64) -> Duration {
         match self {
             Self::First | Self::Waited => Duration::ZERO,
-            Self::Changed => JITTER_MAX.mul_f64(chance),
-            Self::BackingOff(times) => policy.backoff_delay(times, chance),
-            Self::Outage(times) => policy.backoff_delay(times, 1.0).min(OUTAGE_DELAY_MAX).mul_f64(chance),
+            Self::Changed => JITTER_MAX.mul_f64(random),
+            Self::BackingOff(times) => policy.backoff_delay(times, random),
+            Self::Outage(times) => policy.backoff_delay(times, 1.0).min(OUTAGE_DELAY_MAX).mul_f64(random),
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::time::Timestamp;
 pub trait Catalog: Send + Sync + 'static {
     /// Returns the cached state without blocking, or `None` if it is not cached. Cheap enough to call for every DNS
     /// query.
-    fn at_hand(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>>;
+    fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>>;
 
     /// Returns whether the cached state is believed to be up to date: there is a leader, or the remote side is
     /// responding.
@@ -84,7 +84,7 @@ pub trait Authorizer: Send + Sync + 'static {
 
     /// Returns the cached authority of a token without blocking, or `None` if it is not cached. Callers without a token
     /// use [`TokenSecret::ANONYMOUS`].
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority>;
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority>;
 
     /// Returns the authority of a token, resolving it remotely on a cache miss.
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError>;
@@ -106,7 +106,7 @@ pub trait Authorizer: Send + Sync + 'static {
     /// Re-resolves an earlier authority, because its token may have been changed or deleted since.
     async fn renew(&self, authority: &Authority) -> Result<Authority, AuthorizeError> {
         match authority {
-            Authority::Token(token) => match self.at_hand(&token.secret) {
+            Authority::Token(token) => match self.cached(&token.secret) {
                 Some(authority) => Ok(authority),
                 None => self.authorize(&token.secret).await,
             },
@@ -146,7 +146,7 @@ impl Authorizer for NoAccessControl {
         None
     }
 
-    fn at_hand(&self, _: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, _: &TokenSecret) -> Option<Authority> {
         Some(Authority::Anonymous)
     }
 
@@ -176,7 +176,7 @@ pub enum ReadConsistency {
 #[async_trait]
 pub trait RemoteLookup: Send + Sync + 'static {
     /// Returns the cached result of [`RemoteLookup::fetch`] without blocking.
-    fn at_hand(
+    fn cached(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,

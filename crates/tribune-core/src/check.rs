@@ -9,19 +9,19 @@
 //!
 //! This module runs no probes and reads no clock: results and the time are passed in.
 
-mod machine;
 mod output;
 mod reserved;
 mod spec;
+mod state_machine;
 
 /// Header that marks health check requests. Anyone who can register a check controls its target and content, so the
 /// inter-node ports reject such requests regardless of the agent's certificate.
 pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
-pub use machine::{CheckChange, CheckEvent, CheckMachine, ProbeObservation};
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};
 pub use reserved::ReservedCheck;
 pub use spec::{
     CheckKind, CheckSpec, HostCheck, HostResource, INTERVAL_MIN, InvalidCheck, NODE_MAINTENANCE,
     SERVICE_MAINTENANCE_PREFIX,
 };
+pub use state_machine::{CheckChange, CheckEvent, CheckMachine, ProbeObservation};

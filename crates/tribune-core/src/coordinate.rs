@@ -98,12 +98,12 @@ impl Coordinate {
     }
 
     /// Moves the coordinate away from another, or towards it when the force is negative.
-    fn apply_force(&mut self, force: f64, from: &Self, chance: u64) {
+    fn apply_force(&mut self, force: f64, from: &Self, seed: u64) {
         let away = difference(&self.vec, &from.vec);
         let length = magnitude(&away);
         let direction = match length > ZERO_THRESHOLD {
             true => away.map(|part| part / length),
-            false => random_direction(chance),
+            false => random_direction(seed),
         };
         for (part, along) in self.vec.iter_mut().zip(direction) {
             *part += along * force;
@@ -161,20 +161,20 @@ impl CoordinateEstimator {
         self.coordinate
     }
 
-    /// Updates the coordinate from a round trip to a peer and returns the result. `chance` is a random seed that picks
+    /// Updates the coordinate from a round trip to a peer and returns the result. `seed` is a random seed that picks
     /// the direction when both nodes have the same coordinate.
     pub fn record_round_trip(
         &mut self,
         peer: &str,
         peer_place: &Coordinate,
         round_trip: Duration,
-        chance: u64,
+        seed: u64,
     ) -> Coordinate {
         if peer_place.is_valid() && round_trip <= ROUND_TRIP_MAX {
             let seconds = self.filter_latency(peer, round_trip.as_secs_f64());
-            self.update_position(peer_place, seconds, chance);
+            self.update_position(peer_place, seconds, seed);
             self.update_adjustment(peer_place, seconds);
-            self.update_gravity(chance);
+            self.update_gravity(seed);
             if !self.coordinate.is_valid() {
                 *self = Self::default();
             }
@@ -202,14 +202,14 @@ impl CoordinateEstimator {
         sorted[sorted.len() / 2]
     }
 
-    fn update_position(&mut self, peer: &Coordinate, seconds: f64, chance: u64) {
+    fn update_position(&mut self, peer: &Coordinate, seconds: f64, seed: u64) {
         let distance = self.coordinate.seconds_to(peer);
         let seconds = seconds.max(ZERO_THRESHOLD);
         let wrongness = (distance - seconds).abs() / seconds;
         let weight = self.coordinate.error / (self.coordinate.error + peer.error).max(ZERO_THRESHOLD);
         let share = ERROR_SHARE * weight;
         self.coordinate.error = (share * wrongness + self.coordinate.error * (1.0 - share)).min(ERROR_MAX);
-        self.coordinate.apply_force(POSITION_SHARE * weight * (seconds - distance), peer, chance);
+        self.coordinate.apply_force(POSITION_SHARE * weight * (seconds - distance), peer, seed);
     }
 
     fn update_adjustment(&mut self, peer: &Coordinate, seconds: f64) {
@@ -218,10 +218,10 @@ impl CoordinateEstimator {
         self.coordinate.adjustment = self.adjustments.iter().sum::<f64>() / (2.0 * ADJUSTMENT_SAMPLES as f64);
     }
 
-    fn update_gravity(&mut self, chance: u64) {
+    fn update_gravity(&mut self, seed: u64) {
         let origin = Coordinate::unknown();
         let distance = origin.seconds_to(&self.coordinate);
-        self.coordinate.apply_force(-(distance / GRAVITY).powi(2), &origin, chance);
+        self.coordinate.apply_force(-(distance / GRAVITY).powi(2), &origin, seed);
     }
 }
 
@@ -234,8 +234,8 @@ fn magnitude(vec: &[f64; DIMENSIONS]) -> f64 {
 }
 
 /// A random direction, drawn from a seed.
-fn random_direction(chance: u64) -> [f64; DIMENSIONS] {
-    let mut random = SplitMix64(chance);
+fn random_direction(seed: u64) -> [f64; DIMENSIONS] {
+    let mut random = SplitMix64(seed);
     let drawn: [f64; DIMENSIONS] =
         std::array::from_fn(|_| f64::from((random.next_u64() >> 32) as u32) / f64::from(u32::MAX) - 0.5);
     let length = magnitude(&drawn);
@@ -282,8 +282,8 @@ mod tests {
             for a in 0..nodes.len() {
                 for b in (0..nodes.len()).filter(|&b| b != a) {
                     let peer = nodes[b].coordinate();
-                    let chance = (round * 31 + a * 7 + b) as u64;
-                    nodes[a].record_round_trip(&b.to_string(), &peer, round_trip(a, b), chance);
+                    let seed = (round * 31 + a * 7 + b) as u64;
+                    nodes[a].record_round_trip(&b.to_string(), &peer, round_trip(a, b), seed);
                 }
             }
         }

@@ -121,7 +121,7 @@ impl DnsHandler {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let config = self.config.load();
         let state = match self.sources.has_whole_catalog && config.is_authorized {
-            true => self.sources.catalog.at_hand(&Topic::Catalog, &config.authority),
+            true => self.sources.catalog.cached(&Topic::Catalog, &config.authority),
             false => None,
         };
         DnsContext { config, state, now: since_1970.as_secs() as u32 }
@@ -241,7 +241,7 @@ impl DnsHandler {
             (Some(asked), _) => {
                 return self.execute_plan(asked, reply, (cache, key), question, &self.empty_state, out);
             }
-            (None, Some(topic)) => match self.sources.catalog.at_hand(&topic, authority) {
+            (None, Some(topic)) => match self.sources.catalog.cached(&topic, authority) {
                 Some(state) => state,
                 None => return Err(Box::new(DeferredLookup::AskServers { question, topic })),
             },
@@ -293,7 +293,7 @@ impl DnsHandler {
             DnsResolution::AskDatacenter { datacenter, subject, unknown } => {
                 let Config { zone, authority, .. } = &*context.config;
                 let origin = query_origin(zone, &datacenter, reply.source());
-                let Some(found) = self.sources.remote.at_hand(&datacenter, &subject, &origin, authority) else {
+                let Some(found) = self.sources.remote.cached(&datacenter, &subject, &origin, authority) else {
                     return Err(Box::new(DeferredLookup::AskDatacenter { question, datacenter, subject, unknown }));
                 };
                 self.answer_from_fetched(reply, (cache, key), question, (&subject, &found), out)

@@ -25,7 +25,7 @@ pub struct NoOtherDatacenters;
 
 #[async_trait]
 impl RemoteLookup for NoOtherDatacenters {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 

@@ -474,7 +474,7 @@ struct Elsewhere;
 
 #[async_trait::async_trait]
 impl RemoteLookup for Elsewhere {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
@@ -490,7 +490,7 @@ impl RemoteLookup for Elsewhere {
                 assert!(matches!(subject, DnsSubject::Service { name, .. } if name == "far"));
                 let catalog = harness::Catalog::default();
                 catalog.register("far", 1, "10.7.0.1");
-                let state = catalog.at_hand(&subject.topic().unwrap(), authority).unwrap();
+                let state = catalog.cached(&subject.topic().unwrap(), authority).unwrap();
                 let authority = tribune_core::Authority::anonymous();
                 Ok(FoundRecords { datacenter: datacenter.clone(), state, authority, query: None })
             }

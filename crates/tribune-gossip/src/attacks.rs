@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep};
 use tribune_core::DatacenterName;
 
 use crate::engine::CHANGES_PER_REQUEST_MAX;
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
 use crate::wire::{
-    FACTS_AT_ONCE, GossipAnswer, GossipBroadcast, GossipRequest, MEMBERS_MAX, PeerRecord, PeerState, PushPullPurpose,
+    FACTS_AT_ONCE, GossipBroadcast, GossipRequest, GossipResponse, MEMBERS_MAX, PeerRecord, PeerState, PushPullPurpose,
     PushPullRequest, decode_message, encode_message,
 };
 use crate::{Config, GossipPool, GossipTasks, GossipTiming, MemberStatus, UserEvent, start_lan_pool};
@@ -88,30 +88,30 @@ impl AttackedNode {
         self.pool.members().iter().any(|it| it.name == name && *it.tags == *tags && is_so(it.status))
     }
 
-    async fn ask(&self, request: &GossipRequest) -> GossipAnswer {
+    async fn ask(&self, request: &GossipRequest) -> GossipResponse {
         let crypto = &self.pool.shared.stream_client.crypto;
         let (frame, nonce) = crypto.seal_request(&encode_message(request));
         let answer = self.pool.receive_request(frame).await;
         decode_message(&crypto.open_answer(nonce, &answer).unwrap()).unwrap()
     }
 
-    async fn tell(&self, facts: Vec<MemberFacts>, events: Vec<UserEvent>) {
-        assert_eq!(self.ask(&GossipRequest::Tell { facts, events }).await, GossipAnswer::Noted);
+    async fn tell(&self, facts: Vec<MemberMetadata>, events: Vec<UserEvent>) {
+        assert_eq!(self.ask(&GossipRequest::Tell { facts, events }).await, GossipResponse::Noted);
     }
 
     /// The node's own identity.
     async fn peer(&self) -> GossipPeer {
         let target = MemberKey::of(&self.pool.shared.name, &self.pool.shared.name);
         match self.ask(&GossipRequest::Ping { target, suspected: None }).await {
-            GossipAnswer::Pong { peer } => peer,
+            GossipResponse::Pong { peer } => peer,
             other => panic!("{other:?}"),
         }
     }
 
     /// The facts that the node has about a member.
-    async fn facts(&self, name: &str) -> Option<MemberFacts> {
+    async fn facts(&self, name: &str) -> Option<MemberMetadata> {
         match self.ask(&GossipRequest::Fetch { keys: vec![MemberKey::of(name, name)] }).await {
-            GossipAnswer::Facts { facts } => facts.into_iter().next(),
+            GossipResponse::Facts { facts } => facts.into_iter().next(),
             other => panic!("{other:?}"),
         }
     }
@@ -127,14 +127,14 @@ impl AttackedNode {
             events: Vec::new(),
         };
         match self.ask(&GossipRequest::Sync(Box::new(request))).await {
-            GossipAnswer::Sync(answer) => answer.records,
+            GossipResponse::Sync(answer) => answer.records,
             other => panic!("{other:?}"),
         }
     }
 }
 
-fn facts(name: &str, version: u64) -> MemberFacts {
-    MemberFacts {
+fn facts(name: &str, version: u64) -> MemberMetadata {
+    MemberMetadata {
         name: name.into(),
         id: name.into(),
         datacenter: DatacenterName::new("dc1").unwrap(),
@@ -154,7 +154,7 @@ fn ghost(number: usize) -> GossipPeer {
 async fn a_forged_version_silences_nobody() {
     let [a, b] = cluster(["a", "b"]).await;
     for version in [u64::MAX, u64::MAX - 1, 1 << 63] {
-        let forged = ["a", "b"].map(|name| MemberFacts { leaving: true, ..facts(name, version) });
+        let forged = ["a", "b"].map(|name| MemberMetadata { leaving: true, ..facts(name, version) });
         a.tell(forged.into(), Vec::new()).await;
     }
     let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned())]);
@@ -167,7 +167,7 @@ async fn a_forged_version_silences_nobody() {
 async fn who_is_said_to_be_leaving_objects() {
     let [a, b, c] = cluster(["a", "b", "c"]).await;
     let version = a.peer().await.generation.get() + NEARLY_TOO_FAR;
-    a.tell(vec![MemberFacts { leaving: true, ..facts("b", version) }], Vec::new()).await;
+    a.tell(vec![MemberMetadata { leaving: true, ..facts("b", version) }], Vec::new()).await;
     eventually("all believe b itself", async || {
         let at_a = a.facts("b").await.unwrap();
         at_a.version > GossipVersion::new(version) && !at_a.leaving && a.alive() == 3 && c.alive() == 3

@@ -10,7 +10,7 @@ use metrics::Histogram;
 use parking_lot::Mutex;
 
 use crate::event::{UserEvent, UserEventLog};
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
 use crate::wire::{GossipBroadcast, MEMBERS_MAX, decode_message};
 
@@ -27,7 +27,7 @@ pub(crate) enum BroadcastEffect {
     /// Another member holds conflicting facts about this node, with a version at least as high as the local one.
     RefuteFacts { version: GossipVersion },
     /// The facts would change a member's role, so that member must confirm them.
-    DisputeFacts(Box<MemberFacts>),
+    DisputeFacts(Box<MemberMetadata>),
     /// A new event was stored.
     EventAdded,
     /// A failed member was forced to leave.
@@ -42,7 +42,7 @@ pub(crate) struct GuardedFacts {
 }
 
 impl GuardedFacts {
-    fn are_changed(self, known: &MemberFacts, claimed: &MemberFacts) -> bool {
+    fn are_changed(self, known: &MemberMetadata, claimed: &MemberMetadata) -> bool {
         (&known.name, &known.datacenter) != (&claimed.name, &claimed.datacenter)
             || self.role_tags.iter().any(|tag| known.tags.get(*tag) != claimed.tags.get(*tag))
             || (self.departures && claimed.leaving && !known.leaving)
@@ -52,10 +52,10 @@ impl GuardedFacts {
 /// The local state of all broadcast data.
 #[derive(Debug)]
 pub(crate) struct BroadcastStore {
-    own_facts: Arc<MemberFacts>,
+    own_facts: Arc<MemberMetadata>,
     own_key: MemberKey,
     pub(crate) guarded: GuardedFacts,
-    facts: BTreeMap<MemberKey, Arc<MemberFacts>>,
+    facts: BTreeMap<MemberKey, Arc<MemberMetadata>>,
     /// Versions that were announced but not yet fetched.
     announced_versions: BTreeMap<MemberKey, GossipVersion>,
     /// The newest generation of a member that was forced to leave, and whether it was pruned.
@@ -69,7 +69,7 @@ pub(crate) struct BroadcastStore {
 }
 
 impl BroadcastStore {
-    pub(crate) fn new(own: MemberFacts, clock: u64, horizon: GossipVersion) -> Self {
+    pub(crate) fn new(own: MemberMetadata, clock: u64, horizon: GossipVersion) -> Self {
         Self {
             own_key: own.key(),
             own_facts: Arc::new(own),
@@ -84,15 +84,15 @@ impl BroadcastStore {
         }
     }
 
-    pub(crate) fn own_facts(&self) -> &Arc<MemberFacts> {
+    pub(crate) fn own_facts(&self) -> &Arc<MemberMetadata> {
         &self.own_facts
     }
 
-    pub(crate) fn set_own_facts(&mut self, facts: MemberFacts) {
+    pub(crate) fn set_own_facts(&mut self, facts: MemberMetadata) {
         self.own_facts = Arc::new(facts);
     }
 
-    pub(crate) fn facts(&self, key: MemberKey) -> Option<&Arc<MemberFacts>> {
+    pub(crate) fn facts(&self, key: MemberKey) -> Option<&Arc<MemberMetadata>> {
         if key == self.own_key { Some(&self.own_facts) } else { self.facts.get(&key) }
     }
 
@@ -133,7 +133,7 @@ impl BroadcastStore {
     }
 
     /// Stores facts from any source, unless they need confirmation by their member. Returns whether they are new.
-    pub(crate) fn take_facts(&mut self, facts: MemberFacts) -> bool {
+    pub(crate) fn take_facts(&mut self, facts: MemberMetadata) -> bool {
         let older = self.facts.get(&facts.key()).filter(|known| known.version < facts.version);
         if !older.is_some_and(|known| self.guarded.are_changed(known, &facts)) {
             return self.take_confirmed_facts(facts);
@@ -145,7 +145,7 @@ impl BroadcastStore {
     }
 
     /// Stores facts that need no confirmation. Returns whether they are new.
-    pub(crate) fn take_confirmed_facts(&mut self, facts: MemberFacts) -> bool {
+    pub(crate) fn take_confirmed_facts(&mut self, facts: MemberMetadata) -> bool {
         let key = facts.key();
         if facts.version > self.horizon {
             return false;
@@ -317,9 +317,9 @@ mod tests {
     use super::*;
     use crate::wire::encode_message;
 
-    fn facts(name: &str, version: u64) -> MemberFacts {
+    fn facts(name: &str, version: u64) -> MemberMetadata {
         let datacenter = DatacenterName::new("dc1").unwrap();
-        MemberFacts {
+        MemberMetadata {
             name: name.into(),
             id: "1".into(),
             datacenter,

@@ -43,7 +43,7 @@ use tribune_core::LogThrottle;
 use crate::broadcast::{BroadcastEffect, BroadcastReceiver, BroadcastStore, FACTS_BYTES_IN_PACKET, GuardedFacts};
 use crate::config::{Config, GossipTiming};
 use crate::lifeguard::{Awareness, IsolationDetector};
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::member_list::{MemberList, VisibleMembers};
 use crate::pool::{EngineCommand, PoolShared};
 use crate::state_file::StateFile;
@@ -428,14 +428,14 @@ impl GossipEngine {
     }
 
     /// Updates this node's facts and broadcasts them.
-    fn update_own_facts(&mut self, facts: MemberFacts) {
+    fn update_own_facts(&mut self, facts: MemberMetadata) {
         self.broadcasts.lock().set_own_facts(facts.clone());
         self.broadcast_facts(&facts);
         self.dirty = true;
     }
 
     /// Broadcasts facts in full, or only their version if they are large.
-    fn broadcast_facts(&mut self, facts: &MemberFacts) {
+    fn broadcast_facts(&mut self, facts: &MemberMetadata) {
         let whole = encode_message(&GossipBroadcast::Facts(facts.clone()));
         if whole.len() <= FACTS_BYTES_IN_PACKET {
             self.queue_broadcast(&whole);
@@ -520,8 +520,8 @@ impl LifeguardState {
     }
 }
 
-fn own_facts(config: &Config) -> MemberFacts {
-    MemberFacts {
+fn own_facts(config: &Config) -> MemberMetadata {
+    MemberMetadata {
         name: config.name.clone(),
         id: config.id.clone(),
         datacenter: config.datacenter.clone(),

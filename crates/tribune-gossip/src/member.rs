@@ -155,7 +155,7 @@ impl foca::Identity for GossipPeer {
 
 /// The data that a member publishes about itself: memberlist's metadata, plus its name and id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberFacts {
+pub(crate) struct MemberMetadata {
     pub(crate) name: String,
     pub(crate) id: String,
     pub(crate) datacenter: DatacenterName,
@@ -167,7 +167,7 @@ pub(crate) struct MemberFacts {
     pub(crate) version: GossipVersion,
 }
 
-impl MemberFacts {
+impl MemberMetadata {
     pub(crate) fn key(&self) -> MemberKey {
         MemberKey::of(&self.name, &self.id)
     }

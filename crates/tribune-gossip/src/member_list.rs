@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tribune_core::FoldedName;
 
 use crate::broadcast::BroadcastStore;
-use crate::member::{GossipMember, GossipPeer, MemberFacts, MemberKey, MemberStatus};
+use crate::member::{GossipMember, GossipPeer, MemberKey, MemberMetadata, MemberStatus};
 use crate::version::GossipVersion;
 
 /// The inverse weight of a new sample in the smoothed round-trip time.
@@ -236,7 +236,7 @@ fn is_present(member: &GossipMember) -> bool {
     matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
 }
 
-fn build_member(entry: &MemberEntry, facts: &MemberFacts) -> GossipMember {
+fn build_member(entry: &MemberEntry, facts: &MemberMetadata) -> GossipMember {
     GossipMember {
         name: facts.name.clone(),
         id: facts.id.clone(),
@@ -258,9 +258,9 @@ mod tests {
 
     const HORIZON: GossipVersion = GossipVersion::new(1 << 42);
 
-    fn facts(name: &str, id: &str) -> MemberFacts {
+    fn facts(name: &str, id: &str) -> MemberMetadata {
         let datacenter = DatacenterName::new("dc1").unwrap();
-        MemberFacts {
+        MemberMetadata {
             name: name.into(),
             id: id.into(),
             datacenter,
@@ -298,7 +298,7 @@ mod tests {
         let mut broadcasts = BroadcastStore::new(facts("me", "0"), 0, HORIZON);
         let mut member_list = MemberList::default();
         for (name, leaving) in [("a", false), ("b", true), ("c", false)] {
-            broadcasts.take_facts(MemberFacts { leaving, ..facts(name, "1") });
+            broadcasts.take_facts(MemberMetadata { leaving, ..facts(name, "1") });
             member_list.mark_up(peer(name, "1", 1), now);
         }
         assert_eq!(statuses(&member_list, &broadcasts), ["a 1 alive", "b 1 leaving", "c 1 alive"]);
@@ -364,7 +364,7 @@ mod tests {
     fn a_server_of_another_cluster_is_left_out_and_hides_nobody() {
         let server = |name: &str, id: &str, cluster: &str| {
             let tags = std::collections::BTreeMap::from([(CLUSTER_TAG.to_owned(), cluster.to_owned())]);
-            MemberFacts { tags: tags.into(), ..facts(name, id) }
+            MemberMetadata { tags: tags.into(), ..facts(name, id) }
         };
         let mut broadcasts = BroadcastStore::new(server("me", "0", "aa"), 0, HORIZON);
         let mut member_list = MemberList::default();

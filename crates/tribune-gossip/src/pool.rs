@@ -25,13 +25,13 @@ use crate::error::Error;
 use crate::event::{UserEvent, UserEventError};
 use crate::keyring::{Keyring, fingerprint};
 use crate::lan::{LanListeners, LanTransport};
-use crate::member::{GossipMember, MemberFacts, MemberStatus, Suspicions, check_name_and_id, check_tags};
+use crate::member::{GossipMember, MemberMetadata, MemberStatus, Suspicions, check_name_and_id, check_tags};
 use crate::packet_sender::send_packets;
 use crate::rotation::{KeyringChallenges, KeyringServers, SentKeyringOperation};
 use crate::state_file::StateFile;
 use crate::stream_client::StreamClient;
 use crate::transport::{EXCHANGE_BYTES_MAX, GossipTransport};
-use crate::wire::{GossipAnswer, GossipRequest, decode_message, encode_message};
+use crate::wire::{GossipRequest, GossipResponse, decode_message, encode_message};
 
 /// Capacity of the command queue.
 const COMMANDS_MAX: usize = 256;
@@ -87,7 +87,7 @@ pub(crate) enum PushPullOutcome {
 /// A command to the loop.
 pub(crate) enum EngineCommand {
     Join { address: SocketAddr, reply: oneshot::Sender<Result<PushPullOutcome, String>> },
-    HandleRequest { request: GossipRequest, old_key: bool, reply: oneshot::Sender<GossipAnswer> },
+    HandleRequest { request: GossipRequest, old_key: bool, reply: oneshot::Sender<GossipResponse> },
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
     SetTag { name: String, value: Option<String>, reply: oneshot::Sender<Result<(), String>> },
@@ -395,7 +395,7 @@ impl GossipPool {
         crypto.seal_answer(&envelope, &encode_message(&answer))
     }
 
-    async fn dispatch_request(&self, request: GossipRequest, sealed: bool, old_key: bool) -> GossipAnswer {
+    async fn dispatch_request(&self, request: GossipRequest, sealed: bool, old_key: bool) -> GossipResponse {
         match request {
             GossipRequest::Challenge => self.issue_challenge(),
             GossipRequest::Keyring { challenge, operation } => {
@@ -409,7 +409,7 @@ impl GossipPool {
                     answer.await.ok()
                 };
                 let answer = timeout(self.shared.exchange_timeout, asked).await.ok().flatten();
-                answer.unwrap_or_else(|| GossipAnswer::Refused(STOPPED.into()))
+                answer.unwrap_or_else(|| GossipResponse::Refused(STOPPED.into()))
             }
         }
     }
@@ -439,7 +439,7 @@ impl GossipTasks {
 
 impl PoolShared {
     /// Returns the reason a member cannot share a pool with this node, or `None` if it can.
-    pub(crate) fn incompatibility(&self, ours: &MemberFacts, theirs: &MemberFacts) -> Option<String> {
+    pub(crate) fn incompatibility(&self, ours: &MemberMetadata, theirs: &MemberMetadata) -> Option<String> {
         self.datacenter_mismatch(&ours.datacenter, &theirs.datacenter)
             .or_else(|| self.duplicate_datacenter(&ours.datacenter, theirs))
             .or_else(|| cluster_mismatch(ours, theirs))
@@ -451,7 +451,7 @@ impl PoolShared {
     }
 
     /// Detects a member of a different datacenter that has the same name as ours.
-    fn duplicate_datacenter(&self, ours: &DatacenterName, facts: &MemberFacts) -> Option<String> {
+    fn duplicate_datacenter(&self, ours: &DatacenterName, facts: &MemberMetadata) -> Option<String> {
         let lan_pool = self.lan_pool.as_ref().filter(|_| facts.datacenter == *ours)?;
         let is_sibling = lan_pool.members().iter().any(|member| member.id == facts.id);
         (!is_sibling).then(|| {
@@ -473,7 +473,7 @@ impl PoolShared {
     }
 }
 
-fn cluster_mismatch(ours: &MemberFacts, theirs: &MemberFacts) -> Option<String> {
+fn cluster_mismatch(ours: &MemberMetadata, theirs: &MemberMetadata) -> Option<String> {
     let (here, there) = ours.conflicting_clusters(theirs)?;
     Some(format!(
         "servers of different clusters cannot join: '{}' belongs to cluster {here}, '{}' to cluster {there}; \

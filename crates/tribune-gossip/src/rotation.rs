@@ -20,7 +20,7 @@ use crate::keyring::{KeyError, Keyring, fingerprint};
 use crate::member::{GossipMember, MemberStatus};
 use crate::pool::{GossipPool, PoolShared};
 use crate::transport::MemberAddress;
-use crate::wire::{GossipAnswer, GossipKeyringOperation, GossipRequest, KeyringState};
+use crate::wire::{GossipKeyringOperation, GossipRequest, GossipResponse, KeyringState};
 use confirmation::ConfirmableOperation;
 pub use confirmation::KeyringServers;
 pub(crate) use confirmation::SentKeyringOperation;
@@ -213,26 +213,26 @@ impl GossipPool {
     ) -> Result<KeyringState, String> {
         let to = MemberAddress { socket: member.address, datacenter: Some(member.datacenter.clone()) };
         let (client, wait) = (&self.shared.stream_client, self.shared.exchange_timeout);
-        let GossipAnswer::Challenge(challenge) = client.send_request(&to, &GossipRequest::Challenge, wait).await?
+        let GossipResponse::Challenge(challenge) = client.send_request(&to, &GossipRequest::Challenge, wait).await?
         else {
             return Err("the member did not return a challenge".into());
         };
         let sent = SentKeyringOperation { member: member.name.clone(), challenge, operation: operation.clone() };
         let _confirmable = ConfirmableOperation::new(&self.shared, sent);
         match client.send_request(&to, &GossipRequest::Keyring { challenge, operation }, wait).await? {
-            GossipAnswer::Keyring(state) => state,
+            GossipResponse::Keyring(state) => state,
             _ => Err("unexpected response type".into()),
         }
     }
 
-    pub(crate) fn issue_challenge(&self) -> GossipAnswer {
+    pub(crate) fn issue_challenge(&self) -> GossipResponse {
         let mut bytes = [0; 16];
         if SystemRandom::new().fill(&mut bytes).is_err() {
-            return GossipAnswer::Refused("system random number generator is unavailable".into());
+            return GossipResponse::Refused("system random number generator is unavailable".into());
         }
         let challenge = u128::from_be_bytes(bytes);
         self.shared.challenges.lock().issue(challenge, Instant::now());
-        GossipAnswer::Challenge(challenge)
+        GossipResponse::Challenge(challenge)
     }
 
     /// Handles the request of another member to change this node's keyring.
@@ -241,17 +241,17 @@ impl GossipPool {
         sealed: bool,
         challenge: u128,
         operation: GossipKeyringOperation,
-    ) -> GossipAnswer {
+    ) -> GossipResponse {
         if !sealed {
-            return GossipAnswer::Refused("keyring operations must be encrypted with a key in the keyring".into());
+            return GossipResponse::Refused("keyring operations must be encrypted with a key in the keyring".into());
         }
         if !self.shared.challenges.lock().redeem(challenge, Instant::now()) {
-            return GossipAnswer::Refused("the challenge was already used or has expired".into());
+            return GossipResponse::Refused("the challenge was already used or has expired".into());
         }
         if let Err(reason) = self.shared.confirm_keyring_operation(challenge, &operation).await {
-            return GossipAnswer::Refused(reason);
+            return GossipResponse::Refused(reason);
         }
-        GossipAnswer::Keyring(self.shared.change_keyring(operation).await)
+        GossipResponse::Keyring(self.shared.change_keyring(operation).await)
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::blocking::run_off_runtime;
 use crate::crypto::GossipCrypto;
 use crate::transport::{GossipTransport, MemberAddress};
-use crate::wire::{GossipAnswer, GossipRequest, decode_message, encode_message};
+use crate::wire::{GossipRequest, GossipResponse, decode_message, encode_message};
 
 /// Encrypts and sends requests, and decrypts the responses.
 #[derive(Clone)]
@@ -26,7 +26,7 @@ impl StreamClient {
         to: &MemberAddress,
         request: &GossipRequest,
         wait: Duration,
-    ) -> Result<GossipAnswer, String> {
+    ) -> Result<GossipResponse, String> {
         let (frame, nonce) = self.crypto.seal_request(&encode_message(request));
         metrics::counter!("memberlist.tcp.sent", "network" => self.network).increment(frame.len() as u64);
         let answer = match timeout(wait, self.transport.send_request(to, frame)).await {
@@ -41,7 +41,7 @@ impl StreamClient {
             return Err("this agent is stopping".into());
         };
         match read.map_err(|refusal| refusal.to_string())? {
-            Some(GossipAnswer::Refused(reason)) => Err(reason),
+            Some(GossipResponse::Refused(reason)) => Err(reason),
             Some(answer) => Ok(answer),
             None => Err("failed to decode the response: the peer uses another protocol version".into()),
         }

@@ -8,7 +8,7 @@ mod bounded;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{EVENTS_MAX, UserEvent};
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
 
 /// Maximum number of members in a push-pull and in a pool.
@@ -30,7 +30,7 @@ pub(crate) enum GossipRequest {
     /// Pushes facts and events that the peer lacks.
     Tell {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
-        facts: Vec<MemberFacts>,
+        facts: Vec<MemberMetadata>,
         #[serde(deserialize_with = "at_most::<_, _, EVENTS_MAX>")]
         events: Vec<UserEvent>,
     },
@@ -47,7 +47,7 @@ pub(crate) enum GossipRequest {
 
 /// The response to a request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum GossipAnswer {
+pub(crate) enum GossipResponse {
     /// The responder's state, where it differs from the request.
     Sync(Box<PushPullAnswer>),
     /// The ack to a probe.
@@ -55,7 +55,7 @@ pub(crate) enum GossipAnswer {
     /// The requested facts.
     Facts {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
-        facts: Vec<MemberFacts>,
+        facts: Vec<MemberMetadata>,
     },
     /// The facts and events were received.
     Noted,
@@ -80,7 +80,7 @@ pub(crate) enum PushPullPurpose {
 pub(crate) struct PushPullRequest {
     pub(crate) purpose: PushPullPurpose,
     pub(crate) from: GossipPeer,
-    pub(crate) facts: MemberFacts,
+    pub(crate) facts: MemberMetadata,
     /// All known members except the sender.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
@@ -94,13 +94,13 @@ pub(crate) struct PushPullRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PushPullAnswer {
     pub(crate) from: GossipPeer,
-    pub(crate) facts: MemberFacts,
+    pub(crate) facts: MemberMetadata,
     /// The members whose records differ from those in the request.
     #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
     pub(crate) records: Vec<PeerRecord>,
     /// Facts that were older in the request.
     #[serde(rename = "told", deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
-    pub(crate) newer_facts: Vec<MemberFacts>,
+    pub(crate) newer_facts: Vec<MemberMetadata>,
     /// Members whose facts were newer in the request.
     #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
     pub(crate) wanted: Vec<MemberKey>,
@@ -163,7 +163,7 @@ pub(crate) struct KeyringState {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum GossipBroadcast {
     /// A member's facts.
-    Facts(MemberFacts),
+    Facts(MemberMetadata),
     /// The version of a member's newest facts, which are too large for a packet.
     Newer { key: MemberKey, version: GossipVersion },
     /// A user event.
@@ -199,7 +199,7 @@ mod tests {
     fn versions_and_tags_are_written_as_ever() {
         let tags = BTreeMap::from([("role".to_owned(), "consul".to_owned()), ("vsn".to_owned(), "2".to_owned())]);
         let plain = encode_message(&("a", "1", "dc1", &tags, true, 1_800_000_000_000_u64));
-        let facts = MemberFacts {
+        let facts = MemberMetadata {
             name: "a".into(),
             id: "1".into(),
             datacenter: DatacenterName::new("dc1").unwrap(),

@@ -165,10 +165,10 @@ impl Recorder {
     pub(crate) fn record_events(&mut self, events: impl IntoIterator<Item = HistoryEvent>, is_cut: bool) {
         for event in events {
             match event {
-                HistoryEvent::Applied(batch) if self.has_lost => self.begin_anew(batch.through, batch.time),
+                HistoryEvent::Applied(batch) if self.has_lost => self.record_gap(batch.through, batch.time),
                 HistoryEvent::Applied(batch) => self.record_batch(batch),
                 HistoryEvent::Replaced(through, time) if HistoryCursor::behind(through) > self.timeline.end => {
-                    self.begin_anew(through, time);
+                    self.record_gap(through, time);
                 }
                 HistoryEvent::Replaced(..) => {}
                 HistoryEvent::Checkpoint => self.push_record(HistoryRecord::Complete(self.timeline.end)),
@@ -207,7 +207,7 @@ impl Recorder {
     }
 
     /// Records a gap that ends at this index.
-    fn begin_anew(&mut self, through: Index, time: Timestamp) {
+    fn record_gap(&mut self, through: Index, time: Timestamp) {
         let at = HistoryCursor::behind(through).max(self.timeline.end);
         self.has_lost = false;
         self.timeline.floor = at;

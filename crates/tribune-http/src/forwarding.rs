@@ -126,7 +126,7 @@ impl Authorized<ServerContext> {
 
     /// Sends the request to every other server in this datacenter, each of which responds from its own data. Returns
     /// each server's name with its decoded response or an error.
-    pub(crate) async fn ask_other_servers<T: DeserializeOwned>(
+    pub(crate) async fn query_other_servers<T: DeserializeOwned>(
         &self,
         query: &Query,
         mut call: ForwardedCall,
@@ -140,7 +140,7 @@ impl Authorized<ServerContext> {
             // Older servers may have no such route.
             serde_json::from_slice(answer.body()).map_err(|_| format!("server responded with {}", answer.status()))
         };
-        let answers = self.server.ask_other_servers(call).await.into_iter();
+        let answers = self.server.query_other_servers(call).await.into_iter();
         answers.map(|(server, answer)| (server, answer.map_err(|error| error.to_string()).and_then(read))).collect()
     }
 }

@@ -137,7 +137,7 @@ impl AgentState {
         if effects.sync {
             self.sync_wanted.notify_one();
         }
-        for (check, before) in &effects.status_news {
+        for (check, before) in &effects.status_changes {
             log_status(check, *before);
         }
         let node = self.node.load();

@@ -83,7 +83,7 @@ pub(crate) struct RegistryEffects {
     /// Checks that turned critical or recovered, with their previous status.
     pub(crate) transitions: Vec<(Arc<RegisteredCheck>, HealthStatus)>,
     /// Checks whose status must be logged, with the previously logged status.
-    pub(crate) status_news: Vec<(RegisteredCheck, Option<HealthStatus>)>,
+    pub(crate) status_changes: Vec<(RegisteredCheck, Option<HealthStatus>)>,
 }
 
 /// The result of inserting or replacing a service or check.
@@ -335,7 +335,7 @@ impl LocalRegistry {
         let before = machine.logged.replace(status);
         if before != Some(status) {
             let check = RegisteredCheck { status, output: output.clone(), ..(**check).clone() };
-            self.pending.status_news.push((check, before));
+            self.pending.status_changes.push((check, before));
         }
     }
 
@@ -377,7 +377,7 @@ mod tests {
         let mut news = |status, output: &str| {
             let seen = ProbeObservation { status, output: output.into(), took: Duration::ZERO };
             registry.apply_probe_result(&key, 1, seen, now);
-            let told = registry.take_effects().status_news;
+            let told = registry.take_effects().status_changes;
             told.iter()
                 .map(|(check, before)| format!("{before:?} {} {}", check.status, check.output))
                 .collect::<String>()

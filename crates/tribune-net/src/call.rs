@@ -26,21 +26,21 @@ mod client;
 mod reverse_tunnel;
 mod transport;
 
-mod answer_marks;
 mod endpoint_health;
+mod response_markers;
 mod timeout_grace;
 
 mod balancer;
 
-pub use answer_marks::{
-    FAILURE_HEADER, NOT_FEDERATED, add_no_leader_hint, is_leaderless, mark_leaderless, without_leaderless_mark,
-};
 pub use balancer::{BalancedRequest, Balancer, CONTACT_TIMEOUT, RequestKind};
 pub use client::{NodeClient, NodeClientConfig};
 pub(crate) use connector::{IoStream, NodeTls};
 pub use discovery::{DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint};
 pub use endpoint_health::EndpointStatus;
 pub use remote_body::{BodyError, RemoteBody, remote_body};
+pub use response_markers::{
+    FAILURE_HEADER, NOT_FEDERATED, add_no_leader_hint, is_leaderless, mark_leaderless, without_leaderless_mark,
+};
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;
 pub use transport::{ANSWER_BYTES_MAX, NodeTransport, TwoWayTransport};

@@ -26,7 +26,7 @@ mod request_counter;
 mod request_line;
 mod socket;
 
-mod collector;
+mod body_collector;
 mod peer_refusals;
 
 mod call;
@@ -34,13 +34,13 @@ mod call;
 mod acceptor;
 
 pub use acceptor::{Acceptor, SecuredStream, StreamHandler};
+pub use body_collector::{CollectError, collect_body};
 pub use call::{
     ANSWER_BYTES_MAX, BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery,
     EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport,
     RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, add_no_leader_hint, is_leaderless, mark_leaderless,
     remote_body, without_leaderless_mark,
 };
-pub use collector::{CollectError, collect_body};
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};
 pub use limits::AcceptorLimits;

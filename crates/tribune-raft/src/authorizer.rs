@@ -120,7 +120,7 @@ impl Authorizer for ReplicaAuthorizer {
         self.replica.stale_state().map(|state| self.refusals.counts(&state, &self.scope)).unwrap_or_default()
     }
 
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         self.look_up(&*self.replica.stale_state()?, secret)
     }
 
@@ -135,7 +135,7 @@ impl Authorizer for ReplicaAuthorizer {
             let valid_for = token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
             let until = Instant::now() + valid_for.min(RIGHTS_CHECK_INTERVAL_MAX);
             seen = self.replica.changed(&Topic::Acl, seen, until).await.index_of(&Topic::Acl);
-            if self.at_hand(&token.secret).as_ref() != Some(authority) {
+            if self.cached(&token.secret).as_ref() != Some(authority) {
                 return;
             }
             sleep(RIGHTS_CHECK_PAUSE).await;
@@ -145,7 +145,7 @@ impl Authorizer for ReplicaAuthorizer {
     /// A locally unknown token may have just been created on another server, so this checks with the leader. Fails
     /// quickly if there is no leader.
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if let Some(authority) = self.at_hand(secret) {
+        if let Some(authority) = self.cached(secret) {
             return Ok(authority);
         }
         let deadline = Instant::now() + DECISION_TIMEOUT;

@@ -27,7 +27,7 @@ mod state_hashes;
 mod visible_index;
 mod wire;
 
-mod recovery;
+mod quorum_recovery;
 
 mod blocking_pool;
 mod codec;
@@ -56,9 +56,9 @@ pub use config::{Config, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::read_cluster_id;
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
-pub use recovery::{RecoveryReport, recover_membership};
+pub use quorum_recovery::{RecoveryReport, recover_membership};
 pub use replica::{LeaderService, Replica, ServeError};
-pub use service_clients::{AskedService, ServiceClient, ServiceClients, WaitingServiceClient};
+pub use service_clients::{RequestedService, ServiceClient, ServiceClients, WaitingServiceClient};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 

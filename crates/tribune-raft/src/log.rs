@@ -10,9 +10,9 @@
 mod database;
 mod discarded;
 mod entry_sizes;
-mod growth;
 mod guarded_file;
 mod journal;
+mod snapshot_trigger;
 mod status;
 pub(crate) mod tail;
 #[cfg(test)]
@@ -42,8 +42,8 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 pub(crate) use database::{LogDatabase, LogDatabaseError, LogOptions};
 use discarded::DiscardedCommands;
 pub(crate) use entry_sizes::EntrySizes;
-pub(crate) use growth::LogGrowth;
 pub(crate) use journal::{FILE_NAME as JOURNAL_FILE, SALVAGED_EXTENSION};
+pub(crate) use snapshot_trigger::LogGrowth;
 pub(crate) use status::LogStatus;
 pub(crate) use tail::LogTail;
 use writer::{LogWriteJob, LogWriter};

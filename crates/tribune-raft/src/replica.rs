@@ -1,10 +1,10 @@
 //! The handle to this server's replica in its datacenter's Raft cluster.
 
-mod ask_leader;
 mod background_tasks;
 mod catalog;
 mod features;
 mod leader_confirmation;
+mod leader_rpc;
 mod log_recovery;
 mod propose;
 mod read;
@@ -43,7 +43,7 @@ use crate::leadership::LeadershipWatch;
 use crate::log::LogStore;
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
-use crate::service_clients::{AskedService, ServiceClients};
+use crate::service_clients::{RequestedService, ServiceClients};
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::state_hashes::StateHashes;
@@ -59,7 +59,7 @@ use read::ReadIndexOutcome;
 
 pub(crate) use propose::unknown_outcome_reason;
 
-pub use ask_leader::LeaderService;
+pub use leader_rpc::LeaderService;
 pub use serve::ServeError;
 
 /// How long an index may be ahead of this server's state before it is assumed to come from another datacenter. A client
@@ -231,7 +231,7 @@ impl Replica {
     }
 
     /// Returns the request tracker for a service, or `None` if the service does not exist.
-    pub fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
+    pub fn requested_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<RequestedService>> {
         let exists = || self.state().view(&Authority::Unrestricted).service(service.as_str()).is_some();
         self.0.service_clients.asked(service, now, exists)
     }

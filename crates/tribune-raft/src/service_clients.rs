@@ -27,11 +27,11 @@ const LOOK_UP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clients of all services, as seen by this server.
 #[derive(Debug)]
-pub struct ServiceClients(Cache<FoldedName, Arc<AskedService>>);
+pub struct ServiceClients(Cache<FoldedName, Arc<RequestedService>>);
 
 /// The clients of one service.
 #[derive(Debug, Default)]
-pub struct AskedService {
+pub struct RequestedService {
     clients: ArcSwap<Vec<Arc<ServiceClient>>>,
     /// Held while a client is added.
     adding: Mutex<()>,
@@ -114,7 +114,7 @@ impl ServiceClients {
         service: &FoldedName,
         now: Timestamp,
         exists: impl FnOnce() -> bool,
-    ) -> Option<Arc<AskedService>> {
+    ) -> Option<Arc<RequestedService>> {
         let asked = self.0.get(service).or_else(|| exists().then(|| self.0.get_with(service.clone(), Arc::default)))?;
         asked.last_looked_up.store(now.0, Ordering::Relaxed);
         Some(asked)
@@ -131,7 +131,7 @@ impl ServiceClients {
     }
 }
 
-impl AskedService {
+impl RequestedService {
     /// Returns whether a cached reference to this tracker is still usable. Otherwise the caller must look it up again.
     pub fn is_current(&self, now: Timestamp) -> bool {
         Duration::from_millis(now.0.abs_diff(self.last_looked_up.load(Ordering::Relaxed))) < LOOK_UP_INTERVAL

@@ -6,8 +6,8 @@
 pub(crate) mod file;
 pub(crate) mod incoming;
 pub(crate) mod outgoing;
-mod pace;
 pub(crate) mod reception;
+mod throttle;
 
 use std::io;
 use std::path::PathBuf;
@@ -26,8 +26,8 @@ use crate::log::LogGrowth;
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
 use file::Chunks;
-use pace::SnapshotPace;
 use reception::ReceptionOutcome;
+use throttle::SnapshotPace;
 
 /// Stores the newest snapshot, in memory and on disk.
 #[derive(Debug)]

@@ -286,7 +286,7 @@ impl CatalogCache {
 
 #[async_trait]
 impl RemoteLookup for CatalogCache {
-    fn at_hand(
+    fn cached(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,

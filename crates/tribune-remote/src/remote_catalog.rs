@@ -34,7 +34,7 @@ impl RemoteCatalog {
 
 #[async_trait]
 impl Catalog for RemoteCatalog {
-    fn at_hand(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
         Some(self.cache.peek(&self.key(topic, authority))?.records.state)
     }
 

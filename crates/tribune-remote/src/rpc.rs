@@ -1,7 +1,7 @@
 //! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, service summaries,
 //! token resolution, and pings. Bodies are MessagePack.
 
-mod acl_copy;
+mod acl_replication;
 mod admission;
 mod call_kind;
 mod slice;
@@ -36,7 +36,7 @@ use crate::forward::target::{NodeCall, RequestTarget};
 use crate::wan::forwarder::Forwarder;
 use crate::wan::query_failover::{PreparedQueryExecutor, QueryFailure};
 
-pub use acl_copy::{AclCopyRequest, AclUpdate};
+pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::call_kind;
 
@@ -450,7 +450,7 @@ impl RpcService {
     async fn read_summary(&self, question: SummaryRequest, caller: &Authority) -> Result<SummaryResponse, CallError> {
         let SummaryRequest { index, wait_ms, .. } = question;
         let (topic, wait) = (Topic::Catalog, Duration::from_millis(wait_ms).min(WAIT_MAX));
-        let mut state = self.catalog.at_hand(&topic, caller).ok_or_else(leaderless_error)?;
+        let mut state = self.catalog.cached(&topic, caller).ok_or_else(leaderless_error)?;
         if index > Index(0) {
             state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
         }

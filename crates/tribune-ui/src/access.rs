@@ -14,10 +14,10 @@ use serde_json::json;
 
 use self::rights::TokenGrants;
 use crate::api::{ApiFailure, ApiTarget, escape};
+use crate::components::{Pages, copyable, counted};
 use crate::duration_text::{duration_text, elapsed};
 use crate::layout::{Content, Tab};
-use crate::parts::{Pages, copyable, counted};
-use crate::visit::{Visit, see_other};
+use crate::page_request::{PageRequest, see_other};
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 100;
@@ -66,7 +66,7 @@ struct ListedPolicy {
     rules: String,
 }
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = match visit.query.get_non_empty("token") {
         Some(accessor) => rights::content(&visit, accessor).await,
         None => content(&visit).await,
@@ -74,7 +74,7 @@ pub(crate) async fn show(visit: Visit) -> Response {
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let tokens = match visit.api.get::<Vec<ListedToken>>(ApiTarget::new("/v1/acl/tokens")).await {
         Ok(answer) => answer.value,
         Err(failure) if failure.text.contains("ACL support disabled") => return Ok(switched_off()),
@@ -127,7 +127,7 @@ fn switched_off() -> Content {
     Content::new(Tab::Access, "Access", body)
 }
 
-async fn own_rights_only(visit: &Visit) -> Content {
+async fn own_rights_only(visit: &PageRequest) -> Content {
     let body = html! {
         div.heading { h1 { "Access" } p.muted { "Your token does not have permission to list other tokens." } }
         (question(visit, &[]))
@@ -137,7 +137,7 @@ async fn own_rights_only(visit: &Visit) -> Content {
     Content::new(Tab::Access, "Access", body)
 }
 
-fn token_line(visit: &Visit, token: &ListedToken, roles: &BTreeMap<String, TokenGrants>) -> Markup {
+fn token_line(visit: &PageRequest, token: &ListedToken, roles: &BTreeMap<String, TokenGrants>) -> Markup {
     let link = format!("{}?token={}", visit.link(&["access"]), escape(&token.accessor_id));
     html! {
         tr data-key={ "token " (token.accessor_id) } {
@@ -157,7 +157,7 @@ fn token_line(visit: &Visit, token: &ListedToken, roles: &BTreeMap<String, Token
 }
 
 /// Renders the form that checks whether a token has a permission.
-fn question(visit: &Visit, tokens: &[ListedToken]) -> Markup {
+fn question(visit: &PageRequest, tokens: &[ListedToken]) -> Markup {
     html! {
         section {
             h2 { "Check a permission" }
@@ -204,7 +204,7 @@ struct Remedy {
     add: String,
 }
 
-pub(crate) async fn explain(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn explain(visit: PageRequest, body: Bytes) -> Response {
     let content = async {
         let fields = visit.form_token.accept(&body)?;
         let field = |name| fields.get(name).unwrap_or_default().to_owned();
@@ -223,7 +223,7 @@ pub(crate) async fn explain(visit: Visit, body: Bytes) -> Response {
     visit.respond(content).await
 }
 
-fn explanation(visit: &Visit, asked: &str, why: &Explanation) -> Markup {
+fn explanation(visit: &PageRequest, asked: &str, why: &Explanation) -> Markup {
     let source = |by: &GrantedBy| {
         let policy = by.policy.as_ref().map(|link| link.name.clone()).or_else(|| by.templated_policy.clone());
         let role = by.role.as_ref().map(|role| format!(", through role {}", role.name));
@@ -244,12 +244,12 @@ fn explanation(visit: &Visit, asked: &str, why: &Explanation) -> Markup {
     }
 }
 
-pub(crate) async fn show_policy(visit: Visit) -> Response {
+pub(crate) async fn show_policy(visit: PageRequest) -> Response {
     let content = policy_content(&visit).await;
     visit.respond(content).await
 }
 
-async fn policy_content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn policy_content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let policy =
         visit.api.get_current::<ListedPolicy>(ApiTarget::new("/v1/acl/policy").segment(visit.name())).await?.value;
     let body = html! {
@@ -260,7 +260,7 @@ async fn policy_content(visit: &Visit) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Access, &policy.name, body))
 }
 
-fn policy_form(visit: &Visit, policy: &ListedPolicy, action: &str, is_confirmed: bool) -> Markup {
+fn policy_form(visit: &PageRequest, policy: &ListedPolicy, action: &str, is_confirmed: bool) -> Markup {
     html! {
         form.edit method="post" action=(visit.link(&["access", &policy.id])) {
             (visit.form_token.field())
@@ -286,7 +286,7 @@ struct TokenRightsChange {
 }
 
 /// Previews the effect of a policy change, and saves the policy once the user has confirmed.
-pub(crate) async fn save_policy(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn save_policy(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let field = |name| fields.get(name).unwrap_or_default().replace("\r\n", "\n");
@@ -314,7 +314,7 @@ pub(crate) async fn save_policy(visit: Visit, body: Bytes) -> Response {
 }
 
 fn policy_preview(
-    visit: &Visit,
+    visit: &PageRequest,
     policy: &ListedPolicy,
     changes: &[TokenRightsChange],
     warnings: Option<&ApiFailure>,

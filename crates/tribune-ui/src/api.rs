@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tribune_api::headers::TOKEN;
 
 use crate::login_sessions::LoginSession;
-use crate::turns::{PageTurn, ReaderAddress};
+use crate::render_limit::{PageTurn, ReaderAddress};
 
 /// The `User-Agent` of these requests.
 pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");

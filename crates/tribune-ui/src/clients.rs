@@ -6,8 +6,8 @@ use maud::{Markup, html};
 use tribune_api::clients::{ClientsBody, ServiceClientBody};
 
 use crate::api::{ApiSession, ApiTarget};
-use crate::parts::{counted, lasting};
-use crate::visit::Visit;
+use crate::components::{counted, lasting};
+use crate::page_request::PageRequest;
 
 const ROUTE: &str = "/v1/tribune/clients";
 /// Maximum number of clients shown on a page.
@@ -26,7 +26,7 @@ pub(crate) async fn of_service(api: &ApiSession, name: &str) -> Vec<ServiceClien
 }
 
 /// Renders the clients section of a service page.
-pub(crate) fn section(visit: &Visit, clients: &[ServiceClientBody]) -> Markup {
+pub(crate) fn section(visit: &PageRequest, clients: &[ServiceClientBody]) -> Markup {
     html! {
         section {
             h2 { "Clients" }
@@ -42,7 +42,7 @@ pub(crate) fn section(visit: &Visit, clients: &[ServiceClientBody]) -> Markup {
     }
 }
 
-fn line(visit: &Visit, client: &ServiceClientBody) -> Markup {
+fn line(visit: &PageRequest, client: &ServiceClientBody) -> Markup {
     let rate = rate_text(client.per_second);
     html! {
         tr {

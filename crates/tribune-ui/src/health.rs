@@ -7,7 +7,7 @@ use serde::Deserialize;
 use tribune_api::history::StatusSinceBody;
 
 use crate::api::{ApiSession, ApiTarget};
-use crate::parts::{Condition, shortened};
+use crate::components::{Condition, shortened};
 
 /// ID of the check that reports whether a node's agent is reachable.
 pub(crate) const LIVENESS_CHECK: &str = "serfHealth";

@@ -9,10 +9,10 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, FOLLOW_WAIT};
+use crate::components::{Condition, shortened};
 use crate::health::{LIVENESS_CHECK, is_maintenance_check};
 use crate::layout::{Content, Tab};
-use crate::parts::{Condition, shortened};
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 100;
@@ -63,12 +63,12 @@ pub(crate) struct ChangeEntry {
     datacenter: String,
 }
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     const FILTERS: [&str; 6] = ["service", "node", "key", "prefix", "kind", "since"];
     let chosen: Vec<_> = FILTERS.iter().filter_map(|name| Some((*name, visit.query.get_non_empty(name)?))).collect();
     let older = visit.query.get_non_empty("before");
@@ -122,13 +122,13 @@ fn with_filters(path: ApiTarget, chosen: &[(&str, &str)]) -> ApiTarget {
 }
 
 /// Returns the most recent matching changes, or an empty list if the request fails.
-pub(crate) async fn recent(visit: &Visit, chosen: &[(&str, &str)]) -> Vec<ChangeEntry> {
+pub(crate) async fn recent(visit: &PageRequest, chosen: &[(&str, &str)]) -> Vec<ChangeEntry> {
     let page: PastChanges = visit.api.get_or_default(with_filters(newest(RECENT_LINES), chosen)).await;
     page.changes
 }
 
 /// Returns the most recent changes to a service and to its current and former nodes, because node failures affect it.
-pub(crate) async fn recent_of_service(visit: &Visit, name: &str, nodes: &[&str]) -> Vec<ChangeEntry> {
+pub(crate) async fn recent_of_service(visit: &PageRequest, name: &str, nodes: &[&str]) -> Vec<ChangeEntry> {
     let mut changes = recent(visit, &[("service", name)]).await;
     let mut known: Vec<&str> = Vec::new();
     for node in nodes.iter().copied().chain(changes.iter().map(|change| change.node.as_str())) {
@@ -161,7 +161,7 @@ pub(crate) async fn cut_since(api: &ApiSession) -> HashMap<String, Timestamp> {
 }
 
 /// Renders the history section of a page, with a link to the full history.
-pub(crate) fn section(visit: &Visit, changes: &[ChangeEntry], chosen: &[(&str, &str)]) -> Markup {
+pub(crate) fn section(visit: &PageRequest, changes: &[ChangeEntry], chosen: &[(&str, &str)]) -> Markup {
     let parameters: Vec<_> =
         chosen.iter().map(|(name, value)| format!("{name}={}", crate::api::escape(value))).collect();
     html! {
@@ -177,7 +177,7 @@ pub(crate) fn section(visit: &Visit, changes: &[ChangeEntry], chosen: &[(&str, &
     }
 }
 
-fn filters(visit: &Visit) -> Markup {
+fn filters(visit: &PageRequest) -> Markup {
     const KINDS: [(&str, &str); 8] = [
         ("", "Everything"),
         ("check", "Checks"),
@@ -210,7 +210,7 @@ fn filters(visit: &Visit) -> Markup {
 }
 
 /// Renders changes with their times, grouped by day.
-pub(crate) fn change_list(visit: &Visit, changes: &[ChangeEntry]) -> Markup {
+pub(crate) fn change_list(visit: &PageRequest, changes: &[ChangeEntry]) -> Markup {
     let day_of = |time: Timestamp| time.strftime("%A, %-d %B").to_string();
     let today = day_of(visit.now);
     let mut last = String::new();
@@ -269,7 +269,7 @@ impl ChangeEntry {
         }
     }
 
-    fn sentence(&self, visit: &Visit) -> Markup {
+    fn sentence(&self, visit: &PageRequest) -> Markup {
         let node = || html! { a href=(visit.link(&["nodes", &self.node])) { (self.node) } };
         match self.kind.as_str() {
             "check" => self.check_sentence(visit),
@@ -296,7 +296,7 @@ impl ChangeEntry {
         }
     }
 
-    fn check_sentence(&self, visit: &Visit) -> Markup {
+    fn check_sentence(&self, visit: &PageRequest) -> Markup {
         let subject = self.subject(visit);
         if self.is_maintenance() {
             let became = if self.to.is_empty() { "left maintenance" } else { "entered maintenance" };
@@ -321,7 +321,7 @@ impl ChangeEntry {
     }
 
     /// Links to the instance, or to the node for a node-level change.
-    fn subject(&self, visit: &Visit) -> Markup {
+    fn subject(&self, visit: &PageRequest) -> Markup {
         html! {
             @if self.service.is_empty() {
                 a href=(visit.link(&["nodes", &self.node])) { (self.node) }

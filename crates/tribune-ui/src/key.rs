@@ -12,10 +12,10 @@ use serde::Deserialize;
 use similar::{ChangeTag, TextDiff};
 
 use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{counted, lasting};
 use crate::history::{self, ChangeEntry};
 use crate::layout::{Content, Tab};
-use crate::parts::{counted, lasting};
-use crate::visit::{Visit, see_other};
+use crate::page_request::{PageRequest, see_other};
 
 /// Maximum number of bytes in a hex dump. The full value is available in the export.
 const HEX_BYTES_MAX: usize = 2048;
@@ -49,7 +49,7 @@ fn decode(value: Option<&str>) -> Vec<u8> {
 }
 
 /// Renders the page for a key, which may not exist yet.
-pub(crate) async fn content(visit: &Visit, name: &str) -> Result<Content, ApiFailure> {
+pub(crate) async fn content(visit: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
     let found = find(visit, name).await?;
     if visit.query.has_flag("edit") {
         let value = found.as_ref().map(KeyEntry::bytes).unwrap_or_default();
@@ -75,7 +75,7 @@ pub(crate) async fn content(visit: &Visit, name: &str) -> Result<Content, ApiFai
     Ok(Content::new(Tab::Keys, name, surrounded(visit, name, &body)))
 }
 
-async fn find(visit: &Visit, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
+async fn find(visit: &PageRequest, name: &str) -> Result<Option<KeyEntry>, ApiFailure> {
     let path = ApiTarget::new("/v1/kv").segment(name);
     // Without a leader no writes happen, so fall back to a stale read.
     let found = match visit.api.ask_leader().await {
@@ -89,12 +89,12 @@ async fn find(visit: &Visit, name: &str) -> Result<Option<KeyEntry>, ApiFailure>
     }
 }
 
-fn surrounded(visit: &Visit, name: &str, body: &Markup) -> Markup {
+fn surrounded(visit: &PageRequest, name: &str, body: &Markup) -> Markup {
     html! { (path(visit, name)) div.heading { h1 { (last_part(name)) } } (body) }
 }
 
 /// Renders breadcrumb links to the key's parent folders.
-pub(crate) fn path(visit: &Visit, name: &str) -> Markup {
+pub(crate) fn path(visit: &PageRequest, name: &str) -> Markup {
     let above = name.trim_end_matches('/');
     let folders: Vec<&str> = above.match_indices('/').map(|(at, _)| &above[..=at]).collect();
     html! {
@@ -114,7 +114,7 @@ pub(crate) fn last_part(name: &str) -> &str {
 }
 
 /// Renders the value as text, pretty-printed JSON or a hex dump.
-fn value_view(visit: &Visit, entry: &KeyEntry) -> Markup {
+fn value_view(visit: &PageRequest, entry: &KeyEntry) -> Markup {
     let bytes = entry.bytes();
     let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
     let structure = text.filter(|text| text.trim_start().starts_with(['{', '['])).and_then(json_in_lines);
@@ -168,7 +168,7 @@ struct Holder {
     node: String,
 }
 
-async fn holder(visit: &Visit, entry: &KeyEntry, changes: &[ChangeEntry]) -> Markup {
+async fn holder(visit: &PageRequest, entry: &KeyEntry, changes: &[ChangeEntry]) -> Markup {
     let Some(session) = entry.session.as_deref().filter(|session| !session.is_empty()) else { return html! {} };
     let path = ApiTarget::new("/v1/session/info").segment(session);
     let holder = visit.api.get_or_default::<Vec<Holder>>(path).await.into_iter().next().unwrap_or_default();
@@ -184,7 +184,7 @@ async fn holder(visit: &Visit, entry: &KeyEntry, changes: &[ChangeEntry]) -> Mar
     }
 }
 
-fn actions(visit: &Visit, entry: &KeyEntry) -> Markup {
+fn actions(visit: &PageRequest, entry: &KeyEntry) -> Markup {
     let act = |action: &str| visit.link_below(action, &entry.key);
     html! {
         section.actions {
@@ -210,7 +210,7 @@ fn actions(visit: &Visit, entry: &KeyEntry) -> Markup {
     }
 }
 
-fn edit_form(visit: &Visit, name: &str, entry: Option<&KeyEntry>, value: &str) -> Markup {
+fn edit_form(visit: &PageRequest, name: &str, entry: Option<&KeyEntry>, value: &str) -> Markup {
     html! {
         @if entry.is_some_and(|entry| str::from_utf8(&entry.bytes()).is_err()) {
             p.notice.warn { "This value is binary, and saving it here would corrupt it. Use " code { "tribune kv put" } "." }
@@ -227,7 +227,7 @@ fn edit_form(visit: &Visit, name: &str, entry: Option<&KeyEntry>, value: &str) -
 }
 
 /// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
-pub(crate) async fn save(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         let fields = visit.form_token.accept(&body)?;
@@ -252,7 +252,7 @@ pub(crate) async fn save(visit: Visit, body: Bytes) -> Response {
     }
 }
 
-fn confirmation(visit: &Visit, name: &str, now: Option<&KeyEntry>, value: &str, has_moved: bool) -> Markup {
+fn confirmation(visit: &PageRequest, name: &str, now: Option<&KeyEntry>, value: &str, has_moved: bool) -> Markup {
     let old = now.map(KeyEntry::bytes).unwrap_or_default();
     html! {
         @if has_moved {
@@ -297,7 +297,7 @@ fn difference(old: &str, new: &str) -> Markup {
 }
 
 /// Renders the key's earlier values, each with a restore button.
-fn past_values(visit: &Visit, name: &str, changes: &[ChangeEntry]) -> Markup {
+fn past_values(visit: &PageRequest, name: &str, changes: &[ChangeEntry]) -> Markup {
     let texts: Vec<_> = changes
         .iter()
         .skip(1)
@@ -323,7 +323,7 @@ fn past_values(visit: &Visit, name: &str, changes: &[ChangeEntry]) -> Markup {
     }
 }
 
-pub(crate) async fn delete(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn delete(visit: PageRequest, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         let fields = visit.form_token.accept(&body)?;
@@ -338,7 +338,7 @@ pub(crate) async fn delete(visit: Visit, body: Bytes) -> Response {
 }
 
 /// Copies the value to another key. A rename also deletes the original.
-pub(crate) async fn copy(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn copy(visit: PageRequest, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         let fields = visit.form_token.accept(&body)?;

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Pages, copyable, counted};
 use crate::key::{self, KeyEntry};
 use crate::layout::{Content, Tab};
-use crate::parts::{Pages, copyable, counted};
+use crate::page_request::{PageRequest, see_other};
 use crate::session::Reader;
-use crate::visit::{Visit, see_other};
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 200;
@@ -32,7 +32,7 @@ struct KeyFileEntry {
 }
 
 /// Shows a folder if the path is empty or ends in a slash, and a key otherwise.
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = match visit.name() {
         name if name.is_empty() || name.ends_with('/') => folder(&visit, name).await,
         name => key::content(&visit, name).await,
@@ -40,7 +40,7 @@ pub(crate) async fn show(visit: Visit) -> Response {
     visit.respond(content).await
 }
 
-async fn folder(visit: &Visit, prefix: &str) -> Result<Content, ApiFailure> {
+async fn folder(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure> {
     let searched = visit.query.get_non_empty("search");
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("keys", "");
     let path = if searched.is_some() { path } else { path.parameter("separator", "/") };
@@ -81,7 +81,7 @@ async fn folder(visit: &Visit, prefix: &str) -> Result<Content, ApiFailure> {
 }
 
 /// Renders the empty state: no search results, no keys, or no permission to read them.
-async fn nothing(visit: &Visit, prefix: &str, searched: Option<&str>) -> Markup {
+async fn nothing(visit: &PageRequest, prefix: &str, searched: Option<&str>) -> Markup {
     let is_open = matches!(Reader::find(&visit.api).await, Reader::Everybody);
     html! {
         section.empty {
@@ -102,7 +102,7 @@ async fn nothing(visit: &Visit, prefix: &str, searched: Option<&str>) -> Markup 
 }
 
 /// Returns the keys whose name, or optionally value, contains `text`, ignoring case.
-async fn search(visit: &Visit, prefix: &str, names: Vec<String>, text: &str) -> Result<Vec<String>, ApiFailure> {
+async fn search(visit: &PageRequest, prefix: &str, names: Vec<String>, text: &str) -> Result<Vec<String>, ApiFailure> {
     let wanted = text.to_lowercase();
     let is_named = |name: &str| name.to_lowercase().contains(&wanted);
     if !visit.query.has_flag("values") {
@@ -114,7 +114,7 @@ async fn search(visit: &Visit, prefix: &str, names: Vec<String>, text: &str) -> 
     Ok(entries.into_iter().filter(|entry| is_named(&entry.key) || holds(entry)).map(|entry| entry.key).collect())
 }
 
-fn search_form(visit: &Visit) -> Markup {
+fn search_form(visit: &PageRequest) -> Markup {
     html! {
         form.filters {
             input type="search" name="search" value=[visit.query.get("search")] placeholder="Search this folder"
@@ -125,7 +125,7 @@ fn search_form(visit: &Visit) -> Markup {
     }
 }
 
-fn line(visit: &Visit, prefix: &str, name: &str) -> Markup {
+fn line(visit: &PageRequest, prefix: &str, name: &str) -> Markup {
     let shown = name.strip_prefix(prefix).unwrap_or(name);
     html! {
         tr data-key={ "key " (name) } {
@@ -135,7 +135,7 @@ fn line(visit: &Visit, prefix: &str, name: &str) -> Markup {
     }
 }
 
-fn actions(visit: &Visit, prefix: &str) -> Markup {
+fn actions(visit: &PageRequest, prefix: &str) -> Markup {
     html! {
         section.actions {
             details {
@@ -165,7 +165,7 @@ fn actions(visit: &Visit, prefix: &str) -> Markup {
 }
 
 /// Redirects to the edit page for a new key.
-pub(crate) async fn open(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn open(visit: PageRequest, body: Bytes) -> Response {
     match visit.form_token.accept(&body) {
         Ok(fields) => {
             let name = format!("{}{}", fields.get("prefix").unwrap_or(""), fields.get("name").unwrap_or("").trim());
@@ -176,7 +176,7 @@ pub(crate) async fn open(visit: Visit, body: Bytes) -> Response {
 }
 
 /// Exports all keys under a prefix as a JSON file.
-pub(crate) async fn export(visit: Visit) -> Response {
+pub(crate) async fn export(visit: PageRequest) -> Response {
     let prefix = visit.query.get("prefix").unwrap_or_default();
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("recurse", "");
     let entries = match visit.api.get_current::<Vec<KeyEntry>>(path).await {
@@ -192,11 +192,11 @@ pub(crate) async fn export(visit: Visit) -> Response {
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     let name = HeaderValue::from_static("attachment; filename=\"keys.json\"");
     response.headers_mut().insert(CONTENT_DISPOSITION, name);
-    crate::visit::secure(response)
+    crate::page_request::secure(response)
 }
 
 /// Imports previously exported keys.
-pub(crate) async fn import(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn import(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let text = fields.get("keys").unwrap_or_default();

@@ -9,8 +9,8 @@ use maud::{DOCTYPE, Markup, html};
 use crate::api::ApiFailure;
 use crate::assets::asset_path;
 use crate::duration_text::duration_text;
+use crate::page_request::PageRequest;
 use crate::session::Reader;
-use crate::visit::Visit;
 
 /// A response older than this was served from the cache because its datacenter is unreachable.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(15);
@@ -81,7 +81,7 @@ const TABS: [(Tab, &str, &[&str]); 7] = [
 ];
 
 /// Renders the complete HTML document.
-pub(crate) fn document(visit: &Visit, content: &Content, around: &Surroundings) -> Markup {
+pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surroundings) -> Markup {
     let base = &visit.site.config.content_path;
     html! {
         (DOCTYPE)
@@ -108,7 +108,7 @@ pub(crate) fn document(visit: &Visit, content: &Content, around: &Surroundings) 
     }
 }
 
-fn header(visit: &Visit, open: Tab, around: &Surroundings) -> Markup {
+fn header(visit: &PageRequest, open: Tab, around: &Surroundings) -> Markup {
     html! {
         header.top {
             div.bar {
@@ -131,7 +131,7 @@ fn header(visit: &Visit, open: Tab, around: &Surroundings) -> Markup {
 }
 
 /// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
-fn reader_link(visit: &Visit, reader: &Reader) -> Markup {
+fn reader_link(visit: &PageRequest, reader: &Reader) -> Markup {
     let login = visit.login_link();
     html! {
         @match reader {
@@ -154,7 +154,7 @@ fn mark() -> Markup {
 }
 
 /// Renders the datacenter switcher.
-fn datacenter_menu(visit: &Visit, datacenters: &[String]) -> Markup {
+fn datacenter_menu(visit: &PageRequest, datacenters: &[String]) -> Markup {
     let current = &visit.api.datacenter;
     html! {
         details.menu {
@@ -173,7 +173,7 @@ fn datacenter_menu(visit: &Visit, datacenters: &[String]) -> Markup {
 }
 
 /// Renders a warning if the page's data may be stale.
-fn notices(visit: &Visit, age: Option<Duration>, has_leader: bool) -> Markup {
+fn notices(visit: &PageRequest, age: Option<Duration>, has_leader: bool) -> Markup {
     let age = age.filter(|age| *age > CURRENT_AGE_MAX);
     html! {
         @if let Some(age) = age {
@@ -215,7 +215,7 @@ fn key_help() -> Markup {
 
 /// Renders a login prompt in place of an empty service list. Every datacenter has services, so an empty list means that
 /// the user cannot read them. Returns `None` if ACLs are disabled.
-pub(crate) async fn unreadable(visit: &Visit) -> Option<Markup> {
+pub(crate) async fn unreadable(visit: &PageRequest) -> Option<Markup> {
     let (title, advice) = match Reader::find(&visit.api).await {
         Reader::Everybody => return None,
         Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
@@ -224,12 +224,12 @@ pub(crate) async fn unreadable(visit: &Visit) -> Option<Markup> {
     Some(html! { section.empty { h1 { (title) } p { (advice) } (login_button(visit)) } })
 }
 
-fn login_button(visit: &Visit) -> Markup {
+fn login_button(visit: &PageRequest) -> Markup {
     html! { p { a.button.primary href=(visit.login_link()) { "Log in" } } }
 }
 
 /// Renders an error page that states the problem and the next step.
-pub(crate) fn failure(visit: &Visit, failure: &ApiFailure) -> Content {
+pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure) -> Content {
     let (title, advice) = match failure.status {
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if visit.api.token.is_none() => {
             (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
@@ -255,7 +255,7 @@ pub(crate) fn failure(visit: &Visit, failure: &ApiFailure) -> Content {
     Content::new(Tab::None, title, body)
 }
 
-pub(crate) async fn not_found(visit: Visit) -> Response {
+pub(crate) async fn not_found(visit: PageRequest) -> Response {
     let text = "page not found".to_owned();
     visit.respond(Err(ApiFailure { status: StatusCode::NOT_FOUND, text })).await
 }

@@ -14,12 +14,12 @@ mod duration_text;
 
 mod assets;
 mod login_sessions;
+mod page_request;
+mod render_limit;
 mod session;
-mod turns;
-mod visit;
 
+mod components;
 mod layout;
-mod parts;
 
 mod clients;
 mod health;
@@ -48,7 +48,7 @@ use http::Uri;
 
 pub use api::Api;
 pub use login_sessions::LoginSessions;
-pub use turns::ReaderAddress;
+pub use render_limit::ReaderAddress;
 
 /// The agent settings that the web UI needs.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ struct Site {
     api: Api,
     cookie_name: String,
     form_secret: session::FormSecret,
-    turns: turns::ReaderTurns,
+    turns: render_limit::ReaderTurns,
 }
 
 impl Site {
@@ -102,11 +102,11 @@ pub fn router(api: Api, config: Config) -> Router {
         .route("/{dc}/services/{name}", get(service::show))
         .route("/{dc}/services/{name}/maintenance", post(service::set_maintenance))
         .route("/{dc}/services/{name}/checks", post(service::run_checks_now))
-        .route("/{dc}/services/{name}/{tab}", get(visit::redirect_up))
+        .route("/{dc}/services/{name}/{tab}", get(page_request::redirect_up))
         .route("/{dc}/nodes", get(nodes::show))
         .route("/{dc}/nodes/{name}", get(node::show))
         .route("/{dc}/nodes/{name}/remove", post(node::remove))
-        .route("/{dc}/nodes/{name}/{tab}", get(visit::redirect_up))
+        .route("/{dc}/nodes/{name}/{tab}", get(page_request::redirect_up))
         .route("/{dc}/kv", get(keys::show))
         .route("/{dc}/kv/{*name}", get(keys::show))
         .route("/{dc}/kv-open", post(keys::open))

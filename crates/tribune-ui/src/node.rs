@@ -10,12 +10,12 @@ use serde::Deserialize;
 use tribune_api::agent::MemberBody;
 
 use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, counted, lasting, tag_list};
 use crate::health::{CheckEntry, FailingSince, InstanceEntry, NodeEntry, ServiceEntry, null_is_empty};
 use crate::history;
 use crate::layout::{Content, Tab};
-use crate::parts::{Condition, counted, lasting, tag_list};
+use crate::page_request::{PageRequest, see_other};
 use crate::service::check_list;
-use crate::visit::{Visit, see_other};
 
 /// A node with its service instances.
 #[derive(Debug, Default, Deserialize)]
@@ -26,12 +26,12 @@ struct NodeContent {
     services: BTreeMap<String, ServiceEntry>,
 }
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
     let path = ApiTarget::new("/v1/health/node").segment(name);
     let checks = visit.api.follow::<Vec<CheckEntry>>(path, visit.known.as_deref()).await?;
@@ -89,7 +89,7 @@ fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks:
     instances
 }
 
-fn instance_table(visit: &Visit, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
+fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
     html! {
         @if instances.is_empty() { p.muted { "No service instances." } } @else {
             table.list.stacked {
@@ -99,7 +99,7 @@ fn instance_table(visit: &Visit, instances: &[InstanceEntry], since: &FailingSin
     }
 }
 
-fn instance_line(visit: &Visit, instance: &InstanceEntry, since: &FailingSince) -> Markup {
+fn instance_line(visit: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
     let service = &instance.service;
     let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
     let state = match instance.worst_check() {
@@ -123,7 +123,7 @@ fn instance_line(visit: &Visit, instance: &InstanceEntry, since: &FailingSince) 
 }
 
 /// Renders a failing check's status, duration and output. A non-empty `subject` prefixes the output.
-pub(crate) fn trouble(visit: &Visit, check: &CheckEntry, since: &FailingSince, subject: &str) -> Markup {
+pub(crate) fn trouble(visit: &PageRequest, check: &CheckEntry, since: &FailingSince, subject: &str) -> Markup {
     let said = if check.first_line().is_empty() { &check.name } else { check.first_line() };
     html! {
         (failing_state(visit, check, since))
@@ -134,7 +134,7 @@ pub(crate) fn trouble(visit: &Visit, check: &CheckEntry, since: &FailingSince, s
     }
 }
 
-fn failing_state(visit: &Visit, check: &CheckEntry, since: &FailingSince) -> Markup {
+fn failing_state(visit: &PageRequest, check: &CheckEntry, since: &FailingSince) -> Markup {
     let state = match check.condition() {
         Condition::Critical if check.is_liveness() => "unreachable",
         _ => check.state_words(),
@@ -177,7 +177,7 @@ impl Removable {
 }
 
 /// Renders the form that removes the node, and describes the consequences.
-fn remove_for_good(visit: &Visit, node: &str, instances: usize) -> Markup {
+fn remove_for_good(visit: &PageRequest, node: &str, instances: usize) -> Markup {
     html! {
         form method="post" action=(visit.link(&["nodes", node, "remove"])) {
             (visit.form_token.field())
@@ -193,7 +193,7 @@ fn remove_for_good(visit: &Visit, node: &str, instances: usize) -> Markup {
 }
 
 /// Removes a failed node from the gossip pool, which also removes it from the catalog.
-pub(crate) async fn remove(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn remove(visit: PageRequest, body: Bytes) -> Response {
     let name = visit.name().to_owned();
     let done = async {
         visit.form_token.accept(&body)?;

@@ -7,12 +7,12 @@ use maud::{Markup, html};
 use tribune_api::summary::NodeSummary;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
+use crate::components::{Condition, Pages, counted};
 use crate::health::LIVENESS_CHECK;
 use crate::health::{CheckEntry, FailingSince};
 use crate::layout::{Content, Tab};
 use crate::node::trouble;
-use crate::parts::{Condition, Pages, counted};
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// Number of grid cells per page.
 const PAGE_CELLS: usize = 2000;
@@ -21,12 +21,12 @@ const LINES_MAX: usize = 60;
 /// Maximum number of cells labeled with node names. Larger grids show names on hover.
 const NAMED_MAX: usize = 400;
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/nodes");
     let answer = visit.api.follow::<Vec<NodeSummary>>(path, visit.known.as_deref()).await?;
     let troubles = NodeTroubles::load(&visit.api).await;
@@ -64,7 +64,7 @@ fn condition_of(node: &NodeSummary) -> Condition {
     Condition::of_status(&node.status)
 }
 
-fn nothing(visit: &Visit, all: usize) -> Markup {
+fn nothing(visit: &PageRequest, all: usize) -> Markup {
     html! {
         section.empty {
             @if all == 0 { h2 { "No nodes" } p.muted { "No nodes are visible to your token." } }
@@ -73,7 +73,7 @@ fn nothing(visit: &Visit, all: usize) -> Markup {
     }
 }
 
-pub(crate) fn table(visit: &Visit, nodes: &[&NodeSummary], troubles: &NodeTroubles) -> Markup {
+pub(crate) fn table(visit: &PageRequest, nodes: &[&NodeSummary], troubles: &NodeTroubles) -> Markup {
     html! {
         table.list.stacked {
             thead { tr {
@@ -88,7 +88,7 @@ pub(crate) fn table(visit: &Visit, nodes: &[&NodeSummary], troubles: &NodeTroubl
     }
 }
 
-fn line(visit: &Visit, node: &NodeSummary, wrong: &Markup) -> Markup {
+fn line(visit: &PageRequest, node: &NodeSummary, wrong: &Markup) -> Markup {
     html! {
         tr data-key={ "node " (node.node) } {
             td.sign-column { (condition_of(node).sign()) }
@@ -100,7 +100,7 @@ fn line(visit: &Visit, node: &NodeSummary, wrong: &Markup) -> Markup {
     }
 }
 
-fn cells(visit: &Visit, nodes: &[NodeSummary]) -> Markup {
+fn cells(visit: &PageRequest, nodes: &[NodeSummary]) -> Markup {
     let base = visit.link(&["nodes"]);
     html! {
         section {
@@ -144,7 +144,7 @@ impl NodeTroubles {
         self.checks.get(node)?.iter().max_by_key(|check| weight(check))
     }
 
-    fn of(&self, visit: &Visit, node: &str) -> Markup {
+    fn of(&self, visit: &PageRequest, node: &str) -> Markup {
         let Some(worst) = self.worst(node) else { return html! {} };
         let subject = if worst.service_id.is_empty() { &worst.name } else { &worst.service_id };
         let others = self.checks.get(node).map_or(0, Vec::len) - 1;

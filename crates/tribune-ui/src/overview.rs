@@ -17,17 +17,17 @@ use tribune_api::summary::ServiceSummary;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
+use crate::components::{Condition, counted, grouped, lasting};
 use crate::health::CheckEntry;
 use crate::history;
 use crate::layout::{self, Content, Tab};
-use crate::parts::{Condition, counted, grouped, lasting};
+use crate::page_request::{PageRequest, see_other};
 use crate::services;
-use crate::visit::{Visit, see_other};
 
-use causes::{Causes, SickNode};
+use causes::{Causes, UnhealthyNode};
 
 /// Maximum number of unhealthy services shown. The services page lists the rest.
-const SICK_MAX: usize = 10;
+const UNHEALTHY_MAX: usize = 10;
 /// Timeout for probing a datacenter, so that an unreachable one does not delay the page.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of one-second polls for changes before the browser must send a new request.
@@ -44,7 +44,7 @@ pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
     see_other(&format!("{}{}", site.config.content_path, escape(&site.config.datacenter)))
 }
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     // A hand-typed URL may omit the datacenter.
     let named = &visit.api.datacenter;
     if SECTIONS.contains(&named.as_str()) && !visit.datacenters().await.contains(named) {
@@ -62,7 +62,7 @@ struct Signs {
 }
 
 impl Signs {
-    async fn read(visit: &Visit) -> Self {
+    async fn read(visit: &PageRequest) -> Self {
         let (links, changes) = tokio::join!(datacenter_links(visit), history::recent(visit, &[]));
         let states: Vec<_> =
             links.iter().map(|link| format!("{}{}", link.condition().name(), link.servers_alive)).collect();
@@ -75,7 +75,7 @@ fn last_cursor(changes: &[history::ChangeEntry]) -> &str {
     changes.first().map_or("", |change| change.cursor.as_str())
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let is_known = |signs: &Signs| visit.known.as_deref() == Some(signs.version.as_str());
     let mut signs = Signs::read(visit).await;
     // A network partition does not change the catalog, so poll.
@@ -99,13 +99,13 @@ async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
     Ok(Content::new(Tab::Overview, "Overview", body).following(version, services.age))
 }
 
-async fn page(visit: &Visit, mut services: Vec<ServiceSummary>, signs: Signs) -> Markup {
+async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Signs) -> Markup {
     let Signs { links, changes, .. } = signs;
     let (causes, cuts) = tokio::join!(Causes::load(&visit.api), cut_since(visit, &links));
     let tolerance = failure_tolerance(visit, &causes).await;
     services::sort(&mut services, "");
-    let all_sick = services.iter().filter(|it| services::condition_of(it) != Condition::Passing);
-    let sick: Vec<_> = all_sick.filter(|it| causes.is_own_trouble(it)).collect();
+    let all_unhealthy = services.iter().filter(|it| services::condition_of(it) != Condition::Passing);
+    let sick: Vec<_> = all_unhealthy.filter(|it| causes.is_own_trouble(it)).collect();
     let instances: usize = services.iter().map(ServiceSummary::instances).sum();
     html! {
         div.heading {
@@ -117,7 +117,7 @@ async fn page(visit: &Visit, mut services: Vec<ServiceSummary>, signs: Signs) ->
         }
         div.columns.wide-left {
             div {
-                @if !sick.is_empty() || !causes.nodes.is_empty() { (sick_list(visit, &sick, &causes, &services)) }
+                @if !sick.is_empty() || !causes.nodes.is_empty() { (unhealthy_list(visit, &sick, &causes, &services)) }
                 @if services.is_empty() { (services::nothing(visit, 0)) }
                 @if links.len() > 1 { (map(visit, &links)) }
             }
@@ -134,7 +134,7 @@ struct Trouble {
 
 /// Returns all current problems, worst first.
 fn troubles(
-    visit: &Visit,
+    visit: &PageRequest,
     sick: &[&ServiceSummary],
     causes: &Causes,
     tolerance: Option<usize>,
@@ -195,7 +195,7 @@ fn headline(troubles: &[Trouble]) -> Markup {
 }
 
 /// Returns how many more server failures the cluster tolerates, if a server is down and the user can read that.
-async fn failure_tolerance(visit: &Visit, causes: &Causes) -> Option<usize> {
+async fn failure_tolerance(visit: &PageRequest, causes: &Causes) -> Option<usize> {
     if !causes.nodes.iter().any(|node| node.is_gone() && node.is_server()) {
         return None;
     }
@@ -204,10 +204,15 @@ async fn failure_tolerance(visit: &Visit, causes: &Causes) -> Option<usize> {
 }
 
 /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-fn sick_list(visit: &Visit, sick: &[&ServiceSummary], causes: &Causes, services: &[ServiceSummary]) -> Markup {
+fn unhealthy_list(
+    visit: &PageRequest,
+    sick: &[&ServiceSummary],
+    causes: &Causes,
+    services: &[ServiceSummary],
+) -> Markup {
     html! {
         ul.sick {
-            @for service in sick.iter().take(SICK_MAX) {
+            @for service in sick.iter().take(UNHEALTHY_MAX) {
                 @let condition = causes.urgency_of(service);
                 @let check = causes.own.get(&service.name);
                 li data-key={ "service " (service.name) } {
@@ -224,10 +229,10 @@ fn sick_list(visit: &Visit, sick: &[&ServiceSummary], causes: &Causes, services:
                     }
                 }
             }
-            @if sick.len() > SICK_MAX {
+            @if sick.len() > UNHEALTHY_MAX {
                 li { span {} a href={ (visit.link(&["services"])) "?status=sick" } { "All " (sick.len()) " services" } }
             }
-            @for node in &causes.nodes { (sick_node(visit, node, services)) }
+            @for node in &causes.nodes { (unhealthy_node(visit, node, services)) }
             @if causes.nodes_left_out > 0 {
                 li { span {} a href=(visit.link(&["nodes"])) { (grouped(causes.nodes_left_out)) " more nodes" } }
             }
@@ -236,7 +241,7 @@ fn sick_list(visit: &Visit, sick: &[&ServiceSummary], causes: &Causes, services:
 }
 
 /// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
-fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Markup {
+fn unhealthy_node(visit: &PageRequest, node: &UnhealthyNode, services: &[ServiceSummary]) -> Markup {
     const NAMED_MAX: usize = 5;
     let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.services.contains(&it.name);
     let lost: Vec<_> = services.iter().filter(is_lost).collect();
@@ -273,7 +278,7 @@ fn sick_node(visit: &Visit, node: &SickNode, services: &[ServiceSummary]) -> Mar
 }
 
 /// Returns when each unreachable datacenter became unreachable, as far as the history records it.
-async fn cut_since(visit: &Visit, links: &[ReachedDatacenter]) -> HashMap<String, Timestamp> {
+async fn cut_since(visit: &PageRequest, links: &[ReachedDatacenter]) -> HashMap<String, Timestamp> {
     if links.iter().all(|link| link.round_trip.is_some()) {
         return HashMap::new();
     }
@@ -300,7 +305,7 @@ impl ReachedDatacenter {
     }
 }
 
-async fn datacenter_links(visit: &Visit) -> Vec<ReachedDatacenter> {
+async fn datacenter_links(visit: &PageRequest) -> Vec<ReachedDatacenter> {
     let path = ApiTarget::new("/v1/agent/members").parameter("wan", "1");
     let own = visit.own_api();
     let (members, names) = tokio::join!(own.get_or_default::<Vec<MemberBody>>(path), visit.datacenters());
@@ -329,7 +334,7 @@ async fn datacenter_links(visit: &Visit) -> Vec<ReachedDatacenter> {
 }
 
 /// Renders the datacenters and the link to each.
-fn map(visit: &Visit, links: &[ReachedDatacenter]) -> Markup {
+fn map(visit: &PageRequest, links: &[ReachedDatacenter]) -> Markup {
     let own = &visit.site.config.datacenter;
     html! {
         section {

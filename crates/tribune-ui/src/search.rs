@@ -6,12 +6,12 @@ use serde::Deserialize;
 use tribune_api::summary::{NodeSummary, ServiceSummary};
 
 use crate::api::ApiTarget;
+use crate::components::Condition;
 use crate::health::{InstanceEntry, ServiceEntry};
 use crate::layout::{Content, Tab};
 use crate::nodes::{self, NodeTroubles};
-use crate::parts::Condition;
+use crate::page_request::{PageRequest, see_other};
 use crate::services;
-use crate::visit::{Visit, see_other};
 
 /// Maximum number of results shown per kind.
 const LINES_MAX: usize = 20;
@@ -19,7 +19,7 @@ const LINES_MAX: usize = 20;
 const INSTANCES_MAX: &str = "50";
 
 /// Redirects to the only match, or lists all matches. Instances have no page of their own, so they are always listed.
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let wanted = visit.query.get("q").unwrap_or_default().trim().to_lowercase();
     let found = search(&visit, &wanted).await;
     if let [only] = &found.links()[..]
@@ -47,7 +47,7 @@ struct FoundInstance {
 }
 
 impl FoundInstance {
-    fn line(&self, visit: &Visit) -> Markup {
+    fn line(&self, visit: &PageRequest) -> Markup {
         let service = ServiceEntry { address: self.address.clone(), port: self.port, ..ServiceEntry::default() };
         let address = InstanceEntry { service, ..InstanceEntry::default() }.address();
         html! {
@@ -75,7 +75,7 @@ enum FoundLink<'a> {
 }
 
 impl FoundLink<'_> {
-    fn link(&self, visit: &Visit) -> String {
+    fn link(&self, visit: &PageRequest) -> String {
         match self {
             Self::Service(name) => visit.link(&["services", name]),
             Self::Node(name) => visit.link(&["nodes", name]),
@@ -92,7 +92,7 @@ impl Found {
     }
 }
 
-async fn search(visit: &Visit, wanted: &str) -> Found {
+async fn search(visit: &PageRequest, wanted: &str) -> Found {
     let by_address =
         ApiTarget::new("/v1/tribune/instances").parameter("matching", wanted).parameter("limit", INSTANCES_MAX);
     let (mut services, mut instances, mut nodes, mut keys) = tokio::join!(
@@ -118,7 +118,7 @@ fn has_address(address: &str, typed: &str) -> bool {
     address.starts_with(typed) || typed.rsplit_once(':').is_some_and(is_host)
 }
 
-fn page(visit: &Visit, wanted: &str, found: &Found, troubles: &NodeTroubles) -> Markup {
+fn page(visit: &PageRequest, wanted: &str, found: &Found, troubles: &NodeTroubles) -> Markup {
     let Found { services, instances, nodes, keys } = found;
     let is_empty = services.is_empty() && instances.is_empty() && nodes.is_empty() && keys.is_empty();
     html! {

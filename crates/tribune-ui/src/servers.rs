@@ -8,12 +8,12 @@ use tribune_api::agent::MemberBody;
 use tribune_api::operator::{AutopilotServer, AutopilotState, KeyringPool};
 
 use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, copyable, counted, lasting};
 use crate::duration_text::{duration_text, elapsed};
 use crate::health::LIVENESS_CHECK;
 use crate::health::{CheckEntry, FailingSince};
 use crate::layout::{Content, Tab};
-use crate::parts::{Condition, copyable, counted, lasting};
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// Gossip tag with the expiry of a member's certificate, in seconds since the Unix epoch.
 const CERTIFICATE_END_TAG: &str = "tls_ends";
@@ -39,12 +39,12 @@ struct LogSettings {
     log_level: String,
 }
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let (state, members, pools, own, since) = tokio::join!(
         visit.api.get::<AutopilotState>(ApiTarget::new("/v1/operator/autopilot/state")),
         visit.api.get_or_default::<Vec<MemberBody>>(ApiTarget::new("/v1/agent/members")),
@@ -98,7 +98,7 @@ fn tolerance(state: &AutopilotState, servers: usize) -> String {
     }
 }
 
-fn line(visit: &Visit, member: &MemberBody, state: &AutopilotState, since: &FailingSince) -> Markup {
+fn line(visit: &PageRequest, member: &MemberBody, state: &AutopilotState, since: &FailingSince) -> Markup {
     let report = state.servers.values().find(|it| it.name == member.name);
     let furthest = state.servers.values().map(|it| it.last_index).max().unwrap_or_default();
     let condition = match (member.status == ALIVE, report.is_none_or(|report| report.healthy)) {
@@ -127,7 +127,7 @@ fn line(visit: &Visit, member: &MemberBody, state: &AutopilotState, since: &Fail
 }
 
 /// Renders that a server is down, and for how long if the catalog records it.
-fn gone(visit: &Visit, node: &str, since: &FailingSince) -> Markup {
+fn gone(visit: &PageRequest, node: &str, since: &FailingSince) -> Markup {
     let check = CheckEntry { node: node.to_owned(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
     html! { "down" @if let Some(since) = since.of(&check) { " for " (lasting(since, visit.now)) } }
 }

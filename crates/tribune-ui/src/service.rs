@@ -11,23 +11,23 @@ use serde_json::json;
 
 use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
 use crate::clients;
+use crate::components::{Condition, Pages, copyable, counted, lasting, shell_word, tag_list};
 use crate::health::{CheckEntry, FailingSince, INSTANCE_MAINTENANCE, InstanceEntry};
 use crate::history;
 use crate::layout::{Content, Tab};
-use crate::parts::{Condition, Pages, copyable, counted, lasting, shell_word, tag_list};
-use crate::visit::{Visit, see_other};
+use crate::page_request::{PageRequest, see_other};
 
 /// Number of rows per page.
 const PAGE_LINES: usize = 100;
 /// Maximum number of instances in the DNS preview.
 const TOLD_MAX: usize = 8;
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
     let path = ApiTarget::new("/v1/health/service").segment(name);
     let answer = visit.api.follow::<Vec<InstanceEntry>>(path, visit.known.as_deref()).await?;
@@ -83,7 +83,7 @@ fn all_tags(instances: &[InstanceEntry]) -> Vec<String> {
 }
 
 /// Renders one row per instance, wrapped on small screens. Check details use the full width.
-fn instance_list(visit: &Visit, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
+fn instance_list(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
     html! {
         ul.instances {
             @for instance in instances {
@@ -108,7 +108,7 @@ fn instance_list(visit: &Visit, instances: &[InstanceEntry], since: &FailingSinc
 }
 
 /// Renders a one-line summary of an instance's health.
-fn why(instance: &InstanceEntry, since: &FailingSince, visit: &Visit) -> Markup {
+fn why(instance: &InstanceEntry, since: &FailingSince, visit: &PageRequest) -> Markup {
     let Some(check) = instance.worst_check() else {
         return html! { span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) } };
     };
@@ -122,7 +122,7 @@ fn why(instance: &InstanceEntry, since: &FailingSince, visit: &Visit) -> Markup 
 }
 
 /// Renders checks with their full output.
-pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Visit) -> Markup {
+pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &PageRequest) -> Markup {
     html! {
         ul.checks {
             @for check in checks {
@@ -138,7 +138,7 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Vi
 
 /// Renders the maintenance control: a button if the instance belongs to this agent or has no agent, and otherwise the
 /// command to run on the agent that owns it.
-fn maintenance(visit: &Visit, instance: &InstanceEntry) -> Markup {
+fn maintenance(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
     let (service, node) = (&instance.service, &instance.node);
     let is_out = instance.checks.iter().any(|check| check.is_maintenance() && check.service_id == service.id);
     let word = if is_out { "Disable maintenance" } else { "Enable maintenance" };
@@ -165,12 +165,12 @@ fn maintenance(visit: &Visit, instance: &InstanceEntry) -> Markup {
 }
 
 /// Returns whether the instance belongs to the agent that serves this page.
-fn is_own(visit: &Visit, instance: &InstanceEntry) -> bool {
+fn is_own(visit: &PageRequest, instance: &InstanceEntry) -> bool {
     visit.site.config.node == instance.node.node && visit.api.datacenter == visit.site.config.datacenter
 }
 
 /// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
-fn run_checks(visit: &Visit, instance: &InstanceEntry) -> Markup {
+fn run_checks(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
     html! {
         form method="post" action=(visit.link(&["services", &instance.service.service, "checks"])) {
             (visit.form_token.field())
@@ -181,7 +181,7 @@ fn run_checks(visit: &Visit, instance: &InstanceEntry) -> Markup {
 }
 
 /// Runs the checks of one of this agent's instances immediately.
-pub(crate) async fn run_checks_now(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn run_checks_now(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let id = fields.get("id").unwrap_or_default();
@@ -203,7 +203,7 @@ pub(crate) async fn run_checks_now(visit: Visit, body: Bytes) -> Response {
 }
 
 /// Enables or disables maintenance mode for an instance.
-pub(crate) async fn set_maintenance(visit: Visit, body: Bytes) -> Response {
+pub(crate) async fn set_maintenance(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let field = |name| fields.get(name).unwrap_or_default();
@@ -236,7 +236,7 @@ async fn set_catalog_maintenance(api: &ApiSession, node: &str, id: &str, enable:
 }
 
 /// Renders what DNS and the HTTP API currently return for the service.
-fn told_now(visit: &Visit, name: &str, instances: &[InstanceEntry]) -> Markup {
+fn told_now(visit: &PageRequest, name: &str, instances: &[InstanceEntry]) -> Markup {
     let config = &visit.site.config;
     let worst = if config.dns_only_passing { Condition::Passing } else { Condition::Warning };
     let by_dns: Vec<_> = instances.iter().filter(|instance| instance.condition() <= worst).collect();

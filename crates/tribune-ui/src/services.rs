@@ -8,19 +8,19 @@ use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiFailure, ApiTarget};
 use crate::clients::{self, rate_text};
+use crate::components::{Condition, Pages, counted, grouped, lasting, share_bar, tag_list};
 use crate::layout::{self, Content, Tab};
-use crate::parts::{Condition, Pages, counted, grouped, lasting, share_bar, tag_list};
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// Number of rows per page, small enough to scan and to load quickly.
 const PAGE_LINES: usize = 100;
 
-pub(crate) async fn show(visit: Visit) -> Response {
+pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
     visit.respond(content).await
 }
 
-async fn content(visit: &Visit) -> Result<Content, ApiFailure> {
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/tribune/services");
     let answer = visit.api.follow::<Vec<ServiceSummary>>(path, visit.known.as_deref()).await?;
     let rates = clients::rates(&visit.api).await;
@@ -86,7 +86,7 @@ pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
     }
 }
 
-fn filters(visit: &Visit) -> Markup {
+fn filters(visit: &PageRequest) -> Markup {
     const STATUSES: [(&str, &str); 3] = [("", "All"), ("sick", "Need attention"), ("passing", "Passing")];
     let chosen = visit.query.get("status").unwrap_or_default();
     html! {
@@ -103,13 +103,13 @@ fn filters(visit: &Visit) -> Markup {
     }
 }
 
-pub(crate) fn nothing(visit: &Visit, all: usize) -> Markup {
+pub(crate) fn nothing(visit: &PageRequest, all: usize) -> Markup {
     html! {
         section.empty {
             @if all == 0 {
                 h2 { "No services yet" }
                 p { "Register one, and it appears here within a second:" }
-                (crate::parts::copyable("tribune services register -name=web -port=8080"))
+                (crate::components::copyable("tribune services register -name=web -port=8080"))
             } @else {
                 h2 { "No matching services" }
                 p { a href=(visit.link(&["services"])) { "Show all services" } }
@@ -118,7 +118,7 @@ pub(crate) fn nothing(visit: &Visit, all: usize) -> Markup {
     }
 }
 
-fn table(visit: &Visit, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
+fn table(visit: &PageRequest, services: &[ServiceSummary], rates: &HashMap<String, f64>) -> Markup {
     let heading = |order: &str, name: &str| {
         let chosen = visit.query.get("sort").unwrap_or_default() == order;
         html! { a href=(visit.link_with("sort", order)) aria-current=[chosen.then_some("true")] { (name) } }
@@ -144,7 +144,7 @@ fn table(visit: &Visit, services: &[ServiceSummary], rates: &HashMap<String, f64
 }
 
 /// Renders a service row: status, passing instances, time unhealthy, the cells in `more`, and tags.
-pub(crate) fn line(visit: &Visit, service: &ServiceSummary, more: &Markup) -> Markup {
+pub(crate) fn line(visit: &PageRequest, service: &ServiceSummary, more: &Markup) -> Markup {
     let condition = condition_of(service);
     let since = service.since.as_deref().and_then(|since| since.parse().ok());
     html! {

@@ -18,7 +18,7 @@ use crate::api::{ApiFailure, ApiSession, ApiTarget};
 use crate::duration_text::duration_text;
 use crate::layout::{Content, Tab};
 use crate::login_sessions::LoginSession;
-use crate::visit::{Visit, see_other};
+use crate::page_request::{PageRequest, see_other};
 use crate::{Config, Site};
 
 /// The cookie in which earlier versions stored the token itself.
@@ -128,7 +128,7 @@ impl Reader {
     }
 }
 
-pub(crate) async fn show_login(visit: Visit) -> Response {
+pub(crate) async fn show_login(visit: PageRequest) -> Response {
     let own = if visit.api.token.is_some() {
         visit.api.get::<OwnToken>(ApiTarget::new("/v1/acl/token/self")).await.ok()
     } else {
@@ -137,7 +137,7 @@ pub(crate) async fn show_login(visit: Visit) -> Response {
     visit.respond(Ok(Content::new(Tab::None, "Log in", login_form(&visit, own.map(|it| it.value), None)))).await
 }
 
-fn login_form(visit: &Visit, own: Option<OwnToken>, error: Option<&str>) -> Markup {
+fn login_form(visit: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -> Markup {
     let base = &visit.site.config.content_path;
     html! {
         section.empty {
@@ -165,7 +165,7 @@ fn login_form(visit: &Visit, own: Option<OwnToken>, error: Option<&str>) -> Mark
     }
 }
 
-pub(crate) async fn log_in(visit: Visit, headers: HeaderMap, body: Bytes) -> Response {
+pub(crate) async fn log_in(visit: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
     let fields = match visit.form_token.accept(&body) {
         Ok(fields) => fields,
         Err(failure) => return visit.respond(Err(failure)).await,
@@ -189,7 +189,7 @@ pub(crate) async fn log_in(visit: Visit, headers: HeaderMap, body: Bytes) -> Res
 }
 
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.
-async fn start_session(visit: &Visit, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
+async fn start_session(visit: &PageRequest, headers: &HeaderMap, secret: &str) -> Result<String, ApiFailure> {
     let Some(token) = HeaderValue::from_str(secret).ok().filter(|token| !token.is_empty()) else {
         return Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "invalid token secret ID".to_owned() });
     };
@@ -204,7 +204,7 @@ async fn start_session(visit: &Visit, headers: &HeaderMap, secret: &str) -> Resu
     })
 }
 
-pub(crate) async fn log_out(visit: Visit, headers: HeaderMap, body: Bytes) -> Response {
+pub(crate) async fn log_out(visit: PageRequest, headers: HeaderMap, body: Bytes) -> Response {
     let base = &visit.site.config.content_path;
     let Some(login) = &visit.api.login else { return see_other(base) };
     if let Err(failure) = visit.form_token.accept(&body) {

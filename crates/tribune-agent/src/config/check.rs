@@ -13,14 +13,14 @@ impl Config {
     }
 
     /// Records an error that affects only one definition. `effect` describes the consequence.
-    pub(crate) fn tell_fault(&mut self, fault: Diagnostic, effect: &'static str) {
+    pub(crate) fn report_invalid_definition(&mut self, fault: Diagnostic, effect: &'static str) {
         self.faults.push((fault, effect));
     }
 
-    /// Like `tell_fault`, for a definition that is skipped as a result.
+    /// Like `report_invalid_definition`, for a definition that is skipped as a result.
     pub(crate) fn leave_out(&mut self, fault: Diagnostic, effect: &'static str) {
         self.left_out.push(fault.clone());
-        self.tell_fault(fault, effect);
+        self.report_invalid_definition(fault, effect);
     }
 
     /// Takes the errors of the definitions skipped so far.

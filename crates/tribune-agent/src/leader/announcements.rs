@@ -18,7 +18,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Logs leader changes until `stop`.
 pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) {
-    let mut news = LeaderNews::new(Instant::now());
+    let mut news = LeaderChanges::new(Instant::now());
     while stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let leader = replica.cluster().leader.map(|leader| leader.name.to_string());
         match news.observe(leader, Instant::now()) {
@@ -34,7 +34,7 @@ pub(crate) async fn announce_leaders(replica: Replica, stop: CancellationToken) 
 
 /// The leader state that was last logged.
 #[derive(Debug)]
-struct LeaderNews {
+struct LeaderChanges {
     leader: Option<String>,
     seen_at: Instant,
     next_warning: Instant,
@@ -48,7 +48,7 @@ enum Announcement {
     Missing(Duration),
 }
 
-impl LeaderNews {
+impl LeaderChanges {
     fn new(now: Instant) -> Self {
         Self { leader: None, seen_at: now, next_warning: now + ELECTION_TOLERATED }
     }
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn a_leader_is_told_once_and_its_absence_after_a_while() {
         let begun = Instant::now();
-        let mut news = LeaderNews::new(begun);
+        let mut news = LeaderChanges::new(begun);
         let mut observe = |second, leader: &str| {
             let leader = Some(leader.to_owned()).filter(|name| !name.is_empty());
             news.observe(leader, begun + Duration::from_secs(second))

@@ -63,8 +63,8 @@ impl Authorizer for AgentAuthorizer {
         self.datacenter.default_policy()
     }
 
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
-        self.authorize_recovery(secret).or_else(|| self.datacenter.at_hand(secret))
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
+        self.authorize_recovery(secret).or_else(|| self.datacenter.cached(secret))
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
@@ -104,7 +104,7 @@ mod tests {
             Some(DefaultPolicy::Allow)
         }
 
-        fn at_hand(&self, _: &TokenSecret) -> Option<Authority> {
+        fn cached(&self, _: &TokenSecret) -> Option<Authority> {
             None
         }
 
@@ -123,7 +123,7 @@ mod tests {
         tokens.set(AgentTokenPurpose::AgentRecovery, Some(TokenSecret::new("r")));
         let store = Arc::new(AgentTokenStore::open(tokens, None).unwrap());
         let authorizer = AgentAuthorizer::new(Arc::new(Strangers), store, &NodeName::new("n1").unwrap());
-        let bearer = authorizer.at_hand(&TokenSecret::new("r")).unwrap();
+        let bearer = authorizer.cached(&TokenSecret::new("r")).unwrap();
         for (resource, name, access, expected) in [
             (Resource::Agent, "n1", Access::Write, true),
             (Resource::Agent, "n2", Access::Read, false),
@@ -133,6 +133,6 @@ mod tests {
         ] {
             assert_eq!(bearer.allows(resource, name, access), expected, "{resource} {name}");
         }
-        assert!(authorizer.at_hand(&TokenSecret::new("x")).is_none());
+        assert!(authorizer.cached(&TokenSecret::new("x")).is_none());
     }
 }

@@ -43,8 +43,8 @@ impl ClusterAffinity {
             self.0.store(chosen.clone().map(Arc::new));
         }
         let Some(chosen) = chosen.filter(|chosen| !chosen.foreign_servers.is_empty()) else { return servers };
-        let is_news = before.as_ref().is_none_or(|before| before.foreign_servers != chosen.foreign_servers);
-        if is_news && alive_servers(&servers).any(|server| chosen.foreign_servers.contains(&server.name)) {
+        let is_new = before.as_ref().is_none_or(|before| before.foreign_servers != chosen.foreign_servers);
+        if is_new && alive_servers(&servers).any(|server| chosen.foreign_servers.contains(&server.name)) {
             let (cluster, foreign_servers) = (&chosen.id, &chosen.foreign_servers);
             warn!(%cluster, ?foreign_servers, "ignoring servers of another cluster in this pool: correct retry_join \
                              or stop them; if they replace lost servers, force-leave the lost ones");

@@ -28,7 +28,7 @@ use tribune_ui::ReaderAddress;
 
 use super::cross_site::CrossSiteGuard;
 use super::request_token::{move_token_to_header, restore_in_redirect};
-use super::web_interface::WebInterface;
+use super::web_ui::WebInterface;
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 
 /// Endpoints of the agent itself.

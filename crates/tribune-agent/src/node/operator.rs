@@ -71,7 +71,7 @@ impl ServerOperations for RunningNode {
         collect_response(sent.map_err(host_error)?).await
     }
 
-    async fn ask_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
+    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
         let Ok(server) = self.require_server() else { return Vec::new() };
         let (members, cluster) = (self.parts.lan_pool.members(), server.replica.cluster());
         let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());

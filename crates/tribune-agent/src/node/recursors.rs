@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::RunningNode;
-use crate::joining;
+use crate::retry_join;
 use crate::settings::Settings;
 
 const DNS_PORT: u16 = 53;
@@ -40,7 +40,7 @@ impl RunningNode {
             dns.recursors.clear();
         }
         for name in &settings.named_recursors {
-            match joining::resolve_address(name, DNS_PORT).await {
+            match retry_join::resolve_address(name, DNS_PORT).await {
                 Ok(found) => {
                     let address = found.into_iter().min_by_key(SocketAddr::is_ipv6);
                     dns.recursors.extend(address.filter(|address| !dns.recursors.contains(address)));

@@ -28,7 +28,7 @@ use super::server_addresses::ServerAddresses;
 use super::start::StartContext;
 use crate::bootstrap::{BootstrapVoter, Bootstrapper};
 use crate::data_dir::RAFT_FOLDER;
-use crate::leader::sessions::SessionLeases;
+use crate::leader::session_expiry::SessionLeases;
 use crate::leader::{LeaderLoop, SharedHealthReport, announce_leaders, share_registered_addresses};
 use crate::membership;
 use crate::settings::{BootstrapMode, NodeRole, Settings};

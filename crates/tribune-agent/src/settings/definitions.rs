@@ -55,7 +55,7 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
 fn read_nodes(config: &mut Config, kind: DefinitionKind) -> Vec<ConfigNode> {
     let (nodes, mistakes) = config.read_definitions(kind);
     for mistake in mistakes {
-        config.tell_fault(mistake, "");
+        config.report_invalid_definition(mistake, "");
     }
     nodes
 }
@@ -150,7 +150,7 @@ pub fn read_services(sources: &ConfigSources) -> Result<Vec<Value>, ConfigError>
 }
 
 fn tell(config: &mut Config, node: &ConfigNode, fault: &str, effect: &'static str) {
-    config.tell_fault(node.diagnostic(fault.to_owned()), effect);
+    config.report_invalid_definition(node.diagnostic(fault.to_owned()), effect);
 }
 
 fn name_of(written: &Value) -> &str {

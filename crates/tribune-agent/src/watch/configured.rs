@@ -88,7 +88,7 @@ async fn follow_changes(
             // `stop` is canceled only shortly after the configuration changes.
             Ok(_) if !wanted.borrow().contains(&watch) => return,
             Ok(answer) => run_handler(&watch, &trust, &mut format, answer).await,
-            Err(error) if outage.is_news(Instant::now()) => {
+            Err(error) if outage.is_new(Instant::now()) => {
                 warn!(watch_type = watch.subject.kind, %error, "Watch errored: retrying with backoff");
             }
             Err(error) => debug!(watch_type = watch.subject.kind, %error, "Watch errored"),
@@ -102,7 +102,7 @@ struct Outage(Option<(Instant, Instant)>);
 
 impl Outage {
     /// Records a failure and returns whether to log a warning.
-    fn is_news(&mut self, now: Instant) -> bool {
+    fn is_new(&mut self, now: Instant) -> bool {
         let same = self.0.filter(|(_, last)| now - *last < OUTAGE_GAP);
         let begun = same.map_or(now, |(begun, _)| begun);
         self.0 = Some((begun, now));
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn only_an_outage_that_lasts_is_news() {
         let (begun, mut outage) = (Instant::now(), Outage::default());
-        let mut is_news = |second| outage.is_news(begun + Duration::from_secs(second));
-        assert_eq!([0, 2, 6, 36, 600, 601, 610].map(&mut is_news), [false, false, true, true, false, false, true]);
+        let mut is_new = |second| outage.is_new(begun + Duration::from_secs(second));
+        assert_eq!([0, 2, 6, 36, 600, 601, 610].map(&mut is_new), [false, false, true, true, false, false, true]);
     }
 }

@@ -190,7 +190,7 @@ impl<'a> PolicyJson<'a> {
     }
 
     /// Represents a synthetic policy, which is not stored.
-    pub fn from_made_up(policy: &'a AclPolicy) -> Self {
+    pub fn from_synthetic(policy: &'a AclPolicy) -> Self {
         Self::new(policy, Index(0), Index(0))
     }
 
@@ -215,7 +215,7 @@ impl ExpandedPolicyJson {
         Self { policy: policy.clone(), created, modified }
     }
 
-    pub(super) fn from_made_up(policy: AclPolicy) -> Self {
+    pub(super) fn from_synthetic(policy: AclPolicy) -> Self {
         Self { policy, created: Index(0), modified: Index(0) }
     }
 

@@ -115,11 +115,11 @@ pub fn preview_template(name: &str, body: &[u8]) -> Result<AclPolicy, ApiError> 
     let variables = if body.is_empty() { Ok(String::new()) } else { parse_body(body).and_then(decode_variables) };
     let variables =
         variables.map_err(|error| ApiError::bad_request(format!("Templated policy decoding failed: {error}")))?;
-    Ok(made_up_policy(template, &check_name(template, &variables)?))
+    Ok(synthetic_policy(template, &check_name(template, &variables)?))
 }
 
 /// Builds the synthetic policy that an identity or templated policy stands for.
-pub(super) fn made_up_policy(template: PolicyTemplate, name: &str) -> AclPolicy {
+pub(super) fn synthetic_policy(template: PolicyTemplate, name: &str) -> AclPolicy {
     let rules = template.rules(name);
     let digest: [u8; 32] = Sha256::digest(format!("{}\n{name}", template.as_str())).into();
     let id = AclId::from_bytes(std::array::from_fn(|at| digest[at]));
@@ -201,9 +201,9 @@ mod tests {
     #[test]
     fn every_template_is_written_as_the_rules_that_it_stands_for() {
         for template in PolicyTemplate::ALL {
-            let policy = made_up_policy(template, "web");
+            let policy = synthetic_policy(template, "web");
             assert_eq!(parse_rules(&policy.text).unwrap(), policy.rules, "{}", policy.text);
-            assert_ne!(policy.id, made_up_policy(template, "api").id);
+            assert_ne!(policy.id, synthetic_policy(template, "api").id);
         }
     }
 }

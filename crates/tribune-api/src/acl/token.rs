@@ -10,7 +10,7 @@ use tribune_core::{Timestamp, Versioned};
 use super::grants::{AclLinkJson, GrantOwner, GrantsBody, IdentitiesJson, LinkBody};
 use super::policy::ExpandedPolicyJson;
 use super::role::RoleJson;
-use super::template::made_up_policy;
+use super::template::synthetic_policy;
 use super::{HIDDEN, content_hash, decode_acl_body};
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder};
 use crate::duration::GoDuration;
@@ -333,7 +333,7 @@ impl<'a> ExpandedTokenJson<'a> {
             let policy = match granted.source {
                 GrantSource::Policy(policy) => ExpandedPolicyJson::from_stored(policy, acl),
                 GrantSource::Template(template, name) => {
-                    ExpandedPolicyJson::from_made_up(made_up_policy(template, name))
+                    ExpandedPolicyJson::from_synthetic(synthetic_policy(template, name))
                 }
             };
             // Several roles may grant the same policy.

@@ -137,11 +137,11 @@ impl AnswerDraft {
         Self { sets: vec![units], shuffled: true, ..Self::empty(ResponseCode::NoError, depends) }
     }
 
-    /// Keeps only the set selected by the random number `chance`, to avoid querying recursors for sets that the client
+    /// Keeps only the set selected by the random number `random`, to avoid querying recursors for sets that the client
     /// does not get.
-    pub fn choose_set(&mut self, chance: usize) {
+    pub fn choose_set(&mut self, random: usize) {
         if !self.sets.is_empty() {
-            let chosen = chance % self.sets.len();
+            let chosen = random % self.sets.len();
             self.sets.swap(0, chosen);
             self.sets.truncate(1);
         }

@@ -55,15 +55,15 @@ impl NearNode {
     }
 }
 
-/// Returns the matching instances, nearest first or else shuffled. `chance` seeds the shuffle.
+/// Returns the matching instances, nearest first or else shuffled. `seed` seeds the shuffle.
 pub fn select_instances<'a>(
     view: View<'a>,
     query: &ServiceQuery,
     near: Option<&NearNode>,
-    chance: u64,
+    seed: u64,
 ) -> Vec<InstanceView<'a>> {
     let mut found: Vec<_> = matching_instances(view, query).collect();
-    shuffle(&mut found, chance);
+    shuffle(&mut found, seed);
     let Some(near) = near else { return found };
     if let Some(from) = &near.coordinate {
         let state = view.state();
@@ -159,8 +159,8 @@ impl<'q> InstanceCriteria<'q> {
 }
 
 /// The Fisher-Yates shuffle.
-fn shuffle<T>(things: &mut [T], chance: u64) {
-    let mut random = SplitMix64(chance);
+fn shuffle<T>(things: &mut [T], seed: u64) {
+    let mut random = SplitMix64(seed);
     for last in (1..things.len()).rev() {
         things.swap(last, random.next_below(last + 1));
     }
@@ -196,9 +196,9 @@ mod tests {
     #[test]
     fn a_shuffle_gives_every_order() {
         let orders: BTreeSet<Vec<u8>> = (0..200)
-            .map(|chance| {
+            .map(|seed| {
                 let mut things = vec![1, 2, 3];
-                shuffle(&mut things, chance);
+                shuffle(&mut things, seed);
                 things
             })
             .collect();

@@ -50,7 +50,7 @@ impl State {
             Authority::Unrestricted | Authority::Anonymous => return Ok(()),
             // An unresolved token cannot be authorized.
             Authority::Bearer(_) => return Err(authority.denial(Resource::Operator, "", Access::Write)),
-            Authority::Token(_) => CommandJudge { state: self, authority },
+            Authority::Token(_) => CommandAuthorizer { state: self, authority },
         };
         match command {
             Command::Register(registration) => judge.register(registration),
@@ -113,19 +113,19 @@ impl State {
         transaction: &Transaction,
     ) -> Vec<(usize, PermissionDenied)> {
         match authority {
-            Authority::Token(_) => CommandJudge { state: self, authority }.transaction(transaction),
+            Authority::Token(_) => CommandAuthorizer { state: self, authority }.transaction(transaction),
             Authority::Unrestricted | Authority::Anonymous | Authority::Bearer(_) => Vec::new(),
         }
     }
 }
 
 /// Authorizes the parts of commands for one caller.
-struct CommandJudge<'a> {
+struct CommandAuthorizer<'a> {
     state: &'a State,
     authority: &'a Authority,
 }
 
-impl CommandJudge<'_> {
+impl CommandAuthorizer<'_> {
     fn write(&self, resource: Resource, name: &str) -> Judgement {
         self.authority.require(resource, name, Access::Write)
     }

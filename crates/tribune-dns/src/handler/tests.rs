@@ -13,8 +13,8 @@ use crate::source::NoOtherDatacenters;
 
 /// A server that has this state.
 fn server(state: Option<Arc<State>>, remote: Arc<dyn RemoteLookup>, config: LiveDnsConfig) -> DnsHandler {
-    let at_hand = state.is_some();
-    let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, at_hand, are_there: false };
+    let cached = state.is_some();
+    let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_there: false };
     let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote };
     DnsHandler::new(sources, config, Vec::new())
 }
@@ -144,7 +144,7 @@ struct Silent;
 
 #[async_trait::async_trait]
 impl RemoteLookup for Silent {
-    fn at_hand(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
         None
     }
 
@@ -189,12 +189,12 @@ struct Servers {
     state: Arc<State>,
     /// Whether all of it is given and not only what is asked for.
     is_whole: bool,
-    at_hand: bool,
+    cached: bool,
     are_there: bool,
 }
 
 impl Servers {
-    fn new(at_hand: bool, are_there: bool) -> Arc<Self> {
+    fn new(cached: bool, are_there: bool) -> Arc<Self> {
         use tribune_core::{Command, Index, InstanceId, Node, NodeName, Registration, SmallMap};
         use tribune_core::{ServiceInstance, ServiceName};
         let registration = Registration {
@@ -212,7 +212,7 @@ impl Servers {
         };
         let mut state = State::default();
         state.apply(Index(1), &Command::from(registration));
-        Arc::new(Self { state: Arc::new(state), is_whole: false, at_hand, are_there })
+        Arc::new(Self { state: Arc::new(state), is_whole: false, cached, are_there })
     }
 
     fn slice(&self, topic: &Topic) -> Arc<State> {
@@ -225,8 +225,8 @@ impl Servers {
 
 #[async_trait::async_trait]
 impl Catalog for Servers {
-    fn at_hand(&self, topic: &Topic, _: &Authority) -> Option<Arc<State>> {
-        self.at_hand.then(|| self.slice(topic))
+    fn cached(&self, topic: &Topic, _: &Authority) -> Option<Arc<State>> {
+        self.cached.then(|| self.slice(topic))
     }
 
     fn is_current(&self, _: &Topic, _: &Authority) -> bool {
@@ -254,14 +254,14 @@ fn away() -> CallError {
 /// cannot be executed.
 #[async_trait::async_trait]
 impl RemoteLookup for Servers {
-    fn at_hand(
+    fn cached(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
         _: &QueryOrigin,
         _: &Authority,
     ) -> Option<FoundRecords> {
-        self.at_hand.then(|| self.find(datacenter, subject).ok()).flatten()
+        self.cached.then(|| self.find(datacenter, subject).ok()).flatten()
     }
 
     async fn fetch(
@@ -314,9 +314,9 @@ async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
     (out[3] & 0x0f, addresses, asked)
 }
 
-fn agent(at_hand: bool, are_there: bool) -> DnsHandler {
+fn agent(cached: bool, are_there: bool) -> DnsHandler {
     let config = Config { translate_wan_addrs: true, ..config() };
-    let servers = Servers::new(at_hand, are_there);
+    let servers = Servers::new(cached, are_there);
     let sources = DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers };
     DnsHandler::new(sources, LiveDnsConfig::new(config), Vec::new())
 }
@@ -324,8 +324,8 @@ fn agent(at_hand: bool, are_there: bool) -> DnsHandler {
 #[tokio::test]
 async fn without_a_catalog_servers_are_asked_unless_their_answer_is_at_hand() {
     let home = "10.0.0.1".to_owned();
-    for (at_hand, asked) in [(true, false), (false, true)] {
-        let agent = agent(at_hand, true);
+    for (cached, asked) in [(true, false), (false, true)] {
+        let agent = agent(cached, true);
         for name in ["web.service.consul", "web.service.dc1.consul", "n1.node.consul", "12.node.consul"] {
             assert_eq!(resolve(&agent, name).await, (0, vec![home.clone()], asked), "{name}");
         }
@@ -341,8 +341,8 @@ async fn without_a_catalog_servers_are_asked_unless_their_answer_is_at_hand() {
 
 #[tokio::test]
 async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses() {
-    for (at_hand, asked) in [(true, false), (false, true)] {
-        let agent = agent(at_hand, true);
+    for (cached, asked) in [(true, false), (false, true)] {
+        let agent = agent(cached, true);
         let wan = vec!["198.51.100.1".to_owned()];
         for name in ["web.service.dc2.consul", "n1.node.dc2.consul"] {
             assert_eq!(resolve(&agent, name).await, (0, wan.clone(), asked), "{name}");
@@ -367,8 +367,8 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
 #[tokio::test]
 async fn without_a_catalog_servers_execute_prepared_queries() {
     let (home, wan) = (vec!["10.0.0.1".to_owned()], vec!["198.51.100.1".to_owned()]);
-    for (at_hand, asked) in [(true, false), (false, true)] {
-        let agent = agent(at_hand, true);
+    for (cached, asked) in [(true, false), (false, true)] {
+        let agent = agent(cached, true);
         for (name, found) in [("here", &home), ("there", &wan), ("here.query.dc2", &wan)] {
             let name = if name.contains('.') { format!("{name}.consul") } else { format!("{name}.query.consul") };
             assert_eq!(resolve(&agent, &name).await, (0, found.clone(), asked), "{name}");
@@ -409,8 +409,8 @@ fn with_query(remote: Arc<dyn RemoteLookup>, datacenters: Vec<String>) -> DnsHan
 
 #[tokio::test]
 async fn a_server_asks_elsewhere_for_what_a_query_does_not_find_here() {
-    for (at_hand, asked) in [(true, false), (false, true)] {
-        let fails_over = with_query(Servers::new(at_hand, true), vec!["dc3".to_owned()]);
+    for (cached, asked) in [(true, false), (false, true)] {
+        let fails_over = with_query(Servers::new(cached, true), vec!["dc3".to_owned()]);
         let home = vec!["10.0.0.1".to_owned()];
         assert_eq!(resolve(&fails_over, "there.query.consul").await, (0, home, asked));
     }

@@ -46,7 +46,7 @@ impl Catalog {
 
 #[async_trait::async_trait]
 impl tribune_core::Catalog for Catalog {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.0.lock().unwrap().clone())
     }
 

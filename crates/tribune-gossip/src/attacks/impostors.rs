@@ -40,7 +40,7 @@ async fn a_living_member_keeps_its_address_role_and_status() {
     let later = GossipPeer { generation: GossipVersion::new(real.generation.get() + NEARLY_TOO_FAR), ..real };
     let moved = GossipPeer { address: ghost(0).address, ..later };
     let demoted = facts("b", later.generation.get());
-    let leaving = MemberFacts { leaving: true, tags: before.tags.clone(), ..demoted.clone() };
+    let leaving = MemberMetadata { leaving: true, tags: before.tags.clone(), ..demoted.clone() };
     let record = |peer, life| PeerRecord { peer, incarnation: 0, life, version: later.generation, seconds: 0 };
     let nothing = GossipBroadcast::Facts(facts("nobody", 1));
     for attack in 2..=11 {

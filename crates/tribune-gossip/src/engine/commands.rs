@@ -12,7 +12,7 @@ use tribune_core::FoldedName;
 use super::GossipEngine;
 use super::exchanges::PendingExchange;
 use crate::event::{EVENT_BYTES_MAX, UserEvent, UserEventError};
-use crate::member::{GossipPeer, MemberFacts, check_tags};
+use crate::member::{GossipPeer, MemberMetadata, check_tags};
 use crate::pool::EngineCommand;
 use crate::timer_queue::TimedTask;
 use crate::wire::{GossipBroadcast, GossipRequest, encode_message};
@@ -53,13 +53,13 @@ impl GossipEngine {
     }
 
     fn set_tag(&mut self, name: String, value: Option<String>) -> Result<(), String> {
-        let facts = MemberFacts::clone(self.broadcasts.lock().own_facts());
+        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
         let mut tags = BTreeMap::clone(&facts.tags);
         tags.remove(&name);
         tags.extend(value.map(|value| (name, value)));
         check_tags(&tags)?;
         if *facts.tags != tags {
-            self.update_own_facts(MemberFacts { tags: Arc::new(tags), version: facts.version.next(), ..facts });
+            self.update_own_facts(MemberMetadata { tags: Arc::new(tags), version: facts.version.next(), ..facts });
         }
         Ok(())
     }
@@ -125,8 +125,8 @@ impl GossipEngine {
             return self.finish_leave();
         }
         self.leaving.begun = true;
-        let facts = MemberFacts::clone(self.broadcasts.lock().own_facts());
-        self.update_own_facts(MemberFacts { leaving: true, version: facts.version.next(), ..facts });
+        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
+        self.update_own_facts(MemberMetadata { leaving: true, version: facts.version.next(), ..facts });
         if self.member_list.active_count() <= 1 {
             return self.broadcast_leave(0, now);
         }
@@ -136,7 +136,7 @@ impl GossipEngine {
     }
 
     fn announce_leaving(&mut self) {
-        let own = MemberFacts::clone(self.broadcasts.lock().own_facts());
+        let own = MemberMetadata::clone(self.broadcasts.lock().own_facts());
         let told: Vec<GossipPeer> =
             self.foca.iter_members().map(|member| *member.id()).sample(&mut self.rng, DIRECT_LEAVE_NOTICES);
         for peer in told {

@@ -18,8 +18,8 @@ use tracing::warn;
 
 use super::GossipEngine;
 use super::exchanges::PendingExchange;
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
-use crate::wire::{GossipAnswer, GossipRequest, MEMBERS_MAX};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
+use crate::wire::{GossipRequest, GossipResponse, MEMBERS_MAX};
 
 /// Maximum number of concurrent disputes. Leaves exchange capacity for sweeps and suspect probes.
 const DISPUTE_PROBES_MAX: usize = 48;
@@ -36,7 +36,7 @@ pub(super) const FINAL_PROBE_TIMEOUT_FACTOR: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct MemberClaim {
     state: Option<Member<GossipPeer>>,
-    facts: Option<MemberFacts>,
+    facts: Option<MemberMetadata>,
 }
 
 /// A claim whose member is being probed.
@@ -84,7 +84,7 @@ impl GossipEngine {
     }
 
     /// Queues facts that change the role of a member.
-    pub(super) fn dispute_facts(&mut self, facts: MemberFacts) {
+    pub(super) fn dispute_facts(&mut self, facts: MemberMetadata) {
         if self.member_list.get(facts.key()).is_none() {
             return self.take_confirmed_facts(facts);
         }
@@ -138,18 +138,18 @@ impl GossipEngine {
     }
 
     /// Handles the response from a disputed member.
-    pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipAnswer>, now: Instant) {
+    pub(super) fn continue_dispute(&mut self, dispute: OpenDispute, answer: Option<GossipResponse>, now: Instant) {
         let (holder, step) = (dispute.holder, dispute.step);
         self.disputes.in_flight -= 1;
         self.disputes.busy.remove(&holder.key);
         let entry = self.member_list.get(holder.key).filter(|entry| entry.peer.address == holder.address);
         let Some(is_active) = entry.map(|entry| entry.active) else { return self.resubmit_claim(dispute.claim, now) };
         match answer {
-            Some(GossipAnswer::Pong { peer }) if peer.is_same_agent(holder) => match dispute.claim.facts {
+            Some(GossipResponse::Pong { peer }) if peer.is_same_agent(holder) => match dispute.claim.facts {
                 Some(_) => self.ask_holder(OpenDispute { step: DisputeStep::FetchFacts, ..dispute }),
                 None => self.reject_claim(&dispute, now),
             },
-            Some(GossipAnswer::Facts { facts }) if step == DisputeStep::FetchFacts => {
+            Some(GossipResponse::Facts { facts }) if step == DisputeStep::FetchFacts => {
                 let own = facts.into_iter().find(|facts| facts.key() == holder.key);
                 let claimed = dispute.claim.facts.as_ref().map(|facts| facts.version);
                 if dispute.claim.state.is_some() || own.as_ref().map(|facts| facts.version) < claimed {
@@ -200,7 +200,7 @@ impl GossipEngine {
     }
 
     /// Stores facts that need no further confirmation, and broadcasts them if they are new.
-    pub(super) fn take_confirmed_facts(&mut self, facts: MemberFacts) {
+    pub(super) fn take_confirmed_facts(&mut self, facts: MemberMetadata) {
         if self.broadcasts.lock().take_confirmed_facts(facts.clone()) {
             self.dirty = true;
             self.broadcast_facts(&facts);

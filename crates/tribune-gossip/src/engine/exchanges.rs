@@ -17,7 +17,7 @@ use crate::member::{GossipPeer, MemberKey};
 use crate::pool::PushPullOutcome;
 use crate::timer_queue::TimedTask;
 use crate::transport::MemberAddress;
-use crate::wire::{FACTS_AT_ONCE, GossipAnswer, GossipRequest, PushPullPurpose};
+use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullPurpose};
 
 /// Maximum number of concurrent exchanges.
 const EXCHANGES_MAX: usize = 128;
@@ -57,7 +57,7 @@ pub(super) enum PendingExchange {
 /// A completed exchange.
 pub(super) struct CompletedExchange {
     exchange: PendingExchange,
-    answer: Result<GossipAnswer, String>,
+    answer: Result<GossipResponse, String>,
     took: Duration,
 }
 
@@ -107,7 +107,7 @@ impl GossipEngine {
             PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, answer.ok(), now),
             PendingExchange::FetchFacts => {
                 self.fetching = false;
-                if let Ok(GossipAnswer::Facts { facts }) = answer {
+                if let Ok(GossipResponse::Facts { facts }) = answer {
                     self.merge_facts(facts);
                 }
             }
@@ -139,7 +139,7 @@ impl GossipEngine {
         &mut self,
         address: SocketAddr,
         reply: Option<oneshot::Sender<Result<PushPullOutcome, String>>>,
-        answer: Result<GossipAnswer, String>,
+        answer: Result<GossipResponse, String>,
         now: Instant,
     ) {
         let outcome = self.finish_push_pull(answer, now);
@@ -254,9 +254,9 @@ impl GossipEngine {
     }
 }
 
-fn expect_pong(answer: Result<GossipAnswer, String>) -> Result<GossipPeer, String> {
+fn expect_pong(answer: Result<GossipResponse, String>) -> Result<GossipPeer, String> {
     match answer? {
-        GossipAnswer::Pong { peer } => Ok(peer),
+        GossipResponse::Pong { peer } => Ok(peer),
         _ => Err("unexpected response type".into()),
     }
 }

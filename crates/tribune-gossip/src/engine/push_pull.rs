@@ -7,10 +7,10 @@ use tokio::time::{Duration, Instant};
 
 use super::exchanges::PendingExchange;
 use super::{BROADCASTS_MAX, GossipEngine};
-use crate::member::{GossipPeer, MemberFacts, MemberKey, MemberStatus};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata, MemberStatus};
 use crate::pool::PushPullOutcome;
 use crate::wire::{
-    GossipAnswer, GossipRequest, MEMBERS_MAX, PeerRecord, PeerState, PushPullAnswer, PushPullPurpose, PushPullRequest,
+    GossipRequest, GossipResponse, MEMBERS_MAX, PeerRecord, PeerState, PushPullAnswer, PushPullPurpose, PushPullRequest,
 };
 
 /// Maximum number of changes from one push-pull to broadcast. Each is compared with the whole queue, so thousands would
@@ -54,7 +54,7 @@ impl GossipEngine {
         PushPullRequest {
             purpose,
             from: self.own_peer(),
-            facts: MemberFacts::clone(broadcasts.own_facts()),
+            facts: MemberMetadata::clone(broadcasts.own_facts()),
             records,
             lamport: broadcasts.event_log().lamport_clock(),
             events: broadcasts.event_log().event_keys(),
@@ -64,10 +64,10 @@ impl GossipEngine {
     /// Handles the response to a push-pull.
     pub(super) fn finish_push_pull(
         &mut self,
-        answer: Result<GossipAnswer, String>,
+        answer: Result<GossipResponse, String>,
         now: Instant,
     ) -> Result<PushPullOutcome, String> {
-        let GossipAnswer::Sync(answer) = answer? else {
+        let GossipResponse::Sync(answer) = answer? else {
             return Err("unexpected response type".into());
         };
         if self.leaving.begun {
@@ -117,8 +117,8 @@ impl GossipEngine {
     /// Sends the facts and events that the peer lacks.
     fn send_missing(&mut self, to: GossipPeer, wanted: &[MemberKey], events_wanted: &[u64]) {
         let broadcasts = self.broadcasts.lock();
-        let facts: Vec<MemberFacts> =
-            wanted.iter().filter_map(|key| broadcasts.facts(*key)).map(|it| MemberFacts::clone(it)).collect();
+        let facts: Vec<MemberMetadata> =
+            wanted.iter().filter_map(|key| broadcasts.facts(*key)).map(|it| MemberMetadata::clone(it)).collect();
         let events = broadcasts.event_log().events_by_key(events_wanted);
         drop(broadcasts);
         if facts.is_empty() && events.is_empty() {
@@ -129,7 +129,7 @@ impl GossipEngine {
     }
 
     /// Marks a push-pull peer as alive and broadcasts its facts if they are new.
-    pub(super) fn mark_alive(&mut self, peer: GossipPeer, facts: MemberFacts, now: Instant) {
+    pub(super) fn mark_alive(&mut self, peer: GossipPeer, facts: MemberMetadata, now: Instant) {
         if self.broadcasts.lock().take_facts(facts.clone()) {
             self.broadcast_facts(&facts);
         }
@@ -138,7 +138,7 @@ impl GossipEngine {
 
     /// Merges facts about other members. New facts about a known member are broadcast so that they also reach that
     /// member, which refutes them if they are false.
-    pub(super) fn merge_facts(&mut self, newer_facts: Vec<MemberFacts>) {
+    pub(super) fn merge_facts(&mut self, newer_facts: Vec<MemberMetadata>) {
         for facts in newer_facts {
             let mut broadcasts = self.broadcasts.lock();
             let known = broadcasts.facts(facts.key()).is_some();

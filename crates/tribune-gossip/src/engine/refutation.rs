@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::GossipEngine;
-use crate::member::{GossipPeer, MemberFacts};
+use crate::member::{GossipPeer, MemberMetadata};
 use crate::version::GossipVersion;
 use crate::wire::{PeerRecord, PeerState, PushPullPurpose};
 
@@ -80,8 +80,8 @@ impl GossipEngine {
 
     /// Refutes facts about this node that it did not publish.
     pub(super) fn refute_facts(&mut self, version: GossipVersion) {
-        let facts = MemberFacts::clone(self.broadcasts.lock().own_facts());
-        self.update_own_facts(MemberFacts { version: version.max(facts.version).next(), ..facts });
+        let facts = MemberMetadata::clone(self.broadcasts.lock().own_facts());
+        self.update_own_facts(MemberMetadata { version: version.max(facts.version).next(), ..facts });
     }
 }
 

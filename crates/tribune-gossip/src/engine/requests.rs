@@ -12,9 +12,9 @@ use tribune_core::FoldedName;
 use super::disputes::FINAL_PROBE_TIMEOUT_FACTOR;
 use super::exchanges::PendingExchange;
 use super::{CHANGES_PER_REQUEST_MAX, GossipEngine};
-use crate::member::{GossipPeer, MemberFacts, MemberKey};
+use crate::member::{GossipPeer, MemberKey, MemberMetadata};
 use crate::version::GossipVersion;
-use crate::wire::{FACTS_AT_ONCE, GossipAnswer, GossipRequest, PushPullAnswer, PushPullPurpose, PushPullRequest};
+use crate::wire::{FACTS_AT_ONCE, GossipRequest, GossipResponse, PushPullAnswer, PushPullPurpose, PushPullRequest};
 
 /// Maximum bytes of facts in a push-pull response. The response must stay below
 /// [`EXCHANGE_BYTES_MAX`](crate::EXCHANGE_BYTES_MAX) or all joins would fail. The peer fetches the rest.
@@ -25,7 +25,7 @@ pub(super) struct PendingPushPull {
     pub(super) request: Box<PushPullRequest>,
     /// It was encrypted with a key that is no longer the primary one.
     pub(super) old_key: bool,
-    pub(super) reply: oneshot::Sender<GossipAnswer>,
+    pub(super) reply: oneshot::Sender<GossipResponse>,
 }
 
 /// Whether a push-pull is accepted.
@@ -42,11 +42,11 @@ impl GossipEngine {
         &mut self,
         request: GossipRequest,
         old_key: bool,
-        reply: oneshot::Sender<GossipAnswer>,
+        reply: oneshot::Sender<GossipResponse>,
         now: Instant,
     ) {
         if self.leaving.done {
-            let _ = reply.send(GossipAnswer::Refused("this agent has left the pool".into()));
+            let _ = reply.send(GossipResponse::Refused("this agent has left the pool".into()));
             return;
         }
         self.lifeguard.isolation.record_contact(now);
@@ -58,7 +58,7 @@ impl GossipEngine {
             GossipRequest::Fetch { keys } => {
                 let broadcasts = self.broadcasts.lock();
                 let known = keys.iter().take(FACTS_AT_ONCE).filter_map(|key| broadcasts.facts(*key));
-                GossipAnswer::Facts { facts: known.map(|facts| MemberFacts::clone(facts)).collect() }
+                GossipResponse::Facts { facts: known.map(|facts| MemberMetadata::clone(facts)).collect() }
             }
             GossipRequest::Tell { facts, events } => {
                 self.merge_facts(facts);
@@ -66,25 +66,25 @@ impl GossipEngine {
                 for event in events {
                     broadcasts.take_event(event);
                 }
-                GossipAnswer::Noted
+                GossipResponse::Noted
             }
             // The pool handle serves these itself.
             GossipRequest::Challenge | GossipRequest::Keyring { .. } => {
-                GossipAnswer::Refused("unexpected request type".into())
+                GossipResponse::Refused("unexpected request type".into())
             }
         };
         let _ = reply.send(answer);
     }
 
-    fn answer_probe(&mut self, target: MemberKey, suspected: Option<u16>, now: Instant) -> GossipAnswer {
+    fn answer_probe(&mut self, target: MemberKey, suspected: Option<u16>, now: Instant) -> GossipResponse {
         if target != self.own_peer().key {
-            return GossipAnswer::Refused("a different agent is listening at this address".into());
+            return GossipResponse::Refused("a different agent is listening at this address".into());
         }
         if let Some(incarnation) = suspected {
             // Apply it as if it had arrived in a packet, so that the refutation is broadcast to all members.
             self.apply_changes([Member::new(self.own_peer(), incarnation, State::Suspect)], true, now);
         }
-        GossipAnswer::Pong { peer: self.own_peer() }
+        GossipResponse::Pong { peer: self.own_peer() }
     }
 
     fn handle_push_pull(&mut self, held: PendingPushPull, now: Instant) {
@@ -132,7 +132,7 @@ impl GossipEngine {
             warn!(%from, %address, %reason, more, "rejected join request");
         }
         metrics::counter!("serf.member.refused", "network" => self.shared.network).increment(1);
-        let _ = held.reply.send(GossipAnswer::Refused(reason));
+        let _ = held.reply.send(GossipResponse::Refused(reason));
     }
 
     fn decide_join(&self, request: &PushPullRequest) -> JoinDecision {
@@ -151,7 +151,7 @@ impl GossipEngine {
         if *from == own {
             return JoinDecision::Accept;
         }
-        let wants = |holder: &MemberFacts| is_same_name_or_id(holder, facts);
+        let wants = |holder: &MemberMetadata| is_same_name_or_id(holder, facts);
         if wants(broadcasts.own_facts()) {
             return JoinDecision::Refuse(conflict_text(broadcasts.own_facts(), own, request));
         }
@@ -181,7 +181,7 @@ impl GossipEngine {
         let PendingPushPull { request, old_key, reply } = held;
         if request.from == self.own_peer() {
             let answer = self.push_pull_answer(&request, old_key, now);
-            let _ = reply.send(GossipAnswer::Sync(Box::new(answer)));
+            let _ = reply.send(GossipResponse::Sync(Box::new(answer)));
             return;
         }
         let joins = request.purpose == PushPullPurpose::Join;
@@ -198,7 +198,7 @@ impl GossipEngine {
         if joins && let Some(more) = self.throttles.joined.admit((), now) {
             info!(member = %request.facts.name, address = %request.from.address, more, "agent joined through this one");
         }
-        let _ = reply.send(GossipAnswer::Sync(Box::new(answer)));
+        let _ = reply.send(GossipResponse::Sync(Box::new(answer)));
     }
 
     /// Replaces only the unresponsive member, because another member may also hold the new agent's name or id.
@@ -234,12 +234,12 @@ impl GossipEngine {
         let of_them = broadcasts.facts(request.from.key).filter(|facts| ***facts != request.facts);
         let mut bytes = 0;
         let newer_facts = of_them.into_iter().chain(newer.filter_map(|key| broadcasts.facts(key)));
-        let newer_facts: Vec<MemberFacts> = newer_facts
+        let newer_facts: Vec<MemberMetadata> = newer_facts
             .take_while(|facts| {
                 bytes += facts.encoded_bytes_max();
                 bytes <= NEWER_FACTS_BYTES_MAX
             })
-            .map(|facts| MemberFacts::clone(facts))
+            .map(|facts| MemberMetadata::clone(facts))
             .collect();
         let horizon = self.horizon.at(now);
         let wanted = theirs.values().filter(|it| {
@@ -258,7 +258,7 @@ impl GossipEngine {
         let events_wanted = request.events.iter().filter(|key| !known.contains(key)).copied();
         PushPullAnswer {
             from: own,
-            facts: MemberFacts::clone(broadcasts.own_facts()),
+            facts: MemberMetadata::clone(broadcasts.own_facts()),
             records,
             newer_facts,
             wanted,
@@ -271,12 +271,12 @@ impl GossipEngine {
 }
 
 /// Whether two different members have the same name or id.
-fn is_same_name_or_id(one: &MemberFacts, two: &MemberFacts) -> bool {
+fn is_same_name_or_id(one: &MemberMetadata, two: &MemberMetadata) -> bool {
     FoldedName::new(&one.name) == FoldedName::new(&two.name) || one.id == two.id
 }
 
 /// Returns one of Consul's two conflict messages, extended with both addresses and a remedy.
-pub(super) fn conflict_text(holder: &MemberFacts, at: GossipPeer, request: &PushPullRequest) -> String {
+pub(super) fn conflict_text(holder: &MemberMetadata, at: GossipPeer, request: &PushPullRequest) -> String {
     let (name, id, there) = (&holder.name, &holder.id, at.address);
     let (other_name, other_id, here) = (&request.facts.name, &request.facts.id, request.from.address);
     if FoldedName::new(name) == FoldedName::new(other_name) {
@@ -308,7 +308,7 @@ mod tests {
     fn the_largest_facts_that_are_asked_for_at_once_fit_a_request() {
         let tag = |number| (format!("{number:016}"), "v".repeat(4096 / 64 - 16));
         let tags: BTreeMap<String, String> = (0..64).map(tag).collect();
-        let facts = MemberFacts {
+        let facts = MemberMetadata {
             name: "n".repeat(512),
             id: "i".repeat(512),
             datacenter: DatacenterName::new("d".repeat(64)).unwrap(),

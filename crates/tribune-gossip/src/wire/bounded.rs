@@ -7,7 +7,7 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
 use super::PeerRecord;
 use crate::event::UserEvent;
-use crate::member::{MemberFacts, MemberKey};
+use crate::member::{MemberKey, MemberMetadata};
 
 /// An element of a bounded list.
 pub(crate) trait BoundedElement {
@@ -23,7 +23,7 @@ impl BoundedElement for MemberKey {}
 impl BoundedElement for u64 {}
 impl BoundedElement for (String, String) {}
 
-impl BoundedElement for MemberFacts {
+impl BoundedElement for MemberMetadata {
     fn is_small(&self) -> bool {
         self.check_size().is_ok()
     }

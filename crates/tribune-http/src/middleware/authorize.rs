@@ -29,7 +29,7 @@ pub(crate) fn authorize_cached(
         return Some(Ok(Authority::Anonymous));
     }
     let authority = match request_token(request.uri(), request.headers()) {
-        Ok(token) => authorizer.at_hand(&token)?,
+        Ok(token) => authorizer.cached(&token)?,
         Err(error) => return Some(Err(error.into())),
     };
     Some(access.check(&authority, service.agent_name()).map(|()| authority))

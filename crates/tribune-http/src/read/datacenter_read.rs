@@ -198,7 +198,7 @@ impl DatacenterRead {
     ) -> Result<CachedAnswer, Error> {
         let client = query
             .service()
-            .and_then(|service| self.client.note_request(|now| self.dc.replica.asked_service(service, now)));
+            .and_then(|service| self.client.note_request(|now| self.dc.replica.requested_service(service, now)));
         let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);
         self.dc.answer_query(&mut query, &self.options, state, render).await
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::response::Response;
 use tribune_core::{Authority, FoldedName, Index, ReadConsistency, Timestamp};
-use tribune_raft::AskedService;
+use tribune_raft::RequestedService;
 
 use crate::error::Error;
 use crate::http_service::HttpService;
@@ -30,7 +30,7 @@ struct ReadPlanInner {
     /// The response's entry, for as long as the response cache retains it.
     entry: Weak<ResponseCacheEntry>,
     /// The request counters of the service that the read is about, if any.
-    asked: OnceLock<Weak<AskedService>>,
+    asked: OnceLock<Weak<RequestedService>>,
     consistency: ReadConsistency,
     max_stale: Option<Duration>,
     cached: bool,
@@ -97,9 +97,9 @@ impl ReadPlan {
 impl ReadPlanInner {
     /// Returns the service's request counters. The result is cached because a lookup per request causes contention
     /// between threads.
-    fn asked_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<AskedService>> {
+    fn requested_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<RequestedService>> {
         self.asked.get().and_then(Weak::upgrade).filter(|asked| asked.is_current(now)).or_else(|| {
-            let asked = self.dc.replica.asked_service(service, now)?;
+            let asked = self.dc.replica.requested_service(service, now)?;
             self.asked.get_or_init(|| Arc::downgrade(&asked));
             Some(asked)
         })
@@ -122,7 +122,7 @@ impl RepeatedRead {
         plan.query.check_caller(&options.authority)?;
         let state = plan.dc.read_state(&options).await?;
         if let Some(service) = plan.query.service() {
-            client.note_request(|now| plan.asked_service(service, now));
+            client.note_request(|now| plan.requested_service(service, now));
         }
         let answer = plan.dc.answer_from(entry, &plan.query, &options, state, &plan.render).await?;
         let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;

@@ -8,7 +8,7 @@ use http::header::USER_AGENT;
 use http::{Extensions, HeaderMap, HeaderValue};
 use tribune_core::Timestamp;
 use tribune_net::ClientAddress;
-use tribune_raft::{AskedService, ServiceClient};
+use tribune_raft::{RequestedService, ServiceClient};
 
 /// A client's address and `User-Agent`; `None` for this agent's own requests.
 pub(crate) struct ReadingClient(Option<(IpAddr, Option<HeaderValue>)>);
@@ -23,7 +23,7 @@ impl ReadingClient {
     /// Counts a request by this client for the service that `find` returns at the current time.
     pub(crate) fn note_request(
         &self,
-        find: impl FnOnce(Timestamp) -> Option<Arc<AskedService>>,
+        find: impl FnOnce(Timestamp) -> Option<Arc<RequestedService>>,
     ) -> Option<Arc<ServiceClient>> {
         let (address, program) = self.0.as_ref()?;
         let program = program.as_ref().and_then(|program| program.to_str().ok()?.split(' ').next()).unwrap_or_default();

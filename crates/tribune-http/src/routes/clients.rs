@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use axum::Router;
 use axum::routing::get;
-use tribune_api::clients::{AskedServiceBody, ClientsBody, ServiceClientBody};
+use tribune_api::clients::{ClientsBody, RequestedServiceBody, ServiceClientBody};
 use tribune_api::json;
 use tribune_api::timestamp::format_rfc3339;
 use tribune_core::acl::{Access, Resource};
@@ -40,7 +40,7 @@ async fn list_clients(
     let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
     let mut body = ClientsBody::default();
     body.add(own);
-    for (server, told) in context.ask_other_servers::<ClientsBody>(&query, call).await {
+    for (server, told) in context.query_other_servers::<ClientsBody>(&query, call).await {
         match told {
             Ok(told) => body.add(told.services),
             Err(why) => body.unanswered.push(format!("{server}: {why}")),
@@ -49,9 +49,14 @@ async fn list_clients(
     Ok(json::to_vec(&body, query.layout)?.into())
 }
 
-fn describe(name: &FoldedName, clients: &[Arc<ServiceClient>], with_clients: bool, now: Timestamp) -> AskedServiceBody {
+fn describe(
+    name: &FoldedName,
+    clients: &[Arc<ServiceClient>],
+    with_clients: bool,
+    now: Timestamp,
+) -> RequestedServiceBody {
     let listed = if with_clients { clients } else { &[] };
-    AskedServiceBody {
+    RequestedServiceBody {
         service: name.to_string(),
         per_second: clients.iter().map(|client| client.requests_per_second(now)).sum(),
         waiting: clients.iter().map(|client| client.waiting()).sum(),

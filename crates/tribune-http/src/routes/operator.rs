@@ -40,7 +40,7 @@ pub trait ServerOperations: Send + Sync + 'static {
 
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
     /// status.
-    async fn ask_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
+    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
 
     /// Forwards a request to any server of another datacenter.
     async fn forward_to_datacenter(

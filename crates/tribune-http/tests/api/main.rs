@@ -4,12 +4,12 @@
 
 mod access_matrix;
 mod acl;
+mod acl_regressions;
 mod agent;
 mod coordinate;
 mod datacenter;
 mod event;
 mod history;
-mod holes;
 mod kv;
 mod login;
 mod node;

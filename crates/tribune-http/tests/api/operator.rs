@@ -79,7 +79,7 @@ impl ServerOperations for Others {
         Ok(answer.body(Bytes::from("[\"from afar\"]")).unwrap())
     }
 
-    async fn ask_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
+    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
         self.note(format!("all: {} {}", call.method, call.path_and_query));
         vec![("node-s2".to_owned(), Err(OperationError::Failed("down".to_owned())))]
     }

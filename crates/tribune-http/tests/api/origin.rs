@@ -47,7 +47,7 @@ async fn a_repeated_url_is_read_with_the_settings_of_each_agent() {
 #[tokio::test]
 async fn a_write_is_forwarded_to_the_primary_datacenter_only_once() {
     let node = TestNode::with_default_policy("dc2", DefaultPolicy::Allow).await;
-    let manager = crate::holes::put_manager(&node, false).await;
+    let manager = crate::acl_regressions::put_manager(&node, false).await;
     manager.put("acl/policy", json!({"Name": "p"})).await;
     assert_eq!(node.others.noted(), ["dc1: PUT /v1/acl/policy?for-primary"]);
     let returned = manager.put("acl/policy?for-primary", json!({"Name": "p"})).await;

@@ -84,7 +84,7 @@ impl Datacenter {
 
 #[async_trait]
 impl Catalog for Datacenter {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.newest())
     }
 

@@ -32,10 +32,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tribune_core::{CallError, DatacenterName};
 
-use super::answer_marks::{has_no_leader_hint, is_leaderless, is_not_federated};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::{EndpointFailure, EndpointHealth, EndpointStatus};
 use super::remote_body::RemoteBody;
+use super::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated};
 use super::timeout_grace;
 use super::transport::NodeTransport;
 

@@ -15,7 +15,7 @@ use super::client::NodeClient;
 use super::discovery::NodeEndpoint;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseConnection;
-use crate::collector::collect_body;
+use crate::body_collector::collect_body;
 use crate::tls::identity::PeerRole;
 
 /// Maximum size of the response to a posted message, in bytes.

@@ -11,6 +11,6 @@ mod cancellation;
 mod certificates;
 mod datacenter_rules;
 mod dialer;
+mod invalid_peers;
 mod reload;
 mod reverse;
-mod strangers;

@@ -32,7 +32,7 @@ impl Replica {
         }
         let done = match order {
             AdminCall::Progress => {
-                let progress = self.replication_status().map(|standing| standing.list_progress(self));
+                let progress = self.replication_status().map(|status| status.list_progress(self));
                 return progress.map_or_else(AdminReply::Failed, AdminReply::Progress);
             }
             AdminCall::AddLearner(server) => self.add_learner(server).await,
@@ -45,9 +45,9 @@ impl Replica {
     }
 
     async fn add_learner(&self, server: &ServerInfo) -> Result<(), ClusterAdminError> {
-        let standing = self.replication_status()?;
+        let status = self.replication_status()?;
         let (id, node) = (consensus_id(&server.id), ServerNode::from(server));
-        let changes = match standing.membership.get_node(&id) {
+        let changes = match status.membership.get_node(&id) {
             Some(known) if *known == node => return Ok(()),
             Some(_) => MembershipChange::SetNodes(BTreeMap::from([(id, node)])),
             None => MembershipChange::AddNodes(BTreeMap::from([(id, node)])),
@@ -57,25 +57,25 @@ impl Replica {
 
     async fn promote_learner(&self, id: &str) -> Result<(), ClusterAdminError> {
         let is_recovering = self.is_still_recovering(id).await;
-        let standing = self.replication_status()?;
-        let number = standing.find_server(id)?;
-        if standing.voters.contains(&number) {
+        let status = self.replication_status()?;
+        let number = status.find_server(id)?;
+        if status.voters.contains(&number) {
             return Ok(());
         }
-        if !standing.is_reachable(number) {
+        if !status.is_reachable(number) {
             return Err(ClusterAdminError::BreaksQuorum(format!(
                 "server {id} is not responding to the leader: promoting it would make a quorum harder to reach"
             )));
         }
-        let matched = standing.matched_position(number).map_or(0, |(index, _)| index);
-        let lag = standing.last_log.saturating_sub(matched);
+        let matched = status.matched_position(number).map_or(0, |(index, _)| index);
+        let lag = status.last_log.saturating_sub(matched);
         // A voter that cannot vote yet could leave the cluster without a leader to finish its recovery.
         if lag > PROMOTION_LAG_MAX || is_recovering {
             return Err(ClusterAdminError::Lags { id: id.to_owned(), lag });
         }
-        let mut voters = standing.voters.clone();
+        let mut voters = status.voters.clone();
         voters.insert(number);
-        standing.check_quorum(&voters)?;
+        status.check_quorum(&voters)?;
         self.change_membership(MembershipChange::AddVoterIds(BTreeSet::from([number])), true).await
     }
 
@@ -99,17 +99,17 @@ impl Replica {
 
     /// Demotes a voter to learner if `retain` is set, and otherwise removes the server.
     async fn remove_vote(&self, id: &str, retain: bool) -> Result<(), ClusterAdminError> {
-        let standing = self.replication_status()?;
-        let number = standing.find_server(id)?;
-        if !standing.voters.contains(&number) {
+        let status = self.replication_status()?;
+        let number = status.find_server(id)?;
+        if !status.voters.contains(&number) {
             return match retain {
                 true => Ok(()),
                 false => self.change_membership(MembershipChange::RemoveNodes(BTreeSet::from([number])), false).await,
             };
         }
-        let mut voters = standing.voters.clone();
+        let mut voters = status.voters.clone();
         voters.remove(&number);
-        standing.check_quorum(&voters)?;
+        status.check_quorum(&voters)?;
         if number == self.0.id {
             // The other servers may elect a leader immediately, without waiting for the lease to expire.
             self.revoke_lease();
@@ -141,24 +141,24 @@ impl Replica {
 
     /// Transfers leadership to another server and waits until it is the leader.
     pub(crate) async fn transfer_leadership(&self, to: Option<&str>) -> Result<(), ClusterAdminError> {
-        let standing = self.replication_status()?;
+        let status = self.replication_status()?;
         let to = match to {
-            Some(id) => standing.find_server(id)?,
-            None => standing.most_advanced_voter(self.0.id)?,
+            Some(id) => status.find_server(id)?,
+            None => status.most_advanced_voter(self.0.id)?,
         };
         if to == self.0.id {
             return Ok(());
         }
-        if !standing.voters.contains(&to) {
+        if !status.voters.contains(&to) {
             return Err(ClusterAdminError::Invalid("the transfer target is not a voter; promote it first".to_owned()));
         }
-        if !standing.is_reachable(to) {
+        if !status.is_reachable(to) {
             return Err(ClusterAdminError::BreaksQuorum(
                 "the transfer target is not responding to the current leader".to_owned(),
             ));
         }
         let hold = self.0.config.rpc_hold_timeout;
-        self.wait_caught_up(to, standing.last_log, Instant::now() + hold).await?;
+        self.wait_caught_up(to, status.last_log, Instant::now() + hold).await?;
         self.trigger_transfer(to, hold).await
     }
 
@@ -167,8 +167,8 @@ impl Replica {
     async fn wait_caught_up(&self, id: u64, wanted: u64, deadline: Instant) -> Result<(), ClusterAdminError> {
         let mut metrics = self.0.raft.metrics();
         loop {
-            let standing = self.replication_status()?;
-            let lag = wanted.saturating_sub(standing.matched_position(id).map_or(0, |(index, _)| index));
+            let status = self.replication_status()?;
+            let lag = wanted.saturating_sub(status.matched_position(id).map_or(0, |(index, _)| index));
             if lag == 0 {
                 return Ok(());
             }
@@ -176,7 +176,7 @@ impl Replica {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(self.stopped_error().into()),
                 Err(_) => {
-                    let node = standing.membership.get_node(&id);
+                    let node = status.membership.get_node(&id);
                     return Err(ClusterAdminError::Lags {
                         id: node.map_or_else(String::new, |node| node.id.clone()),
                         lag,
@@ -201,8 +201,8 @@ impl Replica {
 
     /// Transfers leadership to the most up-to-date voter, if this server is the leader and another voter is reachable.
     pub(crate) async fn transfer_before_shutdown(&self, timeout: Duration) {
-        let Ok(standing) = self.replication_status() else { return };
-        let Ok(to) = standing.most_advanced_voter(self.0.id) else { return };
+        let Ok(status) = self.replication_status() else { return };
+        let Ok(to) = status.most_advanced_voter(self.0.id) else { return };
         if let Err(error) = self.trigger_transfer(to, timeout).await {
             tracing::info!(%error, "failed to transfer leadership before shutdown");
         }

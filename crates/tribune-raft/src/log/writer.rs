@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::LogFailure;
 use super::database::{LogCommit, LogDatabase, LogDatabaseError, PURGED_ENTRIES_MAX};
-use super::growth::LogGrowth;
+use super::snapshot_trigger::LogGrowth;
 use super::status::LogStatus;
 use super::tail::LogTail;
 use crate::blocking_pool::BlockingPool;

@@ -20,7 +20,7 @@ use crate::error::Error;
 /// Returns the entire state regardless of the topic. ACL filtering happens when the state is viewed.
 #[async_trait]
 impl Catalog for Replica {
-    fn at_hand(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
         self.stale_state().filter(|_| is_known(authority).is_ok())
     }
 
@@ -77,7 +77,7 @@ impl Catalog for Replica {
     }
 
     fn note_requests(&self, service: &FoldedName, client: (IpAddr, &str), count: u32, now: Timestamp) {
-        if let Some(asked) = self.asked_service(service, now) {
+        if let Some(asked) = self.requested_service(service, now) {
             asked.note_requests(client, count, now);
         }
     }

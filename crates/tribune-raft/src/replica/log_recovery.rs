@@ -168,14 +168,12 @@ impl Replica {
         last: Option<LogIdRecord>,
     ) -> Result<(), io::Error> {
         let ends_refill = |state: &RecoveryState| {
-            let is_news = match state.status {
+            let is_new = match state.status {
                 LogStatus::Complete => false,
                 LogStatus::Lost => true,
                 LogStatus::Refilled(earlier) => earlier.term < leader.term,
             };
-            is_news
-                && state.incarnation == refill.incarnation
-                && last.is_some_and(|last| last.index >= refill.end.index)
+            is_new && state.incarnation == refill.incarnation && last.is_some_and(|last| last.index >= refill.end.index)
         };
         self.change_log_status(LogStatus::Refilled(leader), ends_refill).await.map(drop)
     }

@@ -56,7 +56,7 @@ impl Replica {
             return Ok(self.state());
         }
         // Box the slow path to keep the fast-path future small.
-        Box::pin(self.read_after_asking(false)).await
+        Box::pin(self.read_with_read_index(false)).await
     }
 
     /// Returns a state with every write that was acknowledged before the call, confirmed by a quorum and not by a
@@ -68,7 +68,7 @@ impl Replica {
         if self.can_read_locally(true) {
             return Ok(self.state());
         }
-        Box::pin(self.read_after_asking(true)).await
+        Box::pin(self.read_with_read_index(true)).await
     }
 
     /// Performs a consistent read and records its latency as Consul does.
@@ -79,7 +79,7 @@ impl Replica {
         state
     }
 
-    async fn read_after_asking(&self, confirmed: bool) -> Result<Arc<State>, Error> {
+    async fn read_with_read_index(&self, confirmed: bool) -> Result<Arc<State>, Error> {
         let questions = if confirmed { &self.0.quorum_reads } else { &self.0.lease_reads };
         let deadline = Instant::now() + self.0.config.rpc_hold_timeout;
         loop {

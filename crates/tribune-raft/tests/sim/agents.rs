@@ -76,7 +76,7 @@ fn lost_answer() -> CallError {
 
 #[async_trait]
 impl Catalog for LossyCatalog {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         None
     }
 

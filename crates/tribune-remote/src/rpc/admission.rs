@@ -99,7 +99,7 @@ impl RpcService {
 
     fn is_admitted(&self, name: &str) -> bool {
         let Ok(datacenter) = DatacenterName::new(name) else { return false };
-        let state = self.catalog.at_hand(&Topic::Acl, &Authority::Unrestricted);
+        let state = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted);
         self.primary.as_ref() == Some(&datacenter)
             || state.is_some_and(|state| state.acl().admission(&datacenter).is_some())
     }

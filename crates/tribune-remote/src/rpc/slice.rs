@@ -64,7 +64,7 @@ impl RpcService {
         let (catalog, authorizer) = (&*self.catalog, &*self.authorizer);
         let (state, consistency) = match request.fresh {
             true => (catalog.read(&request.topic, ReadConsistency::Default, &caller).await?, ReadConsistency::Default),
-            false => (catalog.at_hand(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
+            false => (catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
         };
         let authority = if caller.predates(&state) { authorizer.renew(&caller).await? } else { caller };
         let topics = &slice_topics(&request.topic, state.view(&authority));

@@ -246,7 +246,7 @@ impl Authorizer for UplinkAuthorizer {
         Some(self.config.default_policy)
     }
 
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
         if known.asked.elapsed() >= self.config.token_ttl {
             if self.config.down_policy != DownPolicy::AsyncCache {
@@ -269,7 +269,7 @@ impl Authorizer for UplinkAuthorizer {
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        if let Some(authority) = self.at_hand(secret) {
+        if let Some(authority) = self.cached(secret) {
             return Ok(authority);
         }
         let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);

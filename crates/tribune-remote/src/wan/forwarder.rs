@@ -193,7 +193,7 @@ impl DatacenterTransport for FederationTransport {
     }
 
     fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
-        Some(self.tokens.standing(datacenter, secret))
+        Some(self.tokens.token_version(datacenter, secret))
     }
 }
 

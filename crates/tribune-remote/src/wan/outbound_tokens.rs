@@ -23,7 +23,7 @@ impl OutboundTokens {
     }
 
     fn state(&self) -> Option<Arc<State>> {
-        self.catalog.at_hand(&Topic::Acl, &Authority::Unrestricted)
+        self.catalog.cached(&Topic::Acl, &Authority::Unrestricted)
     }
 
     /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any token
@@ -50,7 +50,7 @@ impl OutboundTokens {
 
     /// Returns a token version that changes with the token or its permissions in `datacenter`, which invalidates cached
     /// responses.
-    pub(crate) fn standing(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
+    pub(crate) fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
         let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
         let caller = authorize_in(&state, &secret, (datacenter, DefaultPolicy::Deny));

@@ -220,7 +220,7 @@ impl PreparedQueryExecutor {
 /// DNS lookups on a server: executes local queries, and calls other datacenters for their queries and catalogs.
 #[async_trait]
 impl RemoteLookup for PreparedQueryExecutor {
-    fn at_hand(
+    fn cached(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
@@ -229,7 +229,7 @@ impl RemoteLookup for PreparedQueryExecutor {
     ) -> Option<FoundRecords> {
         match self.own_query(datacenter, subject) {
             Some(name) => self.peek(name, authority),
-            None => self.0.remotes.as_ref()?.catalog_cache.at_hand(datacenter, subject, origin, authority),
+            None => self.0.remotes.as_ref()?.catalog_cache.cached(datacenter, subject, origin, authority),
         }
     }
 
@@ -253,7 +253,7 @@ impl RemoteLookup for PreparedQueryExecutor {
 
 impl QueryExecutorInner {
     fn newest_state(&self, authority: &Authority) -> Result<Arc<State>, CallError> {
-        self.catalog.at_hand(&Topic::Queries, authority).ok_or_else(rpc::leaderless_error)
+        self.catalog.cached(&Topic::Queries, authority).ok_or_else(rpc::leaderless_error)
     }
 
     /// Executes a query locally. Also returns the remote datacenters if the query fails over.

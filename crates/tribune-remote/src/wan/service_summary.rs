@@ -127,7 +127,7 @@ impl ServiceSummaries {
     ) -> Result<Vec<ServicePresence>, CallError> {
         let shared = &*self.0;
         let (key, now) = (FoldedName::new(service), Instant::now());
-        let state = shared.catalog.at_hand(&Topic::Service(key.clone()), authority);
+        let state = shared.catalog.cached(&Topic::Service(key.clone()), authority);
         let state = state.ok_or_else(rpc::leaderless_error)?;
         let statuses = state.view(authority).instances(service).map(|instance| instance.status());
         let here = ServicePresence {

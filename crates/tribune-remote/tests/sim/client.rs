@@ -35,7 +35,7 @@ const WAIT_BEYOND_MAX: Duration = Duration::from_secs(45);
 /// How old what a flight under way brings may be, for those who join it.
 const FLIGHT_MAX: Duration = Duration::from_secs(45);
 /// What the way takes that a change travels before it is seen, and what lies between two answers.
-const NEWS_TRAVEL_MAX: Duration = Duration::from_millis(500);
+const GOSSIP_PROPAGATION_MAX: Duration = Duration::from_millis(500);
 /// What counts as current: signs of life come once a second.
 const CURRENT_MAX: Duration = Duration::from_secs(2);
 /// How old an answer may be that is given because no newer one can be had, where the client does not say.
@@ -105,7 +105,7 @@ impl Client {
                 2..6 => self.ask_plain(&gateway, target).await,
                 6 => self.ask_stale(&gateway, target).await,
                 7..12 => self.ask_cached(&gateway, target).await,
-                12..14 => self.wait_for_news(&gateway, target).await,
+                12..14 => self.wait_for_change(&gateway, target).await,
                 14..17 => self.write(&gateway, target).await,
                 17 => self.ask_slice(&gateway, target).await,
                 18 => self.look_at_summaries(&gateway),
@@ -219,7 +219,7 @@ impl Client {
                 self.expect(!given_up, || format!("an old answer, where {control:?} was asked for"));
                 // A connection may have been dead for as long as nobody could know, or two, one after the other, where a
                 // third datacenter passes the question on. Ages are cut to seconds.
-                let slack = CURRENT_MAX + SILENCE_MAX * 2 + NEWS_TRAVEL_MAX + Duration::from_secs(1);
+                let slack = CURRENT_MAX + SILENCE_MAX * 2 + GOSSIP_PROPAGATION_MAX + Duration::from_secs(1);
                 let known = Instant::now() - Duration::from_secs(age) - slack;
                 self.told(&said, target, known);
                 self.world.oracle.count(if is_last_good { "last good" } else { "hit" });
@@ -230,7 +230,7 @@ impl Client {
         }
     }
 
-    async fn wait_for_news(&mut self, gateway: &Alive, target: usize) {
+    async fn wait_for_change(&mut self, gateway: &Alive, target: usize) {
         let Some((index, before)) = self.seen.get(&target).copied() else { return };
         let wait = self.dice.random_range(1..12);
         let request = self.get(target, &format!("&index={index}&wait={wait}s"));
@@ -308,7 +308,7 @@ impl Client {
             let slack = match site.number == self.home {
                 true => Duration::ZERO,
                 // What changes more often than once a second is told together.
-                false => CURRENT_MAX + SILENCE_MAX + NEWS_TRAVEL_MAX + Duration::from_secs(1),
+                false => CURRENT_MAX + SILENCE_MAX + GOSSIP_PROPAGATION_MAX + Duration::from_secs(1),
             };
             let oldest = site.version_at(now - presence.age - slack);
             let total = presence.tally.total();

@@ -233,7 +233,7 @@ fn text(status: StatusCode, text: String) -> Response<RemoteBody> {
 
 #[async_trait]
 impl Catalog for Site {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.newest())
     }
 

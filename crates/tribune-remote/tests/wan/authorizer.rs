@@ -27,7 +27,7 @@ impl Authorizer for Server {
         Some(DefaultPolicy::Deny)
     }
 
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let level = self.0.lock().unwrap().filter(|_| secret.expose_secret() == "known")?;
         let rules = [Rule::exact(Resource::Service, "web", level), Rule::prefix(Resource::Node, "", AccessLevel::Read)];
         let (accessor, rights) = (AclId::new(ACCESSOR).ok(), Arc::new(Rights::new(DefaultPolicy::Deny, &rules)));
@@ -36,7 +36,7 @@ impl Authorizer for Server {
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
+        self.cached(secret).ok_or(AuthorizeError::UnknownToken)
     }
 
     async fn wait_for_change(&self, _: &Authority) {
@@ -53,7 +53,7 @@ impl Authorizer for Electing {
         Some(DefaultPolicy::Deny)
     }
 
-    fn at_hand(&self, _: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, _: &TokenSecret) -> Option<Authority> {
         None
     }
 
@@ -107,13 +107,13 @@ async fn an_answer_counts_for_a_while_and_names_the_token() {
     assert_eq!((ask(&authorizer, "known").await, world.sent().len()), (Ok(true), asked));
     tokio::time::sleep(TTL).await;
     assert_eq!(ask(&authorizer, "known").await, Ok(false));
-    let known = authorizer.at_hand(&TokenSecret::new("known")).unwrap();
+    let known = authorizer.cached(&TokenSecret::new("known")).unwrap();
     let refused = known.require(Resource::Service, "web", Access::Write).unwrap_err().to_string();
     assert!(refused.contains(ACCESSOR), "{refused}");
     *server.0.lock().unwrap() = None;
     tokio::time::sleep(TTL).await;
     assert_eq!(ask(&authorizer, "known").await, Err(AuthorizeError::UnknownToken));
-    assert!(authorizer.at_hand(&TokenSecret::new("known")).is_none());
+    assert!(authorizer.cached(&TokenSecret::new("known")).is_none());
 }
 
 /// Section 17 of the specification as a table.

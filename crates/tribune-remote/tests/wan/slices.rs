@@ -43,7 +43,7 @@ async fn count(slices: &CatalogCache) -> Result<usize, CallError> {
 }
 
 fn peek(slices: &CatalogCache) -> Option<Arc<State>> {
-    slices.catalog(dc("dc2")).at_hand(&web(), &Authority::anonymous())
+    slices.catalog(dc("dc2")).cached(&web(), &Authority::anonymous())
 }
 
 /// Whether nothing is known, not even that there is nothing.
@@ -81,7 +81,7 @@ async fn callers_of_different_authority_never_share_a_slice() {
     let (topic, stale) = (web(), ReadConsistency::Stale);
     let asked = futures::join!(catalog.read(&topic, stale, &client), catalog.read(&topic, stale, &client));
     assert!(Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()));
-    assert!(catalog.at_hand(&topic, &client).is_some() && catalog.at_hand(&topic, &node).is_none());
+    assert!(catalog.cached(&topic, &client).is_some() && catalog.cached(&topic, &node).is_none());
     let asked = futures::join!(catalog.read(&Topic::Nodes, stale, &client), catalog.read(&Topic::Nodes, stale, &node));
     assert!(!Arc::ptr_eq(&asked.0.unwrap(), &asked.1.unwrap()), "not even while both are asked for");
 }

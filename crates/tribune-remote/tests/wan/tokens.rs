@@ -37,18 +37,18 @@ impl Authorizer for Guard {
         Some(DefaultPolicy::Deny)
     }
 
-    fn at_hand(&self, secret: &TokenSecret) -> Option<Authority> {
+    fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
         let scope = AccessScope { datacenter: dc(self.0), default: DefaultPolicy::Deny };
         Some(Authority::Token(Arc::new(self.1.newest().authorize(secret, &scope, Timestamp(0))?)))
     }
 
     async fn authorize(&self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
-        self.at_hand(secret).ok_or(AuthorizeError::UnknownToken)
+        self.cached(secret).ok_or(AuthorizeError::UnknownToken)
     }
 
     async fn wait_for_change(&self, authority: &Authority) {
         let Authority::Token(token) = authority else { return std::future::pending().await };
-        while self.at_hand(&token.secret).as_ref() == Some(authority) {
+        while self.cached(&token.secret).as_ref() == Some(authority) {
             let seen = self.1.newest().index_of(&Topic::Acl);
             self.1.wait_for_change(&Topic::Acl, seen, Duration::from_secs(60), authority).await.unwrap();
         }
@@ -262,7 +262,7 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), forwarder, slices, summaries);
     let guard = Guard("dc1", home);
     let find = async |name: &str, secret: &str| {
-        let caller = guard.at_hand(&TokenSecret::new(secret)).unwrap();
+        let caller = guard.cached(&TokenSecret::new(secret)).unwrap();
         let found = executor.fetch(&dc("dc1"), &DnsSubject::Query(name.into()), &Default::default(), &caller).await?;
         let instances = found.state.view(&found.authority).instances("web").count();
         Ok::<_, CallError>((found.datacenter.to_string(), instances))

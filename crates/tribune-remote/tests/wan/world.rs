@@ -327,7 +327,7 @@ pub(crate) fn registration(service: &str, node: &str) -> AgentCommand {
 
 #[async_trait]
 impl Catalog for Shelf {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         (!self.is_blank.load(Ordering::Relaxed)).then(|| self.newest())
     }
 

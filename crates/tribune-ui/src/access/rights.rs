@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use super::{Link, ListedPolicy, ListedToken};
 use crate::api::{ApiFailure, ApiSession, ApiTarget};
+use crate::components::copyable;
 use crate::layout::{Content, Tab};
-use crate::parts::copyable;
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// The grants attached to a token or role.
 #[derive(Debug, Default, Deserialize)]
@@ -77,7 +77,7 @@ pub(super) async fn load_roles(api: &ApiSession) -> BTreeMap<String, TokenGrants
 
 impl TokenGrants {
     /// Renders one line per grant. A role also lists its own grants.
-    pub(super) fn list(&self, visit: &Visit, roles: &BTreeMap<String, Self>) -> Markup {
+    pub(super) fn list(&self, visit: &PageRequest, roles: &BTreeMap<String, Self>) -> Markup {
         html! {
             ul.plain {
                 @for policy in &self.policies { li { a href=(visit.link(&["access", &policy.id])) { (policy.name) } } }
@@ -117,7 +117,7 @@ impl TokenGrants {
 }
 
 /// Renders the page for one token with all of its rules.
-pub(super) async fn content(visit: &Visit, accessor: &str) -> Result<Content, ApiFailure> {
+pub(super) async fn content(visit: &PageRequest, accessor: &str) -> Result<Content, ApiFailure> {
     let path = ApiTarget::new("/v1/acl/token").segment(accessor).parameter("expanded", "true");
     let (token, roles) = tokio::join!(visit.api.get::<ExpandedToken>(path), load_roles(&visit.api));
     let token = token?.value;
@@ -131,7 +131,7 @@ pub(super) async fn content(visit: &Visit, accessor: &str) -> Result<Content, Ap
 }
 
 /// Renders the permissions of the user's own token, for users who cannot list tokens.
-pub(super) async fn of_reader(visit: &Visit) -> Markup {
+pub(super) async fn of_reader(visit: &PageRequest) -> Markup {
     let path = ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true");
     let Ok(own) = visit.api.get::<ExpandedToken>(path).await else { return html! {} };
     html! {

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use tribune_api::summary::ServiceSummary;
 
 use crate::api::{ApiSession, ApiTarget};
+use crate::components::Condition;
 use crate::health::{CheckEntry, FailingSince, ServiceEntry, null_is_empty};
-use crate::parts::Condition;
 use crate::services::condition_of;
 
 /// Maximum number of unhealthy nodes that are shown and queried for their services. The nodes page lists the rest.
@@ -24,14 +24,14 @@ pub(super) struct Causes {
     /// The worst service-level check of each service, keyed by service name.
     pub(super) own: BTreeMap<String, CheckEntry>,
     /// Unhealthy nodes, unreachable ones first.
-    pub(super) nodes: Vec<SickNode>,
+    pub(super) nodes: Vec<UnhealthyNode>,
     /// Number of unhealthy nodes omitted from `nodes`.
     pub(super) nodes_left_out: usize,
 }
 
 /// A node with a failing node-level check.
 #[derive(Debug)]
-pub(super) struct SickNode {
+pub(super) struct UnhealthyNode {
     /// The most significant failing check.
     pub(super) check: CheckEntry,
     pub(super) since: Option<Timestamp>,
@@ -53,7 +53,7 @@ impl Causes {
         let (critical, warning, since) = tokio::join!(state("critical"), state("warning"), FailingSince::load(api));
         let (own, checks) = sort_out(critical.into_iter().chain(warning));
         let nodes_left_out = checks.len().saturating_sub(NODES_MAX);
-        let nodes = checks.into_iter().take(NODES_MAX).map(|check| SickNode::load(api, since.of(&check), check));
+        let nodes = checks.into_iter().take(NODES_MAX).map(|check| UnhealthyNode::load(api, since.of(&check), check));
         Self { own, nodes: join_all(nodes).await, nodes_left_out }
     }
 
@@ -70,7 +70,7 @@ impl Causes {
     }
 }
 
-impl SickNode {
+impl UnhealthyNode {
     async fn load(api: &ApiSession, since: Option<Timestamp>, check: CheckEntry) -> Self {
         let path = ApiTarget::new("/v1/catalog/node").segment(&check.node);
         let found = api.get_or_default::<Option<ServicesOnNode>>(path).await.unwrap_or_default();

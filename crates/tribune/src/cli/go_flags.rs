@@ -31,7 +31,7 @@ pub(super) enum Invocation {
 
 /// Commands that ignore extra arguments, as in Consul, because scripts may pass some. Only harmless commands are
 /// listed: `maint -enable web` is meant for a service but would put the whole node into maintenance.
-const WITHOUT_WORDS: [&str; 9] =
+const IGNORES_ARGUMENTS: [&str; 9] =
     ["get-config", "info", "keygen", "list", "list-peers", "members", "monitor", "reload", "version"];
 
 /// Parses the arguments after the binary name. The error describes the invalid flag.
@@ -66,7 +66,7 @@ pub(super) fn read(tree: &Command, words: Vec<OsString>) -> Result<Invocation, S
     if wants_help || asks {
         return Ok(Invocation::Help(path));
     }
-    if !data.is_empty() && WITHOUT_WORDS.contains(&command.get_name()) {
+    if !data.is_empty() && IGNORES_ARGUMENTS.contains(&command.get_name()) {
         eprintln!("warning: {} takes no arguments, only flags: ignoring {:?}", path.join(" "), data[0].display());
         data.clear();
     }

@@ -12,7 +12,7 @@ use tribune_core::FoldedName;
 use tribune_core::acl::{AclKey, AclObject};
 use tribune_core::state::View;
 
-use super::login::LoginDesk;
+use super::login::LoginState;
 use super::{acl_query, respond_if_found};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -53,7 +53,7 @@ async fn get_method(name: PathTail, read: DatacenterRead) -> Result<Response, Er
 
 async fn create_method(
     context: Authorized<ServerContext>,
-    desk: Extension<Arc<LoginDesk>>,
+    desk: Extension<Arc<LoginState>>,
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {
@@ -64,7 +64,7 @@ async fn create_method(
 async fn put_method(
     context: Authorized<ServerContext>,
     PathTail(name): PathTail,
-    Extension(desk): Extension<Arc<LoginDesk>>,
+    Extension(desk): Extension<Arc<LoginState>>,
     query: Query,
     body: Bytes,
 ) -> Result<JsonBody, Error> {

@@ -35,12 +35,12 @@ const LOGINS_MAX: usize = 256;
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     let routes = Router::new().route("/v1/acl/login", post(log_in)).route("/v1/acl/logout", post(log_out));
     let routes = routes.merge(auth_method::routes()).merge(binding_rule::routes());
-    routes.route_layer(Extension(Arc::<LoginDesk>::default()))
+    routes.route_layer(Extension(Arc::<LoginState>::default()))
 }
 
 /// State shared by all logins.
 #[derive(Default)]
-pub(super) struct LoginDesk {
+pub(super) struct LoginState {
     /// Verifies bearer tokens.
     pub(super) verifier: JwtVerifier,
     /// Number of logins in progress per client.
@@ -49,11 +49,11 @@ pub(super) struct LoginDesk {
 
 /// A guard for a login in progress.
 struct LoginPermit<'a> {
-    desk: &'a LoginDesk,
+    desk: &'a LoginState,
     client: IpAddr,
 }
 
-impl LoginDesk {
+impl LoginState {
     /// Counts a login until the permit is dropped, or rejects it if a limit is reached.
     fn admit(&self, client: IpAddr) -> Result<LoginPermit<'_>, ApiError> {
         let client = client_network(client);
@@ -79,7 +79,7 @@ impl Drop for LoginPermit<'_> {
 
 async fn log_in(
     context: Authorized<ServerContext>,
-    Extension(desk): Extension<Arc<LoginDesk>>,
+    Extension(desk): Extension<Arc<LoginState>>,
     client: Option<Extension<ClientAddress>>,
     query: Query,
     body: Bytes,
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn one_client_cannot_keep_others_from_logging_in() {
-        let desk = LoginDesk::default();
+        let desk = LoginState::default();
         let of = |client: &str| desk.admit(client.parse().unwrap());
         let mut permits: Vec<_> = (0..CLIENT_LOGINS_MAX).map(|_| of("10.0.0.1").unwrap()).collect();
         assert_eq!(of("10.0.0.1").err().unwrap().status, 429);

@@ -35,5 +35,5 @@ async fn get_template(name: PathTail, query: Query) -> Result<JsonBody, Error> {
 async fn preview(name: PathTail, query: Query, body: Bytes) -> Result<JsonBody, Error> {
     let name = name.require("Missing templated policy Name")?;
     let policy = preview_template(name, &body)?;
-    Ok(json::to_vec(&PolicyJson::from_made_up(&policy), query.layout)?.into())
+    Ok(json::to_vec(&PolicyJson::from_synthetic(&policy), query.layout)?.into())
 }

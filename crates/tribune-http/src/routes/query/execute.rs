@@ -93,9 +93,9 @@ async fn execute_locally(
     let near = NearNode::resolve(state.view(&authority), near, origin);
     let is_large = is_large(&state, &Topic::Service(FoldedName::new(&query.service.service)));
     let (service, datacenter) = (query.service.clone(), read.dc.config.name.clone());
-    let (chance, addresses) = (read.dc.jitter.next_random(), read.query.addresses());
+    let (seed, addresses) = (read.dc.jitter.next_random(), read.query.addresses());
     let render = move || {
-        let mut instances = select_instances(state.view(&authority), &service, near.as_ref(), chance);
+        let mut instances = select_instances(state.view(&authority), &service, near.as_ref(), seed);
         instances.truncate(limit);
         let datacenter = datacenter.as_str();
         let entries = instances.iter().map(|&instance| HealthEntryJson { instance, datacenter, addresses });

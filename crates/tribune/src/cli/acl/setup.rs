@@ -3,8 +3,8 @@
 mod admission;
 mod agent_access;
 mod agent_tokens;
-mod missing_answers;
 mod tokenless_registrations;
+mod verify;
 
 use std::process::ExitCode;
 
@@ -57,7 +57,7 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
         }
         print(tokenless_registrations::describe(&manager, &agents).await)?;
         print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
-        let missing = missing_answers::wait_until_complete(&manager, &agents).await?;
+        let missing = verify::wait_until_complete(&manager, &agents).await?;
         if missing.is_empty() {
             print("The catalog and DNS are complete.\n")?;
             return Ok(exit_code);

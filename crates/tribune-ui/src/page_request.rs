@@ -19,8 +19,8 @@ use tribune_api::QueryParameters;
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
 use crate::layout::{self, Content, Surroundings};
+use crate::render_limit::ReaderAddress;
 use crate::session::{self, FormToken, Reader};
-use crate::turns::ReaderAddress;
 
 /// Header with the version of the page that the browser shows. A request that carries it blocks until the next version.
 const VERSION: HeaderName = HeaderName::from_static("x-tribune-version");
@@ -34,7 +34,7 @@ const CONTENT_POLICY: HeaderValue = HeaderValue::from_static(
 
 /// The request context passed to page handlers.
 #[derive(Debug, Clone)]
-pub(crate) struct Visit {
+pub(crate) struct PageRequest {
     pub(crate) site: Arc<Site>,
     pub(crate) api: ApiSession,
     pub(crate) query: QueryParameters,
@@ -49,7 +49,7 @@ pub(crate) struct Visit {
     names: Vec<String>,
 }
 
-impl FromRequestParts<Arc<Site>> for Visit {
+impl FromRequestParts<Arc<Site>> for PageRequest {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Result<Self, Infallible> {
@@ -87,7 +87,7 @@ impl FromRequestParts<Arc<Site>> for Visit {
     }
 }
 
-impl Visit {
+impl PageRequest {
     /// Returns the name parameter of the path, or an empty string.
     pub(crate) fn name(&self) -> &str {
         self.names.first().map_or("", String::as_str)

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use crate::duration_text::{duration_text, elapsed};
-use crate::visit::Visit;
+use crate::page_request::PageRequest;
 
 /// A health status. Each has both a color and a shape, so that color-blind users can tell them apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,7 +117,7 @@ pub(crate) struct Pages {
 
 impl Pages {
     /// Returns the requested page of a list with `all` rows.
-    pub(crate) fn of(visit: &Visit, all: usize, lines: usize) -> Self {
+    pub(crate) fn of(visit: &PageRequest, all: usize, lines: usize) -> Self {
         let last = all.saturating_sub(1) / lines;
         let page = visit.query.get("page").and_then(|page| page.parse::<usize>().ok()).unwrap_or(1);
         Self { page: page.saturating_sub(1).min(last), lines, all }
@@ -129,7 +129,7 @@ impl Pages {
     }
 
     /// Renders links to the previous and next pages, if there are any.
-    pub(crate) fn links(&self, visit: &Visit) -> Markup {
+    pub(crate) fn links(&self, visit: &PageRequest) -> Markup {
         let range = self.range();
         let link = |page: usize| visit.link_with("page", &page.to_string());
         html! {

@@ -1,7 +1,7 @@
 //! Serves a synthetic catalog for testing and benchmarking the DNS server in isolation:
 //!
 //! ```text
-//! cargo run --release -p tribune-dns --example made_up_catalog -- 127.0.0.1:8600 1000 10 2
+//! cargo run --release -p tribune-dns --example synthetic_catalog -- 127.0.0.1:8600 1000 10 2
 //! dig @127.0.0.1 -p 8600 svc7.service.consul SRV
 //! ```
 //!
@@ -25,7 +25,7 @@ struct FixedCatalog(Arc<State>);
 
 #[async_trait]
 impl Catalog for FixedCatalog {
-    fn at_hand(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
+    fn cached(&self, _: &Topic, _: &Authority) -> Option<Arc<State>> {
         Some(self.0.clone())
     }
 

@@ -95,7 +95,7 @@ fn place(finding: &FoundRecords) -> (DatacenterName, usize) {
 }
 
 fn peek(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Option<FoundRecords> {
-    lookup.at_hand(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous())
+    lookup.cached(&dc(datacenter), &DnsSubject::Query(name.into()), &Default::default(), &Authority::anonymous())
 }
 
 async fn execute(lookup: &dyn RemoteLookup, datacenter: &str, name: &str) -> Result<FoundRecords, CallError> {

@@ -18,7 +18,7 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
 fn run_scenario(scenario: &str, fault: Option<Fault>) -> (bool, String) {
     let mut child = Child::new(std::env::current_exe().unwrap());
-    child.args(["--exact", &format!("leader::sessions::fail_over::{scenario}"), "--nocapture"]);
+    child.args(["--exact", &format!("leader::session_expiry::fail_over::{scenario}"), "--nocapture"]);
     child.env(FAULT, fault.map_or_else(|| "none".to_owned(), |fault| format!("{fault:?}")));
     let Output { status, stdout, stderr } = child.output().unwrap();
     assert!(String::from_utf8_lossy(&stdout).contains("running 1 test"), "there is no {scenario}");
