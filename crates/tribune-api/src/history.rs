@@ -174,7 +174,7 @@ impl PastChangeBody {
             },
             Change::Leader { term, .. } => Self { what: "elected".to_owned(), term: Some(*term), ..base },
             Change::DatacenterLink { datacenter, is_cut } => Self {
-                what: if *is_cut { "cut off" } else { "reached again" }.to_owned(),
+                what: if *is_cut { "unreachable" } else { "reachable" }.to_owned(),
                 datacenter: Some(datacenter.to_string()),
                 ..base
             },

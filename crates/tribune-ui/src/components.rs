@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_single_sick_instance_of_many_has_its_place_in_the_bar() {
+    fn a_single_unhealthy_instance_of_many_has_its_place_in_the_bar() {
         let bar = share_bar(9_999, 0, 1).into_string();
         assert!(bar.contains(r#"class="bad" width="3""#), "{bar}");
     }

@@ -156,8 +156,8 @@ impl InstanceEntry {
 
     /// Returns the failing check that best explains why the instance is unhealthy.
     pub(crate) fn worst_check(&self) -> Option<&CheckEntry> {
-        let sick = self.checks.iter().filter(|check| check.condition() != Condition::Passing);
-        sick.max_by_key(|check| {
+        let unhealthy = self.checks.iter().filter(|check| check.condition() != Condition::Passing);
+        unhealthy.max_by_key(|check| {
             (check.condition(), check.is_maintenance(), check.is_liveness(), !check.output.is_empty())
         })
     }

@@ -156,7 +156,7 @@ pub(crate) async fn cut_since(api: &ApiSession) -> HashMap<String, Timestamp> {
     for change in page.changes {
         last.entry(change.datacenter.clone()).or_insert(change);
     }
-    last.retain(|_, change| change.what == "cut off");
+    last.retain(|_, change| change.what == "unreachable");
     last.into_iter().filter_map(|(datacenter, change)| Some((datacenter, change.time?))).collect()
 }
 
@@ -263,7 +263,7 @@ impl ChangeEntry {
             ("check", "removed") => Sign::Neutral,
             ("check", _) => Sign::Of(Condition::of_status(&self.to)),
             ("gap", _) => Sign::Of(Condition::Warning),
-            ("datacenter", "cut off") => Sign::Of(Condition::Critical),
+            ("datacenter", "unreachable") => Sign::Of(Condition::Critical),
             ("datacenter", _) => Sign::Of(Condition::Passing),
             _ => Sign::Neutral,
         }

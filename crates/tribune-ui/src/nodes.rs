@@ -36,16 +36,16 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     nodes.retain(|node| node.node.to_lowercase().contains(&wanted) || node.address.contains(&wanted));
     let mut lines: Vec<&NodeSummary> = nodes.iter().collect();
     lines.sort_by_key(|node| std::cmp::Reverse((condition_of(node), troubles.worst(&node.node).map(weight))));
-    let sick = lines.iter().take_while(|node| condition_of(node) != Condition::Passing).count();
+    let unhealthy = lines.iter().take_while(|node| condition_of(node) != Condition::Passing).count();
     let has_cells = nodes.len() > LINES_MAX;
-    lines.truncate(if has_cells { sick.min(LINES_MAX) } else { LINES_MAX });
+    lines.truncate(if has_cells { unhealthy.min(LINES_MAX) } else { LINES_MAX });
     let pages = Pages::of(visit, nodes.len(), PAGE_CELLS);
     let body = html! {
         div.heading {
             h1 { "Nodes" }
             p.muted {
                 (counted(all, "node", "nodes"))
-                @if sick > 0 { ", of which " (counted(sick, "needs attention", "need attention")) }
+                @if unhealthy > 0 { ", of which " (counted(unhealthy, "needs attention", "need attention")) }
             }
         }
         form.filters {
@@ -54,7 +54,7 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
         }
         @if nodes.is_empty() { (nothing(visit, all)) }
         @if !lines.is_empty() { (table(visit, &lines, &troubles)) }
-        @if sick > LINES_MAX && has_cells { p.muted { (sick - LINES_MAX) " more are highlighted below." } }
+        @if unhealthy > LINES_MAX && has_cells { p.muted { (unhealthy - LINES_MAX) " more are highlighted below." } }
         @if has_cells { (cells(visit, &nodes[pages.range()])) (pages.links(visit)) }
     };
     Ok(Content::new(Tab::Nodes, "Nodes", body).following(answer.index, answer.age))

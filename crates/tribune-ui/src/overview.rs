@@ -105,11 +105,11 @@ async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Sig
     let tolerance = failure_tolerance(visit, &causes).await;
     services::sort(&mut services, "");
     let all_unhealthy = services.iter().filter(|it| services::condition_of(it) != Condition::Passing);
-    let sick: Vec<_> = all_unhealthy.filter(|it| causes.is_own_trouble(it)).collect();
+    let unhealthy: Vec<_> = all_unhealthy.filter(|it| causes.is_own_trouble(it)).collect();
     let instances: usize = services.iter().map(ServiceSummary::instances).sum();
     html! {
         div.heading {
-            (headline(&troubles(visit, &sick, &causes, tolerance, &links, &cuts)))
+            (headline(&troubles(visit, &unhealthy, &causes, tolerance, &links, &cuts)))
             p.muted {
                 a href=(visit.link(&["services"])) { (counted(services.len(), "service", "services")) }
                 " with " (counted(instances, "instance", "instances"))
@@ -117,7 +117,7 @@ async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Sig
         }
         div.columns.wide-left {
             div {
-                @if !sick.is_empty() || !causes.nodes.is_empty() { (unhealthy_list(visit, &sick, &causes, &services)) }
+                @if !unhealthy.is_empty() || !causes.nodes.is_empty() { (unhealthy_list(visit, &unhealthy, &causes, &services)) }
                 @if services.is_empty() { (services::nothing(visit, 0)) }
                 @if links.len() > 1 { (map(visit, &links)) }
             }
@@ -135,7 +135,7 @@ struct Trouble {
 /// Returns all current problems, worst first.
 fn troubles(
     visit: &PageRequest,
-    sick: &[&ServiceSummary],
+    unhealthy: &[&ServiceSummary],
     causes: &Causes,
     tolerance: Option<usize>,
     links: &[ReachedDatacenter],
@@ -155,11 +155,11 @@ fn troubles(
         };
         add(condition, html! { (subject) " " (names.join(", ")) " " (verb) " down" (rest) });
     }
-    let critical: Vec<_> = sick.iter().filter(|it| causes.urgency_of(it) == Condition::Critical).collect();
-    match (&critical[..], sick) {
+    let critical: Vec<_> = unhealthy.iter().filter(|it| causes.urgency_of(it) == Condition::Critical).collect();
+    match (&critical[..], unhealthy) {
         ([], []) => {}
         ([], [service]) => add(Condition::Warning, html! { (service.name) " needs attention" }),
-        ([], _) => add(Condition::Warning, html! { (grouped(sick.len())) " services need attention" }),
+        ([], _) => add(Condition::Warning, html! { (grouped(unhealthy.len())) " services need attention" }),
         ([service], _) => add(Condition::Critical, html! { (service.name) " has critical instances" }),
         _ => add(Condition::Critical, html! { (grouped(critical.len())) " services have critical instances" }),
     }
@@ -206,13 +206,13 @@ async fn failure_tolerance(visit: &PageRequest, causes: &Causes) -> Option<usize
 /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
 fn unhealthy_list(
     visit: &PageRequest,
-    sick: &[&ServiceSummary],
+    unhealthy: &[&ServiceSummary],
     causes: &Causes,
     services: &[ServiceSummary],
 ) -> Markup {
     html! {
-        ul.sick {
-            @for service in sick.iter().take(UNHEALTHY_MAX) {
+        ul.unhealthy {
+            @for service in unhealthy.iter().take(UNHEALTHY_MAX) {
                 @let condition = causes.urgency_of(service);
                 @let check = causes.own.get(&service.name);
                 li data-key={ "service " (service.name) } {
@@ -229,8 +229,8 @@ fn unhealthy_list(
                     }
                 }
             }
-            @if sick.len() > UNHEALTHY_MAX {
-                li { span {} a href={ (visit.link(&["services"])) "?status=sick" } { "All " (sick.len()) " services" } }
+            @if unhealthy.len() > UNHEALTHY_MAX {
+                li { span {} a href={ (visit.link(&["services"])) "?status=unhealthy" } { "All " (unhealthy.len()) " services" } }
             }
             @for node in &causes.nodes { (unhealthy_node(visit, node, services)) }
             @if causes.nodes_left_out > 0 {

@@ -88,7 +88,7 @@ fn instance_list(visit: &PageRequest, instances: &[InstanceEntry], since: &Faili
         ul.instances {
             @for instance in instances {
                 @let (service, node) = (&instance.service, &instance.node.node);
-                li.sick-line[instance.condition() != Condition::Passing] data-key={ "instance " (node) " " (service.id) } {
+                li.unhealthy-line[instance.condition() != Condition::Passing] data-key={ "instance " (node) " " (service.id) } {
                     (instance.urgency().sign())
                     strong { (service.id) }
                     span.place {

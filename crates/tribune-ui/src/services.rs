@@ -67,7 +67,7 @@ fn is_selected(service: &ServiceSummary, wanted: &str, status: &str) -> bool {
     let is_named = |text: &str| text.to_lowercase().contains(wanted);
     let has_status = match status {
         "" => true,
-        "sick" => condition_of(service) != Condition::Passing,
+        "unhealthy" => condition_of(service) != Condition::Passing,
         status => condition_of(service).name() == status,
     };
     has_status && (is_named(&service.name) || service.tags.iter().any(|tag| is_named(tag)))
@@ -87,7 +87,7 @@ pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
 }
 
 fn filters(visit: &PageRequest) -> Markup {
-    const STATUSES: [(&str, &str); 3] = [("", "All"), ("sick", "Need attention"), ("passing", "Passing")];
+    const STATUSES: [(&str, &str); 3] = [("", "All"), ("unhealthy", "Need attention"), ("passing", "Passing")];
     let chosen = visit.query.get("status").unwrap_or_default();
     html! {
         form.filters {

@@ -286,7 +286,7 @@ async fn commands_name_the_agent_that_was_asked() {
 #[tokio::test]
 async fn filters_lead_to_the_same_page() {
     let page = Site::over(HOSTILE_AGENT).get("/ui/dc1/services?filter=a&page=2").await;
-    assert!(page.text.contains("href=\"/ui/dc1/services?filter=a&amp;status=sick\""), "{}", page.text);
+    assert!(page.text.contains("href=\"/ui/dc1/services?filter=a&amp;status=unhealthy\""), "{}", page.text);
 }
 
 #[tokio::test]
@@ -307,7 +307,7 @@ fn read_text(page: &Page) -> String {
 }
 
 #[tokio::test]
-async fn a_sick_node_is_one_trouble_whatever_runs_there() {
+async fn a_unhealthy_node_is_one_trouble_whatever_runs_there() {
     const ANSWERS: Answers = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || {
@@ -353,8 +353,8 @@ async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
         // Only the own datacenter is asked this way.
         ("/v1/status/leader?stale", || json!("10.0.0.1:8300")),
         ("/v1/tribune/history?reverse&limit=100&kind=datacenter", || {
-            json!({"Changes": [{"Kind": "datacenter", "What": "cut off", "Datacenter": "dc2", "Time": "2026-12-20T08:31:07Z"},
-                {"Kind": "datacenter", "What": "reached again", "Datacenter": "dc2", "Time": "2026-12-20T08:30:07Z"}]})
+            json!({"Changes": [{"Kind": "datacenter", "What": "unreachable", "Datacenter": "dc2", "Time": "2026-12-20T08:31:07Z"},
+                {"Kind": "datacenter", "What": "reachable", "Datacenter": "dc2", "Time": "2026-12-20T08:30:07Z"}]})
         }),
     ];
     let page = Site::over(ANSWERS).get("/ui/dc1").await;

@@ -171,13 +171,13 @@ fn a_dead_datacenter_harms_nobody_and_comes_back() {
         federation.dc_mut(1).kill(agent).unwrap();
     }
     assert_cut_off(&federation, "killed");
-    wait_link_history(&federation, &["cut off"]);
+    wait_link_history(&federation, &["unreachable"]);
     for agent in 0..2 {
         federation.dc_mut(1).node_mut(agent).relaunch().unwrap();
     }
     federation.dc_mut(1).wait_formed().unwrap();
     println!("killed: back after {:?}", wait_healed(&federation));
-    wait_link_history(&federation, &["cut off", "reached again"]);
+    wait_link_history(&federation, &["unreachable", "reachable"]);
     // Writes pass again too, and land where they belong.
     let (here, there) = (federation.dc(0), federation.dc(1));
     here.send_until_ok(0, &Request::new("PUT", "/v1/kv/after?dc=dc2").body("back")).unwrap();
