@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
-use tribune_core::CommandRefusal;
 use tribune_core::acl::PermissionDenied;
 
 /// An error response. Its body is exactly [`ApiError::message`].
@@ -80,27 +79,5 @@ impl ApiError {
 impl From<PermissionDenied> for ApiError {
     fn from(denied: PermissionDenied) -> Self {
         Self::new(403, denied.to_string())
-    }
-}
-
-impl From<CommandRefusal> for ApiError {
-    /// Maps a command that the state rejected. Consul raises these errors on its servers, hence 500.
-    fn from(refusal: CommandRefusal) -> Self {
-        Self::server_error(match refusal {
-            CommandRefusal::Kv { key, why } => crate::txn::refused_key_text(key.as_str(), &why),
-            CommandRefusal::Session(refusal) => crate::convert::refused_session(&refusal),
-            CommandRefusal::Transaction(errors) => return crate::txn::refused_transaction(&errors),
-            CommandRefusal::NodeNameTaken { name, holder, holder_address, id } => format!(
-                "failed inserting node: Error while renaming Node ID: \"{id}\": Node name {name} is reserved by \
-                 node {holder} with name {name} ({holder_address})"
-            ),
-            CommandRefusal::Query(refusal) => refusal.to_string(),
-            CommandRefusal::Acl(refusal) => return crate::acl::refused_change(&refusal),
-            CommandRefusal::AutopilotMoved => "the autopilot configuration has changed since it was read".to_owned(),
-            CommandRefusal::MissingInstance { node, instance } => format!(
-                "failed inserting check: Missing service registration on node \"{node}\": it has no service \
-                 instance \"{instance}\""
-            ),
-        })
     }
 }

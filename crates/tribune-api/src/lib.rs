@@ -54,6 +54,7 @@ pub mod render;
 
 pub mod filter_fields;
 
+mod command_refusal;
 pub mod convert;
 
 pub use address_translation::AddressTranslation;

@@ -6,9 +6,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::sync::mpsc;
+use tokio::sync::watch;
 use tracing::Level;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_core::acl::TokenSecret;
+use tribune_net::AgentCa;
+
+/// The CA of a datacenter with `auto_encrypt`; `None` until the servers have agreed on it.
+pub type AgentCaWatch = watch::Receiver<Option<AgentCa>>;
 
 /// Operations on the agent process, implemented by the binary.
 #[async_trait]
@@ -20,7 +25,7 @@ pub trait AgentOperations: Send + Sync + 'static {
     fn list_members(&self, wan: bool) -> Vec<MemberBody>;
 
     /// Returns the CA that signs the HTTPS certificates of client agents, or `None` if this node issues none.
-    fn agent_ca(&self) -> Option<crate::AgentCaWatch> {
+    fn agent_ca(&self) -> Option<AgentCaWatch> {
         None
     }
 

@@ -10,7 +10,7 @@ use tribune_api::error::{NO_CLUSTER_LEADER, NOT_READY};
 use tribune_core::acl::PermissionDenied;
 
 use crate::agent_operations::OperationError;
-use crate::forwarding::forwarded_response;
+use crate::response::forwarded_response;
 
 /// The reason a request failed.
 #[derive(Debug, thiserror::Error)]

@@ -9,8 +9,8 @@ use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, QueryParame
 use tribune_core::Authority;
 
 use crate::error::Error;
-use crate::http_service::HttpService;
 use crate::read::rendering_pool::RenderingClient;
+use crate::service_context::ServiceContext;
 
 /// Router state. Handlers can access it only as [`Authorized`], so none can use it without the caller's authority.
 pub(crate) struct Guarded<T: ?Sized>(Arc<T>);
@@ -51,7 +51,7 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, Guarded(state): &Guarded<T>) -> Result<Self, Error> {
-        let service = HttpService::of(&parts.extensions);
+        let service = ServiceContext::of(&parts.extensions);
         let client = service.rendering_client(&parts.extensions);
         let origin = Arc::clone(service.origin_of(&parts.extensions));
         let nobody = || ApiError::server_error("internal error: the request reached its handler without authorization");
@@ -88,7 +88,7 @@ impl<S: Sync> FromRequestParts<S> for Query {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
         let parameters = QueryParameters::parse(parts.uri.query().unwrap_or_default())?;
-        let is_pretty = HttpService::of(&parts.extensions).origin_of(&parts.extensions).settings.is_pretty
+        let is_pretty = ServiceContext::of(&parts.extensions).origin_of(&parts.extensions).settings.is_pretty
             || parameters.is_pretty();
         let layout = if is_pretty { Layout::Pretty } else { Layout::Compact };
         Ok(Self { parameters, layout })

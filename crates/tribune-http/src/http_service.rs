@@ -7,29 +7,28 @@
 //!      ╰─ a repeated read: its cached plan ────────────────────────────────────────────────────────╯
 //! ```
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Router};
 use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, VARY};
-use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use tower::Service;
 use tracing::{debug, warn};
 use tribune_api::query_parameters::routed_path;
 use tribune_api::{ApiError, OriginAgent, headers};
-use tribune_core::{Authorizer, NoAccessControl};
-use tribune_net::ClientAddress;
+use tribune_core::Authorizer;
 
 use crate::error::{Error, error_response};
 use crate::limits::{GZIP_BYTES_MIN, GZIP_INLINE_BYTES_MAX};
 use crate::middleware::body_limit::{BodyLimit, drain_refused_body};
 use crate::middleware::path::{NormalizedPath, encode_path, normalize_path};
-use crate::read::plan_cache::PlanCache;
-use crate::read::rendering_pool::{RenderingClient, RenderingPool};
+use crate::read::plan_cache::{PlanCache, allows_plan};
+use crate::read::rendering_pool::RenderingClient;
 use crate::response::{ARCHIVE, GZIP, compress_gzip, takes_gzip};
+use crate::service_context::ServiceContext;
 
 /// Response header with the default ACL policy.
 const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static(headers::DEFAULT_ACL_POLICY);
@@ -43,58 +42,31 @@ const TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static(headers::TRANSLA
 /// this agent.
 pub struct HttpService {
     routes: Router,
-    /// This agent, as the origin of the requests that enter here.
-    own: Arc<OriginAgent>,
+    context: Arc<ServiceContext>,
     /// Added to the responses to requests that enter here (`http_config.response_headers`).
     response_headers: Vec<(HeaderName, HeaderValue)>,
-    /// Resolves the tokens of requests.
-    authorizer: Arc<dyn Authorizer>,
-    /// Resolves the tokens of requests to this agent's own endpoints.
-    agent_authorizer: Arc<dyn Authorizer>,
-    pool: Arc<RenderingPool>,
     plans: PlanCache,
 }
 
 impl HttpService {
     /// Creates the service for these routes on the agent `own`.
     pub fn new(routes: Router, own: Arc<OriginAgent>, response_headers: Vec<(HeaderName, HeaderValue)>) -> Self {
-        let (authorizer, routes) = (Arc::new(NoAccessControl), routes.fallback(answer_unknown_path));
-        let agent_authorizer = authorizer.clone();
-        let (pool, plans) = Default::default();
-        Self { routes, own, response_headers, authorizer, agent_authorizer, pool, plans }
+        let known = routes.clone();
+        let routes = routes.fallback(move |request| answer_unknown_path(known, request));
+        Self { routes, context: ServiceContext::without_acls(own), response_headers, plans: PlanCache::default() }
     }
 
     /// Enables ACLs. The agent's own endpoints use `agent_authorizer`, and all others use `authorizer`.
     #[must_use]
     pub fn with_access_control(self, authorizer: Arc<dyn Authorizer>, agent_authorizer: Arc<dyn Authorizer>) -> Self {
-        Self { authorizer, agent_authorizer, ..self }
-    }
-
-    /// Returns the agent at which a request entered.
-    pub(crate) fn origin_of<'a>(&'a self, request: &'a Extensions) -> &'a Arc<OriginAgent> {
-        request.get().unwrap_or(&self.own)
-    }
-
-    /// Returns this node's name, for the ACL rules that protect the agent's own endpoints.
-    pub(crate) fn agent_name(&self) -> &str {
-        self.own.node.as_str()
-    }
-
-    /// Returns the authorizer for requests to `path`.
-    pub(crate) fn authorizer_for(&self, path: &str) -> &dyn Authorizer {
-        if path.starts_with("/v1/agent/") { &*self.agent_authorizer } else { &*self.authorizer }
-    }
-
-    /// Returns whether ACLs are enabled.
-    pub(crate) fn has_access_control(&self) -> bool {
-        self.authorizer.default_policy().is_some()
+        Self { context: ServiceContext::new(Arc::clone(&self.context.own), authorizer, agent_authorizer), ..self }
     }
 
     /// Handles a request. May take it and leave an empty one in its place.
-    pub async fn answer(self: &Arc<Self>, request: &mut Request) -> Response {
+    pub async fn answer(&self, request: &mut Request) -> Response {
         let entered_here = has_entered_here(request);
-        let gzip_for = takes_gzip(request.headers()).then(|| self.rendering_client(request.extensions()));
-        let mut response = match self.plans.answer(self, request) {
+        let gzip_for = takes_gzip(request.headers()).then(|| self.context.rendering_client(request.extensions()));
+        let mut response = match self.plans.answer(&self.context, request) {
             Some(answer) => {
                 let response = answer.await;
                 log_error(&response, request.method(), request.uri());
@@ -102,7 +74,7 @@ impl HttpService {
             }
             None => {
                 let (method, uri) = (request.method().clone(), request.uri().clone());
-                let settings = self.origin_of(request.extensions()).settings;
+                let settings = self.context.origin_of(request.extensions()).settings;
                 let mut response = Box::pin(self.answer_by_route(&method, request)).await;
                 log_error(&response, &method, &uri);
                 self.plans.take_from(&mut response, &uri, settings);
@@ -122,7 +94,8 @@ impl HttpService {
     where
         F: Future<Output = Response>,
     {
-        let (entered_here, origin) = (has_entered_here(&request), Arc::clone(self.origin_of(request.extensions())));
+        let (entered_here, origin) =
+            (has_entered_here(&request), Arc::clone(self.context.origin_of(request.extensions())));
         let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
         request.extensions_mut().insert(origin);
         let mut response = match limit.check_announced_length(request.body()) {
@@ -142,14 +115,14 @@ impl HttpService {
     /// ones.
     fn insert_common_headers(&self, headers: &mut HeaderMap, entered_here: bool) {
         headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
-        if let Some(policy) = self.authorizer.default_policy() {
+        if let Some(policy) = self.context.authorizer.default_policy() {
             // The policy of the server that decided takes precedence.
             headers.entry(DEFAULT_ACL_POLICY).or_insert(HeaderValue::from_static(policy.as_str()));
         }
         if !entered_here {
             return;
         }
-        if self.own.settings.translates_addresses {
+        if self.context.own.settings.translates_addresses {
             headers.insert(TRANSLATE_ADDRESSES, HeaderValue::from_static("true"));
         }
         for (name, value) in &self.response_headers {
@@ -157,7 +130,7 @@ impl HttpService {
         }
     }
 
-    async fn answer_by_route(self: &Arc<Self>, method: &Method, request: &mut Request) -> Response {
+    async fn answer_by_route(&self, method: &Method, request: &mut Request) -> Response {
         let prepared = self.prepare_request(request);
         if let Some(response) = prepared.unwrap_or_else(|error| Some(error_response(error))) {
             drain_refused_body(request.body_mut()).await;
@@ -170,20 +143,8 @@ impl HttpService {
         }
     }
 
-    /// Returns the service that received a request.
-    pub(crate) fn of(request: &Extensions) -> Arc<Self> {
-        Arc::clone(request.get().expect("the service adds itself to every request before routing it"))
-    }
-
-    /// Identifies the client of a request, or the node that forwarded it, for fair rendering of large responses. All
-    /// requests without an address count as one client.
-    pub(crate) fn rendering_client(&self, request: &Extensions) -> RenderingClient {
-        let address = request.get::<ClientAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
-        RenderingClient::new(address, Arc::clone(&self.pool))
-    }
-
     /// Rewrites the path and method for axum's router, or returns a redirect to the normalized path.
-    fn prepare_request(self: &Arc<Self>, request: &mut Request) -> Result<Option<Response>, ApiError> {
+    fn prepare_request(&self, request: &mut Request) -> Result<Option<Response>, ApiError> {
         let uri = request.uri();
         match normalize_path(uri.path())? {
             NormalizedPath::Redirect(path) => {
@@ -196,7 +157,7 @@ impl HttpService {
             // axum routes HEAD to the GET handlers, but Consul rejects HEAD. No route handles TRACE.
             *request.method_mut() = Method::TRACE;
         }
-        request.extensions_mut().insert(Arc::clone(self));
+        request.extensions_mut().insert(Arc::clone(&self.context));
         Ok(None)
     }
 }
@@ -229,10 +190,7 @@ fn method_response(method: &Method, handled: &HeaderValue) -> Response {
 }
 
 /// Redirects to the path with a trailing slash if that is a route, and otherwise responds with 404.
-async fn answer_unknown_path(
-    Extension(service): Extension<Arc<HttpService>>,
-    mut request: Request,
-) -> Result<Response, Error> {
+async fn answer_unknown_path(mut routes: Router, mut request: Request) -> Result<Response, Error> {
     drain_refused_body(request.body_mut()).await;
     let path = request.uri().path();
     let with_slash = format!("{path}/");
@@ -241,8 +199,10 @@ async fn answer_unknown_path(
         *probe.method_mut() = Method::OPTIONS;
         *probe.uri_mut() = routed_uri(&with_slash, None)?;
         // Use a service without ACLs, because the probe has no token.
-        probe.extensions_mut().insert(Arc::new(HttpService::new(Router::new(), Arc::clone(&service.own), Vec::new())));
-        let Ok(response) = service.routes.clone().call(probe).await;
+        probe
+            .extensions_mut()
+            .insert(ServiceContext::without_acls(Arc::clone(&ServiceContext::of(request.extensions()).own)));
+        let Ok(response) = routes.call(probe).await;
         if response.headers().contains_key(ALLOW) {
             return Ok(redirect_response(request.method(), &with_slash, request.uri().query())?);
         }

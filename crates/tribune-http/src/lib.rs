@@ -20,8 +20,11 @@ mod response;
 
 mod agent_operations;
 mod extract;
+mod forwarded_call;
 mod forwarding;
 mod server_context;
+mod server_operations;
+mod service_context;
 
 mod http_service;
 mod middleware;
@@ -35,17 +38,17 @@ use tribune_core::Authorizer;
 use tribune_local::LocalAgent;
 use tribune_raft::Replica;
 
-pub use agent_operations::{AgentOperations, OperationError, parse_log_level};
+pub use agent_operations::{AgentCaWatch, AgentOperations, OperationError, parse_log_level};
 pub use error::LeaderlessResponse;
-pub use forwarding::ForwardedCall;
+pub use forwarded_call::ForwardedCall;
 pub use http_service::HttpService;
 pub use limits::{CONFIGURED_BYTES_MAX, RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 pub use middleware::metrics::ForwardedRequestMetrics;
 pub use read::blocking::DatacenterApiConfig;
 pub use routes::agent::AgentApiConfig;
-pub use routes::ca_roots::{AGENT_CA_PENDING, AgentCaWatch};
+pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};
-pub use routes::operator::{KeyringCommand, ServerOperations};
+pub use server_operations::{KeyringCommand, ServerOperations};
 
 use extract::Guarded;
 use middleware::route_layer::guard_routes;

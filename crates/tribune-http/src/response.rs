@@ -80,6 +80,26 @@ pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
+/// Response headers that describe one connection or the responding server, and are not forwarded.
+const OMITTED_HEADERS: [&str; 8] = [
+    "connection",
+    "content-length",
+    "date",
+    "keep-alive",
+    "transfer-encoding",
+    "vary",
+    "x-tribune-leaderless",
+    "x-tribune-no-leader-hint",
+];
+
+/// Converts another server's response into the response for the client.
+pub(crate) fn forwarded_response(mut answer: Response<Bytes>) -> Response<Body> {
+    for name in OMITTED_HEADERS {
+        answer.headers_mut().remove(name);
+    }
+    answer.map(Body::from)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

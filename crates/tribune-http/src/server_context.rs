@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::extract::Authorized;
 use crate::read::blocking::DatacenterContext;
 use crate::response::JsonBody;
-use crate::routes::operator::ServerOperations;
+use crate::server_operations::ServerOperations;
 
 /// The state of all datacenter routes.
 pub(crate) struct ServerContext {

@@ -11,8 +11,8 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, AuthorizeError, Authorizer};
 
 use crate::error::Error;
-use crate::http_service::HttpService;
 use crate::middleware::route_access::RouteAccess;
+use crate::service_context::ServiceContext;
 
 /// The error for a request that carries a token before ACLs are bootstrapped.
 const NOT_BOOTSTRAPPED: &str =
@@ -20,7 +20,7 @@ const NOT_BOOTSTRAPPED: &str =
 
 /// Authorizes a request without blocking. Returns `None` if its token is not cached.
 pub(crate) fn authorize_cached(
-    service: &HttpService,
+    service: &ServiceContext,
     access: RouteAccess,
     request: &Request,
 ) -> Option<Result<Authority, Error>> {
@@ -38,7 +38,7 @@ pub(crate) fn authorize_cached(
 /// Authorizes a request, querying the leader or a server if its token is not cached. The future does not borrow the
 /// request, whose body is not `Sync`.
 pub(crate) fn authorize_request<'a>(
-    service: &'a HttpService,
+    service: &'a ServiceContext,
     access: RouteAccess,
     request: &Request,
 ) -> impl Future<Output = Result<Authority, Error>> + use<'a> {
@@ -60,7 +60,7 @@ pub(crate) fn authorize_request<'a>(
 
 /// Reauthorizes the caller after a wait and returns its current permissions.
 pub(crate) async fn authorize_again(
-    service: &HttpService,
+    service: &ServiceContext,
     authorizer: &dyn Authorizer,
     access: RouteAccess,
     earlier: &Authority,

@@ -18,12 +18,12 @@ use http::{Method, StatusCode};
 use tower::{Service, layer::layer_fn};
 
 use crate::error::Error;
-use crate::http_service::HttpService;
 use crate::middleware::authorize::{authorize_again, authorize_cached, authorize_request};
 use crate::middleware::body_limit::{BodyLimit, collect_request, drain_refused_body};
 use crate::middleware::metrics::RouteMetrics;
 use crate::middleware::route_access::RouteAccess;
 use crate::read::plan_cache::RoutePlan;
+use crate::service_context::ServiceContext;
 
 /// Wraps these routes in the layer.
 pub(crate) fn guard_routes<S>(routes: Router<S>) -> Router<S>
@@ -63,7 +63,7 @@ impl Service<Request> for GuardedRoute {
             access: RouteAccess::of(request.method(), route),
             metrics: Arc::new(RouteMetrics::new(request.method(), route)),
         });
-        let (service, access) = (HttpService::of(request.extensions()), profile.access);
+        let (service, access) = (ServiceContext::of(request.extensions()), profile.access);
         if request.body().is_end_stream()
             && !access.needs_permission()
             && let Some(Ok(authority)) = authorize_cached(&service, access, &request)
@@ -79,7 +79,7 @@ impl Service<Request> for GuardedRoute {
 impl GuardedRoute {
     async fn authorize_and_handle(
         mut self,
-        service: &HttpService,
+        service: &ServiceContext,
         access: RouteAccess,
         mut request: Request,
     ) -> Result<Response, Error> {

@@ -11,7 +11,6 @@ use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
 use crate::error::Error;
 use crate::extract::Authorized;
 use crate::read::rendering_pool::RenderingClient;
-use crate::server_context::ServerContext;
 
 /// The maximum jitter is the wait time divided by this. Jitter keeps clients that started waiting together from all
 /// returning together.
@@ -40,11 +39,7 @@ pub(crate) struct EffectiveReadOptions {
 
 impl EffectiveReadOptions {
     /// Combines the options of a request with the settings of the agent at which it entered.
-    pub(crate) fn new(
-        options: &ReadOptions,
-        request: &Parts,
-        context: &Authorized<ServerContext>,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new<T>(options: &ReadOptions, request: &Parts, context: &Authorized<T>) -> Result<Self, Error> {
         let settings = &context.origin.settings;
         let header = |name: &str| request.headers.get(name)?.to_str().ok();
         headers::refuse_namespace(header(headers::NAMESPACE))?;

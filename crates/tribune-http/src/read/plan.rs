@@ -9,13 +9,13 @@ use tribune_core::{Authority, FoldedName, Index, ReadConsistency, Timestamp};
 use tribune_raft::RequestedService;
 
 use crate::error::Error;
-use crate::http_service::HttpService;
 use crate::read::blocking::{CachedAnswer, DatacenterContext, Renderer};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::options::EffectiveReadOptions;
 use crate::read::reading_client::ReadingClient;
 use crate::read::response_cache::ResponseCacheEntry;
 use crate::response::takes_gzip;
+use crate::service_context::ServiceContext;
 
 /// The plan of a non-blocking read. Clones share the same data.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl ReadPlan {
     /// the entry.
     pub(crate) fn repeat(
         &self,
-        service: &HttpService,
+        service: &ServiceContext,
         authority: Authority,
         request: &Request,
     ) -> Option<RepeatedRead> {

@@ -20,11 +20,11 @@ use http::{HeaderName, Method, Uri};
 use tribune_api::{EntrySettings, headers};
 use tribune_core::Authority;
 
-use crate::http_service::HttpService;
 use crate::middleware::authorize::authorize_cached;
 use crate::middleware::metrics::RouteMetrics;
 use crate::middleware::route_access::RouteAccess;
 use crate::read::plan::ReadPlan;
+use crate::service_context::ServiceContext;
 
 /// Number of cache slots. A hash of the request selects the slot, so a new plan evicts at most one other.
 const PLANS_MAX: usize = 16_384;
@@ -81,7 +81,7 @@ impl PlanCache {
     }
 
     /// Returns the response future if the request's plan is cached. Boxed to keep the future of other requests small.
-    pub(crate) fn answer(&self, service: &HttpService, request: &Request) -> Option<BoxFuture<'static, Response>> {
+    pub(crate) fn answer(&self, service: &ServiceContext, request: &Request) -> Option<BoxFuture<'static, Response>> {
         let places = self.places.get()?;
         let is_shaped = || SHAPING_HEADERS.iter().any(|name| request.headers().contains_key(name));
         if request.method() != Method::GET || !request.body().is_end_stream() || is_shaped() {

@@ -32,11 +32,11 @@ use uuid::Uuid;
 
 use crate::error::{Error, error_response};
 use crate::extract::{Authorized, Guarded};
-use crate::http_service::HttpService;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::{DatacenterRead, RenderJson};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
+use crate::service_context::ServiceContext;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     let routes = bootstrap::routes()
@@ -54,7 +54,7 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 
 /// Rejects every request if ACLs are disabled.
 async fn require_access_control(request: Request, next: Next) -> Response {
-    if !HttpService::of(request.extensions()).has_access_control() {
+    if !ServiceContext::of(request.extensions()).has_access_control() {
         return Error::from(ApiError::new(401, ACL_DISABLED)).into_response();
     }
     next.run(request).await

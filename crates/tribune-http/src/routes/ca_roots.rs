@@ -6,7 +6,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::response::{IntoResponse, Response};
 use http::HeaderValue;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tribune_api::mesh::{CaRoot, CaRoots};
 use tribune_api::timestamp::format_rfc3339;
@@ -15,6 +14,7 @@ use tribune_core::Timestamp;
 use tribune_net::AgentCa;
 use tribune_net::ca::AuthorityError;
 
+use crate::agent_operations::AgentCaWatch;
 use crate::error::Error;
 use crate::extract::{Authorized, Query};
 use crate::read::blocking::INDEX;
@@ -22,9 +22,6 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::routes::agent::AgentContext;
 use crate::server_context::ServerContext;
-
-/// The CA of a datacenter with `auto_encrypt`; `None` until the servers have agreed on it.
-pub type AgentCaWatch = watch::Receiver<Option<AgentCa>>;
 
 /// The error while the CA is unknown.
 pub const AGENT_CA_PENDING: &str =

@@ -13,7 +13,7 @@ use tribune_core::{Command, FoldedName, Topic};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::blocking::{CACHE, CACHE_MISS};
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::selection::{CompiledFilter, ListSelection};

@@ -14,7 +14,7 @@ use tribune_raft::ServiceClient;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 

@@ -14,7 +14,7 @@ use tribune_core::{Command, FoldedName, NodeName, Topic};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::selection::ListSelection;

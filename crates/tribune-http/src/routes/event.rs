@@ -22,9 +22,9 @@ use tribune_core::reauthorize_after;
 use crate::agent_operations::OperationError;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::http_service::HttpService;
 use crate::read::blocking::INDEX;
 use crate::response::JsonBody;
+use crate::service_context::ServiceContext;
 
 /// Wait time of a blocking list: Consul's ten minutes, regardless of the limits configured for other queries.
 const EVENT_WAIT_LIMITS: WaitLimits = WaitLimits { default: Duration::from_secs(600), max: Duration::from_secs(600) };
@@ -97,7 +97,7 @@ fn invalid_event_error(error: InvalidEvent) -> ApiError {
 }
 
 async fn list_received_events(
-    Extension(service): Extension<Arc<HttpService>>,
+    Extension(service): Extension<Arc<ServiceContext>>,
     events: Authorized<dyn UserEvents>,
     query: Query,
 ) -> Result<Response, Error> {

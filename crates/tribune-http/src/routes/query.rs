@@ -19,7 +19,7 @@ use tribune_core::{Authority, Command, CommandRefusal, FoldedName, Index, Sessio
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::limits::SESSION_QUERIES_MAX;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;

@@ -9,7 +9,7 @@ use tribune_core::{Command, DatacenterName};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 

@@ -13,7 +13,7 @@ use super::now;
 use super::token::new_token_ids;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 

@@ -20,7 +20,7 @@ use super::token::new_token_ids;
 use super::{auth_method, binding_rule, now};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 

@@ -16,7 +16,7 @@ use tribune_core::state::View;
 use super::{access_scope, acl_query, new_acl_id, now, respond_if_found};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;

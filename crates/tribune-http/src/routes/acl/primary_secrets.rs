@@ -15,7 +15,7 @@ use tribune_api::json;
 use tribune_core::acl::{Access, Resource};
 
 use crate::error::Error;
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::{DatacenterRead, RenderJson};
 use crate::response::JsonBody;

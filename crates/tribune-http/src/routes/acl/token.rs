@@ -16,7 +16,7 @@ use super::primary_secrets::{needs_primary_secrets, respond_with_primary_secrets
 use super::{access_scope, acl_query, new_acl_id, now, refuse_if_empty, respond_if_found};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;

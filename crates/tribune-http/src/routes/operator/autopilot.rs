@@ -8,9 +8,9 @@ use tribune_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotSt
 use tribune_api::{ApiError, json};
 use tribune_core::{Command, CommandOutcome, CommandRefusal, Index};
 
-use super::ForwardedCall;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarded_call::ForwardedCall;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;

@@ -7,11 +7,11 @@ use tribune_api::operator::KeyringRequest;
 use tribune_api::{ApiError, json};
 use tribune_core::parse_bool;
 
-use super::KeyringCommand;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
+use crate::server_operations::KeyringCommand;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     let change = |operation: fn(String) -> KeyringCommand| {

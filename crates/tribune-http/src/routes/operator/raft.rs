@@ -5,9 +5,9 @@ use axum::routing::{delete, get, post};
 use tribune_api::operator::{RaftServerBody, TransferLeaderResponse};
 use tribune_api::{ApiError, json};
 
-use super::ForwardedCall;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 

@@ -21,7 +21,7 @@ use tribune_core::{Authority, FoldedName, Index, NodeName, State, Topic, Watched
 use super::{REMOTE_EXECUTE_PATH, find_query, query_meta};
 use crate::error::Error;
 use crate::extract::Query;
-use crate::forwarding::ForwardedCall;
+use crate::forwarded_call::ForwardedCall;
 use crate::read::cacheable_query::is_large;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;

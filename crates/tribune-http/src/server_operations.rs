@@ -1,0 +1,94 @@
+//! The operations that the API needs from a server: forwarding, Raft membership, autopilot and gossip keyrings.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::Response;
+use tribune_api::coordinate::CoordinateEntry;
+use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
+use tribune_core::acl::AclReplicationStatus;
+use tribune_core::autopilot::AutopilotReport;
+use tribune_core::{DatacenterName, Index};
+
+use crate::agent_operations::{AgentCaWatch, OperationError};
+use crate::forwarded_call::ForwardedCall;
+
+/// Operations on the server, implemented by the binary. Methods marked "Leader only" are called only on the leader: the
+/// API forwards requests that need them.
+#[async_trait]
+pub trait ServerOperations: Send + Sync + 'static {
+    /// Returns whether this server is the leader of its datacenter.
+    fn is_leader(&self) -> bool;
+
+    /// Returns the CA that signs the HTTPS certificates of client agents, or `None` if this node issues none.
+    fn agent_ca(&self) -> Option<AgentCaWatch> {
+        None
+    }
+
+    /// Forwards a request to the leader and returns its response, whatever the status. Returns
+    /// [`OperationError::Failed`] with Consul's text if there is no leader or it is unreachable.
+    async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError>;
+
+    /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
+    /// status.
+    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
+
+    /// Forwards a request to any server of another datacenter.
+    async fn forward_to_datacenter(
+        &self,
+        datacenter: &DatacenterName,
+        call: ForwardedCall,
+    ) -> Result<Response<Bytes>, OperationError>;
+
+    /// Returns all known datacenters including this one, nearest first, each with the median round-trip time to its
+    /// servers (zero for this one). Datacenters without a measurement come last.
+    fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)>;
+
+    /// Returns whether another datacenter is known to have no passing or warning instance of a service. Returns `false`
+    /// if that is uncertain.
+    fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool;
+
+    /// Returns the status of ACL replication, or `None` in the primary datacenter or if ACLs are disabled. Leader only.
+    fn acl_replication(&self) -> Option<AclReplicationStatus>;
+
+    /// Returns the Raft membership as known to this server.
+    fn raft_membership(&self) -> RaftConfigurationBody;
+
+    /// Removes a server from the Raft cluster, whether or not it is alive. Leader only.
+    async fn remove_peer(&self, id: &str) -> Result<(), OperationError>;
+
+    /// Transfers leadership to the given server, or to the one with the longest log. Leader only.
+    async fn transfer_leader(&self, to: Option<&str>) -> Result<(), OperationError>;
+
+    /// Returns the latest server health report of [`tribune_core::autopilot::Autopilot`], or `None` before its first
+    /// round. Leader only.
+    fn autopilot_report(&self) -> Option<AutopilotReport>;
+
+    /// Lists or changes the gossip keys on all members of the LAN pool, the only pool with keys. Returns the result per
+    /// pool.
+    async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError>;
+
+    /// Returns the index in the ACL bootstrap reset file, if that file exists. Leader only.
+    async fn bootstrap_reset(&self) -> Option<Index>;
+
+    /// Removes the ACL bootstrap reset file. Leader only.
+    async fn remove_bootstrap_reset(&self);
+
+    /// Returns the servers of all datacenters with their network coordinates, as measured by this server. Names have no
+    /// datacenter suffix.
+    fn server_coordinates(&self) -> Vec<(DatacenterName, CoordinateEntry)>;
+}
+
+/// An operation on the gossip keyring. Keys are base64-encoded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyringCommand {
+    /// Lists the keys.
+    List,
+    /// Installs a key for decrypting packets.
+    Install(String),
+    /// Makes an installed key the primary key, which encrypts packets.
+    Use(String),
+    /// Removes a key.
+    Remove(String),
+}

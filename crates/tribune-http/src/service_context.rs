@@ -1,0 +1,69 @@
+//! The state that every request needs, whichever route it takes.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use http::Extensions;
+use tribune_api::OriginAgent;
+use tribune_core::{Authorizer, NoAccessControl};
+use tribune_net::ClientAddress;
+
+use crate::read::rendering_pool::{RenderingClient, RenderingPool};
+
+/// This agent, its authorizers and its rendering pool. Every routed request carries it as an extension.
+pub(crate) struct ServiceContext {
+    /// This agent, as the origin of the requests that enter here.
+    pub(crate) own: Arc<OriginAgent>,
+    /// Authorizes all requests outside `/v1/agent/`.
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// Authorizes requests under `/v1/agent/`.
+    agent_authorizer: Arc<dyn Authorizer>,
+    pool: Arc<RenderingPool>,
+}
+
+impl ServiceContext {
+    pub(crate) fn new(
+        own: Arc<OriginAgent>,
+        authorizer: Arc<dyn Authorizer>,
+        agent_authorizer: Arc<dyn Authorizer>,
+    ) -> Arc<Self> {
+        Arc::new(Self { own, authorizer, agent_authorizer, pool: Arc::default() })
+    }
+
+    /// Creates a context that allows every request.
+    pub(crate) fn without_acls(own: Arc<OriginAgent>) -> Arc<Self> {
+        Self::new(own, Arc::new(NoAccessControl), Arc::new(NoAccessControl))
+    }
+
+    /// Returns the agent at which a request entered.
+    pub(crate) fn origin_of<'a>(&'a self, request: &'a Extensions) -> &'a Arc<OriginAgent> {
+        request.get().unwrap_or(&self.own)
+    }
+
+    /// Returns this node's name, for the ACL rules that protect the agent's own endpoints.
+    pub(crate) fn agent_name(&self) -> &str {
+        self.own.node.as_str()
+    }
+
+    /// Returns the authorizer for requests to `path`.
+    pub(crate) fn authorizer_for(&self, path: &str) -> &dyn Authorizer {
+        if path.starts_with("/v1/agent/") { &*self.agent_authorizer } else { &*self.authorizer }
+    }
+
+    /// Returns whether ACLs are enabled.
+    pub(crate) fn has_access_control(&self) -> bool {
+        self.authorizer.default_policy().is_some()
+    }
+
+    /// Returns the context of the service that received a request.
+    pub(crate) fn of(request: &Extensions) -> Arc<Self> {
+        Arc::clone(request.get().expect("the service adds itself to every request before routing it"))
+    }
+
+    /// Identifies the client of a request, or the node that forwarded it, for fair rendering of large responses. All
+    /// requests without an address count as one client.
+    pub(crate) fn rendering_client(&self, request: &Extensions) -> RenderingClient {
+        let address = request.get::<ClientAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0);
+        RenderingClient::new(address, Arc::clone(&self.pool))
+    }
+}
