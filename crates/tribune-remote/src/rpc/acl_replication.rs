@@ -11,7 +11,8 @@ use tribune_core::state::AclTable;
 use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
 
 use super::admission::forbidden;
-use super::{CallErrorMessage, RpcService, WAIT_MAX, call_server, decode_message, result_response};
+use super::server::result_response;
+use super::{CallErrorMessage, RpcService, WAIT_MAX, call_server, decode_message};
 use crate::forward::error::ForwardError;
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::response_body::RemoteBody;

@@ -11,10 +11,8 @@ use tokio::sync::OnceCell;
 use tribune_core::state::View;
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
 
-use super::{
-    CallErrorMessage, RpcService, SliceRequest, SliceResponse, WAIT_MAX, bounded_response, encode_message,
-    leaderless_error, refuse_caller, result_response,
-};
+use super::server::{bounded_response, refuse_caller, result_response};
+use super::{CallErrorMessage, RpcService, SliceRequest, SliceResponse, WAIT_MAX, encode_message, leaderless_error};
 use crate::forward::error::ForwardError;
 use crate::forward::response_body::RemoteBody;
 

@@ -1,0 +1,62 @@
+//! Sends a node RPC and decodes its response.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tribune_core::{Authority, DatacenterName};
+use tribune_net::{CollectError, collect_body};
+
+use super::messages::{decode_message, encode_message};
+use super::{ANSWER_BYTES_MAX, COLLECT_MAX};
+use crate::forward::error::ForwardError;
+use crate::forward::fetcher::DatacenterTransport;
+use crate::forward::request::{ForwardedRequest, RequestKind};
+use crate::forward::target::NodeCall;
+
+/// Converts a wait duration to its wire form in milliseconds.
+pub(crate) fn wait_ms(wait: Duration) -> u64 {
+    u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Calls a server of a datacenter with the caller's authority. Returns the decoded response and its length in bytes.
+pub(crate) async fn call_server<A: DeserializeOwned>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    call: NodeCall,
+    question: &impl Serialize,
+    kind: RequestKind,
+    authority: &Authority,
+) -> Result<(A, usize), ForwardError> {
+    let forwarded = ForwardedRequest::node_call(call, encode_message(question)?, kind).on_authority_of(authority);
+    send_call(transport, datacenter, forwarded).await
+}
+
+/// Sends a prepared call. Returns the decoded response and its length in bytes.
+pub(crate) async fn send_call<A: DeserializeOwned>(
+    transport: &dyn DatacenterTransport,
+    datacenter: &DatacenterName,
+    forwarded: ForwardedRequest,
+) -> Result<(A, usize), ForwardError> {
+    let kind = forwarded.kind;
+    let response = transport.send(datacenter, forwarded).await?;
+    let status = response.status();
+    let body = collect_body(response.into_body(), ANSWER_BYTES_MAX, COLLECT_MAX).await;
+    if !status.is_success() {
+        let text = format!("server responded with {status}: {}", String::from_utf8_lossy(&body.unwrap_or_default()));
+        return Err(ForwardError::refused(status, text));
+    }
+    let unusable = |status, reason: String| match kind {
+        RequestKind::Write => ForwardError::OutcomeUnknown(reason),
+        _ => ForwardError::refused(status, format!("invalid response from another node: {reason}")),
+    };
+    let body = body.map_err(|error| match error {
+        CollectError::TooLong(_) => {
+            unusable(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {ANSWER_BYTES_MAX} bytes"))
+        }
+        CollectError::TimedOut | CollectError::Broken(_) => unusable(StatusCode::BAD_GATEWAY, error.to_string()),
+    })?;
+    let answer = decode_message(&body).map_err(|error| unusable(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    Ok((answer, body.len()))
+}

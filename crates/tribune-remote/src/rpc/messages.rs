@@ -1,0 +1,192 @@
+//! The requests and responses of node RPCs, and their MessagePack encoding.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tribune_api::error::NO_CLUSTER_LEADER;
+use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
+use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
+use tribune_core::state::{InstanceCounts, SnapshotRecord};
+use tribune_core::{
+    Authority, AuthorizeError, Authorizer, CallError, DatacenterName, FoldedName, Index, ServiceName, Timestamp,
+    TokenAuthority, TokenSource, Topic,
+};
+
+use crate::forward::error::ForwardError;
+
+/// The wire form of a [`CallError`], with variant names that all versions understand.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum CallErrorMessage {
+    /// The datacenter currently has no leader.
+    NoLeader,
+    Unknown(String),
+    Unavailable(String),
+}
+
+impl From<CallError> for CallErrorMessage {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NotSent(_) => Self::NoLeader,
+            CallError::Unknown(reason) => Self::Unknown(reason),
+            CallError::Refused(reason) => Self::Unavailable(reason),
+        }
+    }
+}
+
+impl From<CallErrorMessage> for CallError {
+    fn from(message: CallErrorMessage) -> Self {
+        match message {
+            CallErrorMessage::NoLeader => leaderless_error(),
+            CallErrorMessage::Unknown(reason) => Self::Unknown(reason),
+            CallErrorMessage::Unavailable(reason) => Self::Refused(reason),
+        }
+    }
+}
+
+/// Returns the error for a datacenter without a leader, or a server that has no state yet.
+pub(crate) fn leaderless_error() -> CallError {
+    CallError::NotSent(NO_CLUSTER_LEADER.to_owned())
+}
+
+/// A request for the records of a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SliceRequest {
+    pub(crate) topic: Topic,
+    /// Blocks until the slice is newer than this index. Zero returns immediately.
+    pub(crate) index: Index,
+    pub(crate) wait_ms: u64,
+    /// Whether the response must reflect all previously acknowledged writes.
+    pub(crate) fresh: bool,
+    /// Requests the service at this address instead of the topic.
+    #[serde(default)]
+    pub(crate) address: Option<IpAddr>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SliceResponse {
+    /// The index for the next blocking call.
+    pub(crate) index: Index,
+    pub(crate) records: Vec<SnapshotRecord>,
+}
+
+/// A request to execute a prepared query.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PreparedQueryRequest {
+    /// The query's ID or name.
+    pub(crate) name: String,
+    #[serde(default)]
+    pub(crate) origin: QueryOrigin,
+    /// Blocks until the result differs from this version. `None` returns immediately.
+    pub(crate) known: Option<QueryResultVersion>,
+    pub(crate) wait_ms: u64,
+}
+
+/// Identifies one version of a query's result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QueryResultVersion {
+    /// The index of the last relevant change in the query's datacenter.
+    pub(crate) index: Index,
+    /// The failover datacenter, and the index of the service's last change there.
+    pub(crate) elsewhere: Option<(DatacenterName, Index)>,
+    /// The index of the last change to the nodes or coordinates that determine the order. Earlier versions do not send
+    /// it.
+    #[serde(default)]
+    pub(crate) context: Option<Index>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PreparedQueryResponse {
+    pub(crate) mark: QueryResultVersion,
+    /// The query with its template rendered, or `None` if it does not exist.
+    pub(crate) query: Option<PreparedQueryDefinition>,
+    /// The datacenter of the instances.
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) records: Vec<SnapshotRecord>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SummaryRequest {
+    pub(crate) index: Index,
+    pub(crate) wait_ms: u64,
+    /// Whether the calling datacenter enforces ACLs, and so filters the summary by each reader's permissions here.
+    #[serde(default)]
+    pub(crate) is_guarded: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SummaryResponse {
+    pub(crate) index: Index,
+    /// Whether this is a full summary, so that unlisted services do not exist.
+    pub(crate) whole: bool,
+    pub(crate) changed: Vec<(ServiceName, InstanceCounts)>,
+    pub(crate) gone: Vec<FoldedName>,
+}
+
+/// A token's resolved permissions.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AuthorizeResponse {
+    /// The responding server has ACLs disabled.
+    Everything,
+    /// There is no such token.
+    UnknownToken,
+    Token {
+        accessor: Option<AclId>,
+        default: DefaultPolicy,
+        rules: Vec<Rule>,
+        expires: Option<Timestamp>,
+    },
+}
+
+impl AuthorizeResponse {
+    pub(super) fn from_result(authorized: Result<Authority, AuthorizeError>) -> Result<Self, CallError> {
+        match authorized {
+            Ok(Authority::Token(token)) => Ok(Self::Token {
+                accessor: token.accessor.clone(),
+                default: token.rights.default_policy(),
+                rules: token.rights.rules().collect(),
+                expires: token.expires,
+            }),
+            Ok(_) => Ok(Self::Everything),
+            Err(AuthorizeError::UnknownToken) => Ok(Self::UnknownToken),
+            Err(AuthorizeError::Call(error)) => Err(error),
+        }
+    }
+
+    /// Converts the response into the authority for `secret`.
+    pub(crate) fn into_authority(self, secret: &TokenSecret) -> Result<Authority, AuthorizeError> {
+        match self {
+            Self::Everything => Ok(Authority::Anonymous),
+            Self::UnknownToken => Err(AuthorizeError::UnknownToken),
+            Self::Token { accessor, default, rules, expires } => {
+                let rights = Arc::new(Rights::new(default, &rules));
+                Ok(Authority::Token(Arc::new(TokenAuthority {
+                    accessor,
+                    secret: secret.clone(),
+                    rights,
+                    expires,
+                    observer: None,
+                    source: TokenSource::Server,
+                })))
+            }
+        }
+    }
+}
+
+/// Encodes a message.
+pub(crate) fn encode_message<T: Serialize>(message: &T) -> Result<Bytes, ForwardError> {
+    let packed = rmp_serde::to_vec_named(message);
+    packed.map(Bytes::from).map_err(|error| {
+        ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to encode response: {error}"))
+    })
+}
+
+/// Decodes a message from another node.
+pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForwardError> {
+    rmp_serde::from_slice(bytes).map_err(|error| {
+        ForwardError::refused(StatusCode::BAD_REQUEST, format!("failed to decode message from another node: {error}"))
+    })
+}

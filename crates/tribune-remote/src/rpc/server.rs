@@ -1,0 +1,260 @@
+//! Serves node RPCs on a server: authorizes the caller and dispatches the call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Response, StatusCode};
+use http_body::Body;
+use serde::Serialize;
+use tokio::time::Instant;
+use tribune_core::{
+    AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Index, Topic,
+};
+use tribune_net::add_no_leader_hint;
+
+use super::messages::{
+    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SummaryRequest, SummaryResponse, decode_message,
+    encode_message, leaderless_error,
+};
+use super::slice::SharedSlices;
+use super::{ANSWER_BYTES_MAX, AdmissionWriter, WAIT_MAX, call_kind};
+use crate::forward::error::{ForwardError, mark_leaderless, text_response};
+use crate::forward::request::{self, ForwardedRequest};
+use crate::forward::response_body::{RemoteBody, full_body};
+use crate::forward::target::{NodeCall, RequestTarget};
+use crate::wan::forwarder::Forwarder;
+use crate::wan::query_failover::{PreparedQueryExecutor, QueryFailure};
+
+/// Serves calls from other nodes on a server. Clones are cheap.
+#[derive(Clone)]
+pub struct RpcService {
+    pub(super) own: DatacenterName,
+    /// The datacenter that ACLs are replicated from, or `None` in the primary itself.
+    pub(super) primary: Option<DatacenterName>,
+    /// Records the admission of datacenters that present a replication token.
+    pub(super) admission_writer: Option<Arc<dyn AdmissionWriter>>,
+    pub(super) authorizer: Arc<dyn Authorizer>,
+    pub(super) catalog: Arc<dyn Catalog>,
+    pub(super) forwarder: Option<Forwarder>,
+    pub(super) query_executor: PreparedQueryExecutor,
+    /// The most recent large slices, so that one with many waiters is encoded once.
+    pub(super) shared_slices: Arc<SharedSlices>,
+}
+
+impl RpcService {
+    /// Creates the service for a server in datacenter `own`. With a forwarder, it forwards local agents' calls for
+    /// other datacenters.
+    pub fn new(
+        authorizer: Arc<dyn Authorizer>,
+        own: DatacenterName,
+        catalog: Arc<dyn Catalog>,
+        forwarder: Option<Forwarder>,
+    ) -> Self {
+        let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
+        let (primary, shared_slices) = (None, Arc::default());
+        Self {
+            own,
+            primary,
+            admission_writer: None,
+            authorizer,
+            catalog,
+            forwarder,
+            query_executor: executor,
+            shared_slices,
+        }
+    }
+
+    /// Sets the primary datacenter for ACL replication. Unless that is the local datacenter, this service then rejects
+    /// replication requests.
+    #[must_use]
+    pub fn with_primary(self, primary: DatacenterName) -> Self {
+        Self { primary: Some(primary).filter(|primary| *primary != self.own), ..self }
+    }
+
+    /// Sets the prepared query executor. The default one does not fail over to other datacenters.
+    #[must_use]
+    pub fn with_query_executor(self, executor: PreparedQueryExecutor) -> Self {
+        Self { query_executor: executor, ..self }
+    }
+
+    /// Returns whether ACLs are enabled.
+    pub fn has_access_control(&self) -> bool {
+        self.authorizer.default_policy().is_some()
+    }
+
+    /// Adds a hint to a response for another node if this server has no leader.
+    pub fn add_leader_hint<B>(&self, response: &mut Response<B>) {
+        if !self.has_leader() {
+            add_no_leader_hint(response);
+        }
+    }
+
+    fn has_leader(&self) -> bool {
+        self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted)
+    }
+
+    /// Serves a call from a node of this datacenter.
+    pub async fn answer_call(
+        &self,
+        request: Request<impl Body<Data = Bytes, Error: std::error::Error + 'static>>,
+    ) -> Response<RemoteBody> {
+        let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) else {
+            let text = format!("unknown node-to-node call: {}", request.uri().path());
+            return ForwardError::refused(StatusCode::NOT_FOUND, text).to_peer();
+        };
+        if call.is_between_datacenters() {
+            return agent_refusal().to_peer();
+        }
+        let forwarded = match request::collect_request(RequestTarget::Call(call), request).await {
+            Ok(forwarded) => forwarded,
+            Err(failure) => return failure.to_peer(),
+        };
+        let elsewhere = request::named_datacenter(&forwarded.query)
+            .and_then(|name| DatacenterName::new(name.to_lowercase()).ok())
+            .filter(|named| *named != self.own);
+        let answered = match (elsewhere, &self.forwarder) {
+            (None, _) => self.answer_locally(call, &forwarded).await,
+            (Some(_), None) => Err(ForwardError::UnknownDatacenter),
+            (Some(datacenter), Some(forwarder)) => match call.local_reason() {
+                Some(text) => Err(ForwardError::refused(StatusCode::FORBIDDEN, text)),
+                None => {
+                    let kind = call_kind(call, &forwarded.body);
+                    forwarder.datacenter_transport().send(&datacenter, ForwardedRequest { kind, ..forwarded }).await
+                }
+            },
+        };
+        answered.unwrap_or_else(|failure| failure.to_peer())
+    }
+
+    /// Serves a call from a server of another datacenter. `via` lists the datacenters that the call has passed; the
+    /// gateway has verified the last one against its certificate.
+    pub(crate) async fn answer_datacenter(
+        &self,
+        call: NodeCall,
+        forwarded: &ForwardedRequest,
+        via: &[String],
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        match call {
+            NodeCall::AclCopy => self.answer_acl_copy(forwarded, via).await,
+            NodeCall::Summary => self.answer_summary(forwarded, via).await,
+            call => self.answer_locally(call, forwarded).await,
+        }
+    }
+
+    /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants
+    /// nothing.
+    ///
+    /// Boxed here, so that it is compiled in this crate.
+    pub(crate) fn answer_locally<'a>(
+        &'a self,
+        call: NodeCall,
+        forwarded: &'a ForwardedRequest,
+    ) -> BoxFuture<'a, Result<Response<RemoteBody>, ForwardError>> {
+        Box::pin(async move {
+            let body = &forwarded.body;
+            if call == NodeCall::Ping {
+                let here = text_response(StatusCode::OK, String::new());
+                return Ok(if self.has_leader() { here } else { mark_leaderless(here) });
+            }
+            let authorized = self.authorizer.authorize(&forwarded.token()).await;
+            if call == NodeCall::Authorize {
+                return result_response(AuthorizeResponse::from_result(authorized));
+            }
+            let caller = match authorized {
+                Ok(caller) => caller,
+                Err(error) => return refuse_caller(error),
+            };
+            match call {
+                NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
+                NodeCall::Slice => self.answer_slice(decode_message(body)?, caller).await,
+                NodeCall::Query => {
+                    let request: PreparedQueryRequest = decode_message(body)?;
+                    let until = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+                    match self.query_executor.execute_when_changed(&request, until, &*self.authorizer, caller).await {
+                        Ok(response) => result_response(Ok(response)),
+                        Err(QueryFailure::Caller(error)) => refuse_caller(error),
+                        Err(QueryFailure::QueryToken) => Err(ForwardError::unknown_query_token()),
+                    }
+                }
+                NodeCall::Propose => {
+                    let command: AgentCommand = decode_message(body)?;
+                    result_response(self.catalog.propose(command, &caller).await)
+                }
+                NodeCall::Summary | NodeCall::AclCopy => Err(agent_refusal()),
+            }
+        })
+    }
+
+    async fn answer_summary(
+        &self,
+        forwarded: &ForwardedRequest,
+        via: &[String],
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let question: SummaryRequest = decode_message(&forwarded.body)?;
+        let is_guarded = question.is_guarded;
+        let caller = self.authorize_summary(is_guarded, forwarded, via).await?;
+        let summary = self.read_summary(question, &caller).await;
+        if self.authorize_summary(is_guarded, forwarded, via).await? != caller {
+            return Err(ForwardError::refused(StatusCode::FORBIDDEN, "the caller's permissions have changed: retry"));
+        }
+        match summary {
+            Ok(answer) => encoded_response(answer),
+            Err(error) => {
+                let text = error.reason().to_owned();
+                Ok(mark_leaderless(text_response(StatusCode::INTERNAL_SERVER_ERROR, text)))
+            }
+        }
+    }
+
+    async fn read_summary(&self, question: SummaryRequest, caller: &Authority) -> Result<SummaryResponse, CallError> {
+        let SummaryRequest { index, wait_ms, .. } = question;
+        let (topic, wait) = (Topic::Catalog, Duration::from_millis(wait_ms).min(WAIT_MAX));
+        let mut state = self.catalog.cached(&topic, caller).ok_or_else(leaderless_error)?;
+        if index > Index(0) {
+            state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
+        }
+        // A caller that is ahead of this server was following another one, so send a full summary.
+        let known = Some(index).filter(|index| *index <= state.index());
+        let changes = known.and_then(|index| state.instance_counts_after(index, caller));
+        let whole = changes.is_none() || index == Index(0);
+        let changes = changes.or_else(|| state.instance_counts_after(Index(0), caller)).unwrap_or_default();
+        let index = state.index_of(&Topic::Catalog);
+        Ok(SummaryResponse { index, whole, changed: changes.changed, gone: changes.removed })
+    }
+}
+
+/// Builds the response for a caller that failed authorization.
+pub(super) fn refuse_caller(error: AuthorizeError) -> Result<Response<RemoteBody>, ForwardError> {
+    match error {
+        AuthorizeError::Call(error) => result_response(Err::<(), _>(error)),
+        AuthorizeError::UnknownToken => Err(ForwardError::refused(StatusCode::FORBIDDEN, error.to_string())),
+    }
+}
+
+/// Returns the error for a local node that makes or forwards a call reserved for servers of other datacenters.
+fn agent_refusal() -> ForwardError {
+    ForwardError::refused(StatusCode::FORBIDDEN, "this call is available only to servers of other datacenters")
+}
+
+/// Encodes a result, marking the response as leaderless if there is no leader.
+pub(super) fn result_response<T: Serialize>(
+    answer: Result<T, CallError>,
+) -> Result<Response<RemoteBody>, ForwardError> {
+    let is_leaderless = matches!(answer, Err(CallError::NotSent(_)));
+    let response = encoded_response(answer.map_err(CallErrorMessage::from))?;
+    Ok(if is_leaderless { mark_leaderless(response) } else { response })
+}
+
+fn encoded_response<T: Serialize>(answer: T) -> Result<Response<RemoteBody>, ForwardError> {
+    bounded_response(encode_message(&answer)?)
+}
+
+pub(super) fn bounded_response(bytes: Bytes) -> Result<Response<RemoteBody>, ForwardError> {
+    if bytes.len() > ANSWER_BYTES_MAX {
+        let text = format!("the response would be {} bytes, more than the {ANSWER_BYTES_MAX} allowed", bytes.len());
+        return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    Ok(Response::new(full_body(bytes)))
+}
