@@ -1,18 +1,8 @@
-//! Signature verification for JSON Web Tokens. Validating the claims is left to the caller.
-//!
-//! ```text
-//!   JwtVerifier::verify ─▶ SignedToken ─▶ a key that is known? ─▶ claims
-//!                                            └─ no: KeyFetcher ─▶ JSON Web Key Set
-//! ```
-//!
-//! Keys are fetched from an operator-configured URL, and any login attempt can trigger a fetch. Fetches are therefore
-//! rate-limited, single-flight, and restricted in time, size and address, and they never read files.
+//! Authentication and authorization on a server: resolves ACL tokens from the replicated state, and verifies the JSON
+//! Web Tokens that clients log in with.
 
-mod key;
-mod signed_token;
+mod authorizer;
+mod denial_counter;
+pub mod jwt;
 
-mod key_fetcher;
-mod verifier;
-
-pub use key_fetcher::KeysUnavailable;
-pub use verifier::{Error, JwtVerifier};
+pub use authorizer::CatalogAuthorizer;

@@ -9,10 +9,8 @@ mod error;
 mod transport;
 
 mod admin;
-mod authorizer;
 mod cluster;
 mod leadership;
-mod refusal_counter;
 mod replica;
 mod service_clients;
 mod watches;
@@ -50,7 +48,6 @@ pub mod simulated_network;
 pub mod simulation;
 
 pub use admin::{ClusterAdmin, ClusterAdminError, ReplicationProgress, StateBackup};
-pub use authorizer::ReplicaAuthorizer;
 pub use cluster::{ClusterServer, ClusterView, LeaderStatus, LogRecoveryStage, RaftRole};
 pub use config::{Config, RaftSettings, ReplicaStorage, ServerInfo};
 pub use data_directory::read_cluster_id;

@@ -20,7 +20,7 @@ const EDGES: [(&str, &[&str]); 14] = [
     ("remote", &["core", "api", "net"]),
     ("client", &["core", "api", "trust"]),
     ("ui", &["api"]),
-    ("agent", &["core", "api", "net", "raft", "gossip", "local", "http", "dns", "remote", "client", "ui"]),
+    ("agent", &["core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "remote", "client", "ui"]),
     ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// Names that say nothing about what lives there.

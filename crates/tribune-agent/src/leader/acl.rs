@@ -222,10 +222,11 @@ pub(crate) async fn remove_bootstrap_reset(data_dir: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use tribune_auth::CatalogAuthorizer;
     use tribune_core::acl::{DefaultPolicy, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY};
     use tribune_core::state::AccessScope;
     use tribune_core::{AuthorizeError, Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
-    use tribune_raft::{Config, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+    use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 
     use super::*;
 
@@ -310,7 +311,8 @@ mod tests {
         let replica = start_leader().await;
         let (first, other) = (TokenSecret::new("first"), TokenSecret::new("other"));
         let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
-        let authorizer = ReplicaAuthorizer::new(replica.clone(), scope).expect_first_token(Some(first.clone()));
+        let authorizer =
+            CatalogAuthorizer::new(std::sync::Arc::new(replica.clone()), scope).expect_first_token(Some(first.clone()));
         assert_eq!(authorizer.authorize(&other).await, Err(AuthorizeError::UnknownToken));
         let too_early = authorizer.authorize(&first).await;
         assert!(matches!(too_early, Err(AuthorizeError::Call(_))), "{too_early:?}");

@@ -10,11 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
 use tribune_gossip::{CLUSTER_TAG, GossipPool};
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
-use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_remote::RpcService;
 
 use super::agent_ca_store::AgentCaStore;
@@ -313,5 +314,5 @@ fn create_authorizer(settings: &Settings, replica: &Replica) -> Arc<dyn Authoriz
     let scope = AccessScope { datacenter: settings.datacenter.clone(), default: settings.acl.default_policy };
     let makes_first_token = settings.primary_datacenter == settings.datacenter;
     let first_token = settings.acl.initial_management.clone().filter(|_| makes_first_token);
-    Arc::new(ReplicaAuthorizer::new(replica.clone(), scope).expect_first_token(first_token))
+    Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope).expect_first_token(first_token))
 }

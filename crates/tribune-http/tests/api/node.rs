@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tribune_api::agent::{AgentMetrics, AgentSelf, AgentVersion, MemberBody};
 use tribune_api::{EntrySettings, OriginAgent};
+use tribune_auth::CatalogAuthorizer;
 use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::lease::SessionRenewal;
 use tribune_core::state::AccessScope;
@@ -25,7 +26,7 @@ use tribune_http::{
     event_router,
 };
 use tribune_local::{FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation};
-use tribune_raft::{LeaderService, Replica, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+use tribune_raft::{LeaderService, Replica, ReplicaStorage, ServerInfo};
 
 use crate::event::Post;
 use crate::operator::Others;
@@ -155,8 +156,9 @@ impl TestNode {
     ) -> Self {
         let datacenter = DatacenterName::new(datacenter).unwrap();
         let scope = AccessScope { datacenter: datacenter.clone(), default };
-        let authorizer =
-            |replica: &Replica| -> Arc<dyn Authorizer> { Arc::new(ReplicaAuthorizer::new(replica.clone(), scope)) };
+        let authorizer = |replica: &Replica| -> Arc<dyn Authorizer> {
+            Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope))
+        };
         let change = |config: &mut DatacenterApiConfig| {
             config.name = datacenter;
             change(config);

@@ -1,12 +1,15 @@
 //! The leader checks the token of a write against its own ACLs, whichever state the write was authorized with.
 
+use std::sync::Arc;
+
+use tribune_auth::CatalogAuthorizer;
 use tribune_core::acl::{
     AccessLevel, AclChange, AclId, AclKey, AclObject, AclPolicy, AclToken, DefaultPolicy, Grants, Resource, Rule,
     TokenSecret,
 };
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, Command, CommandOutcome, CommonFeatureLevel, DatacenterName, FeatureLevel, Timestamp};
-use tribune_raft::{Error, ReplicaAuthorizer};
+use tribune_raft::Error;
 
 use crate::features::tell;
 use crate::harness::cluster::Cluster;
@@ -48,7 +51,7 @@ async fn a_write_that_was_authorized_before_a_revocation_is_rejected() {
     propose(servers[1], put(policy_for(""), true)).await;
     propose(servers[1], put(token(), true)).await;
     let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
-    let authorizer = ReplicaAuthorizer::new(servers[1].clone(), scope);
+    let authorizer = CatalogAuthorizer::new(Arc::new(servers[1].clone()), scope);
     let earlier = authorizer.authorize(&TokenSecret::new("secret")).await.unwrap();
 
     propose(servers[0], put(policy_for("kept/"), false)).await;

@@ -12,6 +12,7 @@ use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
+use tribune_auth::CatalogAuthorizer;
 use tribune_core::acl::{
     ANONYMOUS_TOKEN, Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission,
     DefaultPolicy, GLOBAL_MANAGEMENT, Grants, Resource, Rule,
@@ -21,7 +22,7 @@ use tribune_core::{AuthorizeError, Authorizer as _, CommonFeatureLevel, FeatureL
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
-use tribune_raft::{Config, ReplicaAuthorizer, ReplicaStorage, ServerInfo};
+use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 use tribune_remote::{Gateway, RpcService};
 
 use super::*;
@@ -96,7 +97,7 @@ impl EndpointDiscovery for BothKnown {
 /// A datacenter of one server, which leads it.
 struct Datacenter {
     replica: Replica,
-    authorizer: Arc<ReplicaAuthorizer>,
+    authorizer: Arc<CatalogAuthorizer>,
     forwarder: Forwarder,
     link: Arc<Link>,
 }
@@ -119,7 +120,7 @@ impl Datacenter {
             }
         }
         let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
-        let authorizer = Arc::new(ReplicaAuthorizer::new(replica.clone(), scope));
+        let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope));
         let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });
         let own = (dc(name), Arc::new(replica.clone()) as Arc<_>);
         let forwarder = Forwarder::new(own, link.clone(), Arc::new(BothKnown), Default::default());

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tribune_api::acl::{ACL_NOT_FOUND, JwtConfig, LoginBody, NewTokenIds, TokenJson};
 use tribune_api::{ApiError, json};
-use tribune_auth::JwtVerifier;
+use tribune_auth::jwt::JwtVerifier;
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, AclToken, AuthMethod, LoginClaims, TokenLocality};
 use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Timestamp, client_network};
 use tribune_net::ClientAddress;
@@ -129,7 +129,7 @@ async fn verify_proof(
     let claims = Box::pin(verifier.verify(proof, &config.keys, &config.algorithms)).await;
     let claims = claims.map_err(|error| match error {
         // Only operators should learn which hosts a server can reach, so the cause goes to the log.
-        tribune_auth::Error::KeysUnavailable(why) => {
+        tribune_auth::jwt::Error::KeysUnavailable(why) => {
             ApiError::server_error("failed to fetch the auth method's keys: try again").with_detail(why)
         }
         refused => ApiError::new(403, refused.to_string()),

@@ -117,10 +117,10 @@ fn key_set(url: &str) -> JwtKeySource {
 
 #[tokio::test]
 async fn rsa_tokens_are_verified_in_each_way_that_is_allowed() {
-    let key = include_str!("../../testdata/rsa_public_key.pem").to_owned();
+    let key = include_str!("../../../testdata/rsa_public_key.pem").to_owned();
     let source = JwtKeySource::Given(vec![key]);
     let verifier = JwtVerifier::default();
-    let tokens: Vec<&str> = include_str!("../../testdata/rsa_tokens.txt").lines().collect();
+    let tokens: Vec<&str> = include_str!("../../../testdata/rsa_tokens.txt").lines().collect();
     assert_eq!(tokens.len(), 6);
     for (token, algorithm) in tokens.into_iter().zip(JwtAlgorithm::ALL) {
         assert_eq!(verifier.verify(token, &source, &[algorithm]).await, Ok(json!({"sub": "ann"})), "{algorithm:?}");

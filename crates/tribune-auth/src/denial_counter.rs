@@ -32,7 +32,7 @@ const NAMES_MAX: usize = 8;
 const KEPT: Duration = Duration::from_secs(3600);
 
 /// Denial counts for all tokens.
-pub(crate) struct RefusalCounter {
+pub(crate) struct DenialCounter {
     tokens: Cache<Option<AclId>, Arc<TokenRefusals>>,
 }
 
@@ -66,7 +66,7 @@ struct TokenObserver {
     refusals: Arc<TokenRefusals>,
 }
 
-impl RefusalCounter {
+impl DenialCounter {
     pub(crate) fn new() -> Self {
         Self { tokens: Cache::new(TOKENS_MAX) }
     }

@@ -17,7 +17,7 @@ use tribune_core::acl::JwtKeySource;
 use tribune_trust::TrustedCertificates;
 use x509_parser::pem::Pem;
 
-use crate::key::VerificationKey;
+use crate::jwt::key::VerificationKey;
 
 /// Timeout for fetching keys, including discovery. A login blocks for this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

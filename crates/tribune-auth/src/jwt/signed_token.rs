@@ -6,8 +6,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tribune_core::acl::JwtAlgorithm;
 
-use crate::key::VerificationKey;
-use crate::verifier::Error;
+use crate::jwt::key::VerificationKey;
+use crate::jwt::verifier::Error;
 
 /// A parsed token. None of it is trusted yet.
 pub(crate) struct SignedToken<'a> {

@@ -12,12 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, Index, State, Timestamp, TokenAuthority, TokenSource, Topic,
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, Index, ReadConsistency, State, Timestamp,
+    TokenAuthority, TokenSource, Topic,
 };
 
-use crate::error::Error;
-use crate::refusal_counter::RefusalCounter;
-use crate::replica::Replica;
+use crate::denial_counter::DenialCounter;
 
 /// Capacity of the token cache. The least used entries are evicted and recomputed on demand.
 const TOKENS_MAX: u64 = 65_536;
@@ -36,8 +35,8 @@ const RIGHTS_CHECK_PAUSE: Duration = Duration::from_millis(500);
 const RIGHTS_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Authorizes the clients of a server.
-pub struct ReplicaAuthorizer {
-    replica: Replica,
+pub struct CatalogAuthorizer {
+    catalog: Arc<dyn Catalog>,
     scope: AccessScope,
     /// The configured initial management token, which the leader of a new datacenter creates.
     first_token: Option<TokenSecret>,
@@ -45,14 +44,14 @@ pub struct ReplicaAuthorizer {
     known: Cache<TokenSecret, (Index, Arc<TokenAuthority>)>,
     /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
-    refusals: RefusalCounter,
+    refusals: DenialCounter,
 }
 
-impl ReplicaAuthorizer {
-    /// Creates an authorizer backed by this replica's state.
-    pub fn new(replica: Replica, scope: AccessScope) -> Self {
+impl CatalogAuthorizer {
+    /// Creates an authorizer on a catalog that holds the whole state, such as a server's replica.
+    pub fn new(catalog: Arc<dyn Catalog>, scope: AccessScope) -> Self {
         let (known, shared) = (Cache::new(TOKENS_MAX), Cache::new(RIGHTS_MAX));
-        Self { replica, scope, first_token: None, known, shared, refusals: RefusalCounter::new() }
+        Self { catalog, scope, first_token: None, known, shared, refusals: DenialCounter::new() }
     }
 
     /// Makes requests with this token wait until a new datacenter has created it. Clients start together with their
@@ -66,7 +65,7 @@ impl ReplicaAuthorizer {
     async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Result<Arc<State>, CallError> {
         while state.acl().bootstrapped() == Index(0) {
             let seen = state.index_of(&Topic::Acl);
-            state = self.replica.changed(&Topic::Acl, seen, deadline).await;
+            state = self.wait_for_acl_change(seen, deadline.saturating_duration_since(Instant::now())).await?;
             if state.index_of(&Topic::Acl) == seen {
                 let reason = "the leader has not created the token in acl.tokens.initial_management yet: retry, \
                               and if this persists, set that token on every server";
@@ -74,6 +73,14 @@ impl ReplicaAuthorizer {
             }
         }
         Ok(state)
+    }
+
+    fn local_state(&self) -> Option<Arc<State>> {
+        self.catalog.cached(&Topic::Acl, &Authority::Unrestricted)
+    }
+
+    async fn wait_for_acl_change(&self, seen: Index, wait: Duration) -> Result<Arc<State>, CallError> {
+        self.catalog.wait_for_change(&Topic::Acl, seen, wait, &Authority::Unrestricted).await
     }
 
     fn look_up(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
@@ -107,21 +114,21 @@ impl ReplicaAuthorizer {
 }
 
 #[async_trait]
-impl Authorizer for ReplicaAuthorizer {
+impl Authorizer for CatalogAuthorizer {
     fn default_policy(&self) -> Option<DefaultPolicy> {
         Some(self.scope.default)
     }
 
     fn has_tokens(&self) -> bool {
-        self.replica.stale_state().is_none_or(|state| state.acl().has_tokens())
+        self.local_state().is_none_or(|state| state.acl().has_tokens())
     }
 
     fn refusals(&self) -> Vec<RefusalCount> {
-        self.replica.stale_state().map(|state| self.refusals.counts(&state, &self.scope)).unwrap_or_default()
+        self.local_state().map(|state| self.refusals.counts(&state, &self.scope)).unwrap_or_default()
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
-        self.look_up(&*self.replica.stale_state()?, secret)
+        self.look_up(&*self.local_state()?, secret)
     }
 
     async fn wait_for_change(&self, authority: &Authority) {
@@ -133,8 +140,9 @@ impl Authorizer for ReplicaAuthorizer {
         loop {
             let now = Timestamp::from(SystemTime::now());
             let valid_for = token.expires.map_or(Duration::MAX, |at| Duration::from_millis(at.0.saturating_sub(now.0)));
-            let until = Instant::now() + valid_for.min(RIGHTS_CHECK_INTERVAL_MAX);
-            seen = self.replica.changed(&Topic::Acl, seen, until).await.index_of(&Topic::Acl);
+            if let Ok(state) = self.wait_for_acl_change(seen, valid_for.min(RIGHTS_CHECK_INTERVAL_MAX)).await {
+                seen = state.index_of(&Topic::Acl);
+            }
             if self.cached(&token.secret).as_ref() != Some(authority) {
                 return;
             }
@@ -149,9 +157,9 @@ impl Authorizer for ReplicaAuthorizer {
             return Ok(authority);
         }
         let deadline = Instant::now() + DECISION_TIMEOUT;
-        let asked = timeout(DECISION_TIMEOUT, self.replica.confirmed_state()).await;
-        let state = asked.unwrap_or_else(|_| Err(Error::NoLeader(DECISION_TIMEOUT)));
-        let mut state = state.map_err(|error| AuthorizeError::Call(error.into()))?;
+        let read = self.catalog.read(&Topic::Acl, ReadConsistency::Consistent, &Authority::Unrestricted);
+        let no_leader = |_| CallError::NotSent("No cluster leader".to_owned());
+        let mut state = timeout(DECISION_TIMEOUT, read).await.map_err(no_leader)??;
         if self.first_token.as_ref() == Some(secret) {
             state = self.wait_for_first_token(state, deadline).await?;
         }

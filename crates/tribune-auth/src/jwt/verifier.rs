@@ -10,9 +10,9 @@ use tokio::sync::Mutex;
 use tracing::warn;
 use tribune_core::acl::{JwtAlgorithm, JwtKeySource};
 
-use crate::key::VerificationKey;
-use crate::key_fetcher::{KeyFetcher, KeysUnavailable};
-use crate::signed_token::{SignatureVerdict, SignedToken};
+use crate::jwt::key::VerificationKey;
+use crate::jwt::key_fetcher::{KeyFetcher, KeysUnavailable};
+use crate::jwt::signed_token::{SignatureVerdict, SignedToken};
 
 /// Maximum number of cached key sources. Each auth method has one.
 const SOURCES_MAX: u64 = 256;

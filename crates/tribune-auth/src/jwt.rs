@@ -1,0 +1,18 @@
+//! Signature verification for JSON Web Tokens. Validating the claims is left to the caller.
+//!
+//! ```text
+//!   JwtVerifier::verify ─▶ SignedToken ─▶ a key that is known? ─▶ claims
+//!                                            └─ no: KeyFetcher ─▶ JSON Web Key Set
+//! ```
+//!
+//! Keys are fetched from an operator-configured URL, and any login attempt can trigger a fetch. Fetches are therefore
+//! rate-limited, single-flight, and restricted in time, size and address, and they never read files.
+
+mod key;
+mod signed_token;
+
+mod key_fetcher;
+mod verifier;
+
+pub use key_fetcher::KeysUnavailable;
+pub use verifier::{Error, JwtVerifier};
