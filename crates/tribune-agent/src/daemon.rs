@@ -343,7 +343,12 @@ impl Daemon {
             RunningRole::Client(uplink) => Arc::new(uplink.catalog_cache()),
         };
         let has_whole_catalog = matches!(role, RunningRole::Server(..));
-        let sources = DnsSources { catalog: role.catalog(), has_whole_catalog, remote };
+        let sources = DnsSources {
+            catalog: role.catalog(),
+            has_whole_catalog,
+            remote,
+            on_service_query: role.dns_query_observer(),
+        };
         let server = DnsServer::new(&sockets, sources, self.node.parts.dns_config.clone())?;
         for acceptor in over_tls {
             let serving = serve_dns_over_tls(acceptor, server.clone(), self.stop_serving.clone());

@@ -227,8 +227,13 @@ impl RunningNode {
         };
         let backend = match &self.parts.role {
             RunningRole::Server(server, federation) => {
-                let of_datacenter =
-                    tribune_http::datacenter_router(server.replica.clone(), me, authorizer.clone(), config);
+                let of_datacenter = tribune_http::datacenter_router(
+                    server.replica.clone(),
+                    me,
+                    authorizer.clone(),
+                    server.service_clients.clone(),
+                    config,
+                );
                 let remotes = federation.as_ref().map(|it| (it.forwarder.clone(), it.summaries.clone()));
                 let (forwarder, summaries) = remotes.unzip();
                 let layer = DcLayer::new(settings.datacenter.clone(), forwarder, summaries, authorizer.clone());

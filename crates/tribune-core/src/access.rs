@@ -13,10 +13,9 @@ use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::command::CommandOutcome;
 use crate::dns::DnsSubject;
-use crate::ids::{DatacenterName, FoldedName, Index};
+use crate::ids::{DatacenterName, Index};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic};
-use crate::time::Timestamp;
 
 /// The catalog of one datacenter.
 ///
@@ -70,10 +69,6 @@ pub trait Catalog: Send + Sync + 'static {
 
     /// Proposes a command. The error indicates whether the command may still be applied.
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
-
-    /// Records that a client on a host made `count` requests for a service. Only servers report these statistics, so
-    /// the default implementation discards them.
-    fn note_requests(&self, _service: &FoldedName, _client: (IpAddr, &str), _count: u32, _now: Timestamp) {}
 }
 
 /// Resolves tokens to their permissions.

@@ -63,7 +63,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let domain = DomainName::parse("consul").ok_or("invalid domain name")?;
     let zone = Zone::new(domain, DatacenterName::new("dc1")?);
     let config = LiveDnsConfig::new(Config::new(zone, Authority::anonymous()));
-    let sources = DnsSources { catalog, has_whole_catalog: true, remote: Arc::new(NoOtherDatacenters) };
+    let sources =
+        DnsSources { catalog, has_whole_catalog: true, remote: Arc::new(NoOtherDatacenters), on_service_query: None };
     let shutdown = CancellationToken::new();
     let sockets = vec![DnsSockets::bind(address, sockets as usize)?];
     let server = DnsServer::new(&sockets, sources, config)?;

@@ -218,8 +218,9 @@ impl DnsHandler {
 
     /// Records the client's queries for a service.
     fn note_questions(&self, service: &FoldedName, reply: &DnsReply<'_>, count: u32) {
-        let now = Timestamp(u64::from(reply.context.now) * 1000);
-        self.sources.catalog.note_requests(service, (reply.client, "DNS"), count, now);
+        if let Some(observe) = &self.sources.on_service_query {
+            observe(service, reply.client, count, Timestamp(u64::from(reply.context.now) * 1000));
+        }
     }
 
     /// Answers from a cached state on a node without a catalog, or returns the required lookup.

@@ -47,4 +47,4 @@ mod server;
 pub use config::{Config, DnsRateLimit, LiveDnsConfig, RecursorStrategy};
 pub use server::DnsServer;
 pub use sockets::DnsSockets;
-pub use source::{DnsSources, NoOtherDatacenters};
+pub use source::{DnsSources, NoOtherDatacenters, ServiceQueryObserver};

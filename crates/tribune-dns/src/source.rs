@@ -1,11 +1,12 @@
 //! The DNS server's data sources: the local catalog and remote lookups.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoundRecords, RemoteLookup};
+use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, RemoteLookup, Timestamp};
 
 /// The data sources for DNS answers.
 #[derive(Clone)]
@@ -16,7 +17,12 @@ pub struct DnsSources {
     pub has_whole_catalog: bool,
     /// Lookups in other datacenters and prepared query execution.
     pub remote: Arc<dyn RemoteLookup>,
+    /// Called for queries about a service of the local datacenter.
+    pub on_service_query: Option<ServiceQueryObserver>,
 }
+
+/// A callback that receives a service, the address of a client, the number of its queries and their time.
+pub type ServiceQueryObserver = Arc<dyn Fn(&FoldedName, IpAddr, u32, Timestamp) + Send + Sync>;
 
 /// A stub for a standalone catalog. It knows no other datacenters and executes no prepared queries that need their own
 /// token or a client's address.

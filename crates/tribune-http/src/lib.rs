@@ -24,6 +24,7 @@ mod forwarded_call;
 mod forwarding;
 mod server_context;
 mod server_operations;
+mod service_clients;
 mod service_context;
 
 mod http_service;
@@ -49,6 +50,7 @@ pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;
 pub use routes::event::{ReceivedEvents, UserEvents};
 pub use server_operations::{KeyringCommand, ServerOperations};
+pub use service_clients::ServiceClients;
 
 use extract::Guarded;
 use middleware::route_layer::guard_routes;
@@ -84,9 +86,11 @@ pub fn datacenter_router(
     replica: Replica,
     server: Arc<dyn ServerOperations>,
     authorizer: Arc<dyn Authorizer>,
+    service_clients: Arc<ServiceClients>,
     config: DatacenterApiConfig,
 ) -> Router {
-    let context = ServerContext { dc: Arc::new(DatacenterContext::new(replica, authorizer, config)), server };
+    let context =
+        ServerContext { dc: Arc::new(DatacenterContext::new(replica, authorizer, service_clients, config)), server };
     let routes = catalog::routes()
         .merge(health::routes())
         .merge(status::routes())

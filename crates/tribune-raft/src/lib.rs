@@ -12,7 +12,6 @@ mod admin;
 mod cluster;
 mod leadership;
 mod replica;
-mod service_clients;
 mod watches;
 
 mod cluster_identity;
@@ -55,7 +54,6 @@ pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use quorum_recovery::{RecoveryReport, recover_membership};
 pub use replica::{LeaderService, Replica, ServeError};
-pub use service_clients::{RequestedService, ServiceClient, ServiceClients, WaitingServiceClient};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 

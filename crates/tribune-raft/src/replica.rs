@@ -26,7 +26,7 @@ use openraft::errors::Fatal;
 use openraft::{Instant as _, RaftMetrics, RaftState, ServerState};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
-use tribune_core::{Authority, FoldedName, Index, State, Timestamp, Topic};
+use tribune_core::{Index, State, Topic};
 use tribune_history::History;
 
 use crate::admin::ClusterAdmin;
@@ -43,7 +43,6 @@ use crate::leadership::LeadershipWatch;
 use crate::log::LogStore;
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
-use crate::service_clients::{RequestedService, ServiceClients};
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::state_hashes::StateHashes;
@@ -100,7 +99,6 @@ pub(crate) struct ReplicaInner {
     hashes: Arc<StateHashes>,
     snapshots: Arc<SnapshotStore>,
     history: HistoryFeed,
-    service_clients: ServiceClients,
     /// The servers whose state differed in this leader's last comparison.
     diverged: ArcSwap<Vec<ServerInfo>>,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests inject this fault"))]
@@ -223,17 +221,6 @@ impl Replica {
     /// Returns this server's history of changes in the datacenter.
     pub fn history(&self) -> &History {
         &self.0.history.history
-    }
-
-    /// Returns the record of which clients query this server for which services.
-    pub fn service_clients(&self) -> &ServiceClients {
-        &self.0.service_clients
-    }
-
-    /// Returns the request tracker for a service, or `None` if the service does not exist.
-    pub fn requested_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<RequestedService>> {
-        let exists = || self.state().view(&Authority::Unrestricted).service(service.as_str()).is_some();
-        self.0.service_clients.asked(service, now, exists)
     }
 
     /// Returns a handle for membership changes, backups and restores.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tribune_core::{Authorizer, Catalog};
+use tribune_dns::ServiceQueryObserver;
 use tribune_gossip::GossipPool;
 use tribune_remote::Uplink;
 
@@ -62,6 +63,13 @@ impl RunningRole {
             Self::Server(server, _) => server.authorizer.clone(),
             Self::Client(uplink) => uplink.authorizer(),
         }
+    }
+
+    /// Returns the callback that counts DNS queries by service and client. Only servers report these counts.
+    pub(crate) fn dns_query_observer(&self) -> Option<ServiceQueryObserver> {
+        let Self::Server(server, _) = self else { return None };
+        let clients = Arc::clone(&server.service_clients);
+        Some(Arc::new(move |service, client, count, now| clients.record_dns_queries(service, client, count, now)))
     }
 
     /// Stops the components that need a graceful shutdown.

@@ -14,6 +14,7 @@ use tribune_auth::CatalogAuthorizer;
 use tribune_core::state::AccessScope;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl};
 use tribune_gossip::{CLUSTER_TAG, GossipPool};
+use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
 use tribune_remote::RpcService;
@@ -51,6 +52,8 @@ pub(crate) struct ServerAgent {
     pub(crate) authorizer: Arc<dyn Authorizer>,
     /// The latest health report of the autopilot, while this server leads.
     pub(crate) health_report: SharedHealthReport,
+    /// The clients that request each service, over HTTP or DNS.
+    pub(crate) service_clients: Arc<ServiceClients>,
     pub(crate) rpc_client: NodeClient,
     /// The CA for the HTTPS certificates of client agents, with `auto_encrypt.allow_tls`.
     pub(crate) agent_ca: Option<Arc<AgentCaStore>>,
@@ -102,6 +105,7 @@ impl ServerAgent {
         let replica = Replica::start(config).await?;
         let server = Self {
             authorizer: create_authorizer(settings, &replica),
+            service_clients: Arc::new(ServiceClients::new(replica.clone())),
             replica,
             health_report: SharedHealthReport::default(),
             rpc_client: new_client(&consensus),

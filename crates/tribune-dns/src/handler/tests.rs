@@ -15,7 +15,7 @@ use crate::source::NoOtherDatacenters;
 fn server(state: Option<Arc<State>>, remote: Arc<dyn RemoteLookup>, config: LiveDnsConfig) -> DnsHandler {
     let cached = state.is_some();
     let catalog = Servers { state: state.unwrap_or_default(), is_whole: true, cached, are_there: false };
-    let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote };
+    let sources = DnsSources { catalog: Arc::new(catalog), has_whole_catalog: true, remote, on_service_query: None };
     DnsHandler::new(sources, config, Vec::new())
 }
 
@@ -125,7 +125,8 @@ fn whoever_may_not_look_at_the_catalog_knows_nothing_of_it() {
     let config = LiveDnsConfig::new(config());
     let whole = server(Some(Arc::default()), Arc::new(NoOtherDatacenters), config.clone());
     let servers = Servers::new(true, true);
-    let sources = DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers };
+    let sources =
+        DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query: None };
     let by_topic = DnsHandler::new(sources, config.clone(), Vec::new());
     let code = |handler: &DnsHandler, name: &str| {
         answered(handler, &foreign(name), DnsTransport::Udp).map(|answer| answer[3] & 0x0f)
@@ -317,7 +318,8 @@ async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
 fn agent(cached: bool, are_there: bool) -> DnsHandler {
     let config = Config { translate_wan_addrs: true, ..config() };
     let servers = Servers::new(cached, are_there);
-    let sources = DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers };
+    let sources =
+        DnsSources { catalog: servers.clone(), has_whole_catalog: false, remote: servers, on_service_query: None };
     DnsHandler::new(sources, LiveDnsConfig::new(config), Vec::new())
 }
 

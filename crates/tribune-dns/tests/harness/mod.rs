@@ -99,7 +99,7 @@ impl Server {
         let sockets = DnsSockets::bind((ip, 0).into(), 2).unwrap();
         let address = sockets.local_addr().unwrap();
         let (config, shutdown) = (LiveDnsConfig::new(config), CancellationToken::new());
-        let sources = DnsSources { catalog: catalog.clone(), has_whole_catalog: true, remote };
+        let sources = DnsSources { catalog: catalog.clone(), has_whole_catalog: true, remote, on_service_query: None };
         let sockets = vec![sockets];
         let server = DnsServer::new(&sockets, sources, config.clone()).unwrap();
         let task = tokio::spawn(server.serve(sockets, shutdown.clone()));

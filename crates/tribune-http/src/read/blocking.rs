@@ -25,6 +25,7 @@ use crate::read::response_cache::{
     FilteredJson, RenderedAnswer, RenderedJson, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
 use crate::read::summary_cache::SummaryCache;
+use crate::service_clients::ServiceClients;
 
 pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
 const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
@@ -84,6 +85,7 @@ pub(crate) struct DatacenterContext {
     pub(crate) config: DatacenterApiConfig,
     pub(crate) replica: Replica,
     pub(crate) authorizer: Arc<dyn Authorizer>,
+    pub(crate) service_clients: Arc<ServiceClients>,
     /// Writes snapshot archives one at a time, fairly across clients and without delaying large responses.
     pub(crate) archive_pool: Arc<RenderingPool>,
     /// Large archives are restored one at a time.
@@ -99,13 +101,19 @@ pub(crate) struct DatacenterContext {
 }
 
 impl DatacenterContext {
-    pub(crate) fn new(replica: Replica, authorizer: Arc<dyn Authorizer>, config: DatacenterApiConfig) -> Self {
+    pub(crate) fn new(
+        replica: Replica,
+        authorizer: Arc<dyn Authorizer>,
+        service_clients: Arc<ServiceClients>,
+        config: DatacenterApiConfig,
+    ) -> Self {
         let answers = ResponseCache::new(config.rendered_bytes_max);
         let jitter = WaitJitter::new(config.seed);
         Self {
             config,
             replica,
             authorizer,
+            service_clients,
             archive_pool: Arc::new(RenderingPool::new(1)),
             restore_permit: Semaphore::new(1),
             session_query_permit: Semaphore::new(1),

@@ -12,7 +12,6 @@ use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
 use tribune_core::{Authority, Index, State};
-use tribune_raft::ServiceClient;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -23,6 +22,7 @@ use crate::read::plan::ReadPlan;
 use crate::read::reading_client::ReadingClient;
 use crate::response::takes_gzip;
 use crate::server_context::ServerContext;
+use crate::service_clients::ServiceClient;
 
 /// Renders a response as JSON in the requested layout.
 pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
@@ -196,9 +196,7 @@ impl DatacenterRead {
         mut query: CacheableQuery,
         render: Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let client = query
-            .service()
-            .and_then(|service| self.client.note_request(|now| self.dc.replica.requested_service(service, now)));
+        let client = query.service().and_then(|service| self.client.note_request(&self.dc.service_clients, service));
         let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);
         self.dc.answer_query(&mut query, &self.options, state, render).await
     }

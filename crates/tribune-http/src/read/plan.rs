@@ -1,12 +1,11 @@
 //! A parsed read request, cached so that a repeated URL skips its handler.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
-use tribune_core::{Authority, FoldedName, Index, ReadConsistency, Timestamp};
-use tribune_raft::RequestedService;
+use tribune_core::{Authority, Index, ReadConsistency};
 
 use crate::error::Error;
 use crate::read::blocking::{CachedAnswer, DatacenterContext, Renderer};
@@ -29,8 +28,6 @@ struct ReadPlanInner {
     finish: fn(&mut Response),
     /// The response's entry, for as long as the response cache retains it.
     entry: Weak<ResponseCacheEntry>,
-    /// The request counters of the service that the read is about, if any.
-    asked: OnceLock<Weak<RequestedService>>,
     consistency: ReadConsistency,
     max_stale: Option<Duration>,
     cached: bool,
@@ -54,7 +51,6 @@ impl ReadPlan {
             render,
             finish,
             entry: Arc::downgrade(&answer.entry),
-            asked: OnceLock::new(),
             consistency: options.consistency,
             max_stale: options.max_stale,
             cached: options.cached,
@@ -94,18 +90,6 @@ impl ReadPlan {
     }
 }
 
-impl ReadPlanInner {
-    /// Returns the service's request counters. The result is cached because a lookup per request causes contention
-    /// between threads.
-    fn requested_service(&self, service: &FoldedName, now: Timestamp) -> Option<Arc<RequestedService>> {
-        self.asked.get().and_then(Weak::upgrade).filter(|asked| asked.is_current(now)).or_else(|| {
-            let asked = self.dc.replica.requested_service(service, now)?;
-            self.asked.get_or_init(|| Arc::downgrade(&asked));
-            Some(asked)
-        })
-    }
-}
-
 /// A request with a cached plan.
 pub(crate) struct RepeatedRead {
     plan: ReadPlan,
@@ -122,7 +106,7 @@ impl RepeatedRead {
         plan.query.check_caller(&options.authority)?;
         let state = plan.dc.read_state(&options).await?;
         if let Some(service) = plan.query.service() {
-            client.note_request(|now| plan.requested_service(service, now));
+            client.note_request(&plan.dc.service_clients, service);
         }
         let answer = plan.dc.answer_from(entry, &plan.query, &options, state, &plan.render).await?;
         let mut response = plan.dc.to_response(&answer, &options, takes_gzip).await;

@@ -6,9 +6,10 @@ use std::time::SystemTime;
 
 use http::header::USER_AGENT;
 use http::{Extensions, HeaderMap, HeaderValue};
-use tribune_core::Timestamp;
+use tribune_core::FoldedName;
 use tribune_net::ClientAddress;
-use tribune_raft::{RequestedService, ServiceClient};
+
+use crate::service_clients::{ServiceClient, ServiceClients};
 
 /// A client's address and `User-Agent`; `None` for this agent's own requests.
 pub(crate) struct ReadingClient(Option<(IpAddr, Option<HeaderValue>)>);
@@ -20,14 +21,10 @@ impl ReadingClient {
         Self(address.map(|client| (client.0, headers.get(USER_AGENT).cloned())))
     }
 
-    /// Counts a request by this client for the service that `find` returns at the current time.
-    pub(crate) fn note_request(
-        &self,
-        find: impl FnOnce(Timestamp) -> Option<Arc<RequestedService>>,
-    ) -> Option<Arc<ServiceClient>> {
+    /// Counts a request of this client for a service.
+    pub(crate) fn note_request(&self, clients: &ServiceClients, service: &FoldedName) -> Option<Arc<ServiceClient>> {
         let (address, program) = self.0.as_ref()?;
         let program = program.as_ref().and_then(|program| program.to_str().ok()?.split(' ').next()).unwrap_or_default();
-        let now = SystemTime::now().into();
-        find(now)?.note_requests((*address, program), 1, now)
+        clients.record(service, *address, program, 1, SystemTime::now().into())
     }
 }

@@ -10,13 +10,13 @@ use tribune_api::json;
 use tribune_api::timestamp::format_rfc3339;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::{FoldedName, Timestamp};
-use tribune_raft::ServiceClient;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
+use crate::service_clients::ServiceClient;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/clients", get(list_clients))
@@ -30,7 +30,7 @@ async fn list_clients(
 ) -> Result<JsonBody, Error> {
     let now = SystemTime::now().into();
     let named = query.get_non_empty("service").map(FoldedName::new);
-    let clients = context.dc.replica.service_clients();
+    let clients = &context.dc.service_clients;
     let names = match &named {
         Some(name) => vec![name.clone()],
         None => clients.services(),

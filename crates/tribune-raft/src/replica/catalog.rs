@@ -1,6 +1,5 @@
 //! Implements the `Catalog` trait for a replica, for callers that do not depend on where the catalog is stored.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +8,8 @@ use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::TokenReference;
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FeatureLevel, FoldedName, Index,
-    ReadConsistency, Registration, State, Timestamp, Topic,
+    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FeatureLevel, Index, ReadConsistency,
+    Registration, State, Topic,
 };
 
 use super::Replica;
@@ -73,12 +72,6 @@ impl Catalog for Replica {
                 Ok(self.degrade(authority, failing).await?)
             }
             (outcome, _) => Ok(outcome?),
-        }
-    }
-
-    fn note_requests(&self, service: &FoldedName, client: (IpAddr, &str), count: u32, now: Timestamp) {
-        if let Some(asked) = self.requested_service(service, now) {
-            asked.note_requests(client, count, now);
         }
     }
 }

@@ -36,7 +36,6 @@ use crate::log::{LogDatabase, LogOptions, LogStore, tail};
 use crate::network::{NetworkClientFactory, RaftClient};
 use crate::read_index_batcher::ReadIndexBatcher;
 use crate::runtime::random_number;
-use crate::service_clients::ServiceClients;
 use crate::snapshot::incoming::IncomingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::state_hashes::StateHashes;
@@ -121,7 +120,6 @@ impl Replica {
             hashes,
             snapshots,
             history,
-            service_clients: ServiceClients::default(),
             diverged: ArcSwap::default(),
             lapse,
             lease_clock: LeaseClock::default(),

@@ -27,7 +27,8 @@ async fn datacenter_of(adjust: impl FnOnce(Config) -> Config) -> Arc<DatacenterC
     };
     let replica = Replica::start(adjust(Config::new(ReplicaStorage::Memory, server))).await.unwrap();
     let name = tribune_core::DatacenterName::new("dc1").unwrap();
-    Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), DatacenterApiConfig::new(name, 7)))
+    let clients = Arc::new(ServiceClients::new(replica.clone()));
+    Arc::new(DatacenterContext::new(replica, Arc::new(NoAccessControl), clients, DatacenterApiConfig::new(name, 7)))
 }
 
 /// Puts the service with this port; `output` is that of its check.

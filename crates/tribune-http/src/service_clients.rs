@@ -12,7 +12,8 @@ use arc_swap::ArcSwap;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
-use tribune_core::{FoldedName, Timestamp};
+use tribune_core::{Authority, FoldedName, Timestamp};
+use tribune_raft::Replica;
 
 /// Maximum number of services tracked. Nonexistent services are ignored, so that made-up names cannot evict real ones.
 const SERVICES_MAX: u64 = 65_536;
@@ -22,30 +23,29 @@ const CLIENTS_MAX: usize = 32;
 const PROGRAM_BYTES_MAX: usize = 48;
 /// Approximate averaging window of the request rate.
 const RATE_SPAN: Duration = Duration::from_secs(30);
-/// How long a service's tracker may be used without a new lookup. The cache evicts services that are not looked up.
-const LOOK_UP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clients of all services, as seen by this server.
-#[derive(Debug)]
-pub struct ServiceClients(Cache<FoldedName, Arc<RequestedService>>);
+pub struct ServiceClients {
+    services: Cache<FoldedName, Arc<RequestedService>>,
+    /// Returns whether a service exists. Called only for services that are not tracked yet.
+    exists: Box<dyn Fn(&FoldedName) -> bool + Send + Sync>,
+}
 
 /// The clients of one service.
 #[derive(Debug, Default)]
-pub struct RequestedService {
+struct RequestedService {
     clients: ArcSwap<Vec<Arc<ServiceClient>>>,
     /// Held while a client is added.
     adding: Mutex<()>,
-    /// Time of the last lookup, in milliseconds since the Unix epoch.
-    last_looked_up: AtomicU64,
 }
 
 /// A program on a host that queries a service.
 #[derive(Debug)]
-pub struct ServiceClient {
+pub(crate) struct ServiceClient {
     /// The client's address, or that of the client agent that queries on its behalf.
-    pub address: IpAddr,
+    pub(crate) address: IpAddr,
     /// The client's self-reported program name.
-    pub program: SmolStr,
+    pub(crate) program: SmolStr,
     waiting: AtomicU32,
     /// Time of the last request, in milliseconds since the Unix epoch.
     last_asked: AtomicU64,
@@ -55,7 +55,7 @@ pub struct ServiceClient {
 
 /// A guard that counts a client's blocking query as in progress until it is dropped.
 #[derive(Debug)]
-pub struct WaitingServiceClient(Arc<ServiceClient>);
+pub(crate) struct WaitingServiceClient(Arc<ServiceClient>);
 
 impl Drop for WaitingServiceClient {
     fn drop(&mut self) {
@@ -70,23 +70,23 @@ impl ServiceClient {
     }
 
     /// Returns the number of blocking queries in progress.
-    pub fn waiting(&self) -> u32 {
+    pub(crate) fn waiting(&self) -> u32 {
         self.waiting.load(Ordering::Relaxed)
     }
 
     /// Returns the time of the last request.
-    pub fn last_asked(&self) -> Timestamp {
+    pub(crate) fn last_asked(&self) -> Timestamp {
         Timestamp(self.last_asked.load(Ordering::Relaxed))
     }
 
     /// Returns the request rate as an exponentially decaying average over about 30 seconds.
-    pub fn requests_per_second(&self, now: Timestamp) -> f64 {
+    pub(crate) fn requests_per_second(&self, now: Timestamp) -> f64 {
         let silent = now.duration_since(self.last_asked());
         f64::from_bits(self.rate.load(Ordering::Relaxed)) * (-silent.as_secs_f64() / RATE_SPAN.as_secs_f64()).exp()
     }
 
     /// Counts a blocking query of this client.
-    pub fn wait(self: Arc<Self>) -> WaitingServiceClient {
+    pub(crate) fn wait(self: Arc<Self>) -> WaitingServiceClient {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         WaitingServiceClient(self)
     }
@@ -100,55 +100,50 @@ impl ServiceClient {
     }
 }
 
-impl Default for ServiceClients {
-    fn default() -> Self {
-        Self(Cache::new(SERVICES_MAX))
-    }
-}
-
 impl ServiceClients {
-    /// Returns the request tracker for a service. `exists` reports whether the service exists, and is only called if it
-    /// is not tracked yet.
-    pub(crate) fn asked(
+    /// Creates a tracker for the services in this replica's catalog.
+    pub fn new(replica: Replica) -> Self {
+        Self::with_filter(move |name| replica.state().view(&Authority::Unrestricted).service(name.as_str()).is_some())
+    }
+
+    fn with_filter(exists: impl Fn(&FoldedName) -> bool + Send + Sync + 'static) -> Self {
+        Self { services: Cache::new(SERVICES_MAX), exists: Box::new(exists) }
+    }
+
+    /// Records `count` DNS queries for a service.
+    pub fn record_dns_queries(&self, service: &FoldedName, address: IpAddr, count: u32, now: Timestamp) {
+        self.record(service, address, "DNS", count, now);
+    }
+
+    /// Records `count` requests for a service. Returns the client, unless the service does not exist or has no room for
+    /// another client.
+    pub(crate) fn record(
         &self,
         service: &FoldedName,
-        now: Timestamp,
-        exists: impl FnOnce() -> bool,
-    ) -> Option<Arc<RequestedService>> {
-        let asked = self.0.get(service).or_else(|| exists().then(|| self.0.get_with(service.clone(), Arc::default)))?;
-        asked.last_looked_up.store(now.0, Ordering::Relaxed);
-        Some(asked)
-    }
-
-    /// Returns the clients of a service.
-    pub fn of(&self, service: &FoldedName) -> Vec<Arc<ServiceClient>> {
-        self.0.get(service).map(|asked| asked.clients.load().to_vec()).unwrap_or_default()
-    }
-
-    /// Returns all services that have been queried.
-    pub fn services(&self) -> Vec<FoldedName> {
-        self.0.iter().map(|(service, _)| service.as_ref().clone()).collect()
-    }
-}
-
-impl RequestedService {
-    /// Returns whether a cached reference to this tracker is still usable. Otherwise the caller must look it up again.
-    pub fn is_current(&self, now: Timestamp) -> bool {
-        Duration::from_millis(now.0.abs_diff(self.last_looked_up.load(Ordering::Relaxed))) < LOOK_UP_INTERVAL
-    }
-
-    /// Records `count` requests from a client. Returns the client, or `None` if there is no room to track it.
-    pub fn note_requests(
-        &self,
-        (address, program): (IpAddr, &str),
+        address: IpAddr,
+        program: &str,
         count: u32,
         now: Timestamp,
     ) -> Option<Arc<ServiceClient>> {
-        let client = self.client(address, &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)])?;
+        let track = || (self.exists)(service).then(|| self.services.get_with(service.clone(), Arc::default));
+        let program = &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)];
+        let client = self.services.get(service).or_else(track)?.client(address, program)?;
         client.note_requests(count, now);
         Some(client)
     }
 
+    /// Returns the clients of a service.
+    pub(crate) fn of(&self, service: &FoldedName) -> Vec<Arc<ServiceClient>> {
+        self.services.get(service).map(|asked| asked.clients.load().to_vec()).unwrap_or_default()
+    }
+
+    /// Returns all services that have been queried.
+    pub(crate) fn services(&self) -> Vec<FoldedName> {
+        self.services.iter().map(|(service, _)| service.as_ref().clone()).collect()
+    }
+}
+
+impl RequestedService {
     /// Returns the matching client, adding it if there is room.
     fn client(&self, address: IpAddr, program: &str) -> Option<Arc<ServiceClient>> {
         let is_same = |client: &&Arc<ServiceClient>| client.address == address && client.program == program;
@@ -186,11 +181,11 @@ mod tests {
 
     #[test]
     fn a_rate_is_what_was_asked_lately_and_fades() {
-        let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
-        let (asked, mut now) = (clients.asked(&web, Timestamp(1), || true).unwrap(), Timestamp(1_000_000));
+        let (clients, web) = (ServiceClients::with_filter(|_| true), FoldedName::new("web"));
+        let mut now = Timestamp(1_000_000);
         for _ in 0..300 {
             now = now.saturating_add(SECOND);
-            asked.note_requests((at(1), "curl"), 5, now);
+            clients.record(&web, at(1), "curl", 5, now);
         }
         let rate = |now| clients.of(&web)[0].requests_per_second(now);
         assert!((4.5..5.5).contains(&rate(now)), "{}", rate(now));
@@ -199,11 +194,10 @@ mod tests {
 
     #[test]
     fn who_waits_is_counted_until_the_answer_and_never_forgotten() {
-        let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
-        let asked = clients.asked(&web, Timestamp(1), || true).unwrap();
-        let waiting = asked.note_requests((at(1), "app"), 1, Timestamp(1)).unwrap().wait();
+        let (clients, web) = (ServiceClients::with_filter(|_| true), FoldedName::new("web"));
+        let waiting = clients.record(&web, at(1), "app", 1, Timestamp(1)).unwrap().wait();
         for last in 2..=200 {
-            asked.note_requests((at(last), "app"), 1, Timestamp(u64::from(last)));
+            clients.record(&web, at(last), "app", 1, Timestamp(u64::from(last)));
         }
         let first = || clients.of(&web).into_iter().find(|client| client.address == at(1));
         assert_eq!((clients.of(&web).len(), first().unwrap().waiting()), (CLIENTS_MAX, 1));
@@ -212,21 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_was_forgotten_is_not_counted_in_vain_for_long() {
-        let (clients, web) = (ServiceClients::default(), FoldedName::new("web"));
-        let (first, later) = (Timestamp(1), Timestamp(1).saturating_add(LOOK_UP_INTERVAL));
-        let kept = clients.asked(&web, first, || true).unwrap();
-        assert!(kept.is_current(first) && !kept.is_current(later));
-        clients.0.invalidate(&web);
-        assert!(clients.asked(&web, later, || true).unwrap().is_current(later));
-        assert!(!kept.is_current(later));
-    }
-
-    #[test]
     fn invented_names_take_no_memory() {
-        let clients = ServiceClients::default();
+        let clients = ServiceClients::with_filter(|_| false);
         let invented = FoldedName::new("invented");
-        assert!(clients.asked(&invented, Timestamp(1), || false).is_none());
+        assert!(clients.record(&invented, at(1), "app", 1, Timestamp(1)).is_none());
         assert!(clients.services().is_empty());
     }
 }
