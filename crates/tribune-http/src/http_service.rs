@@ -36,7 +36,7 @@ const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static(headers::DEFAULT_
 /// Set on all responses of an agent that translates addresses.
 const TRANSLATE_ADDRESSES: HeaderName = HeaderName::from_static(headers::TRANSLATE_ADDRESSES);
 
-/// The routes together with the rules that apply to every request. Each request carries the service as an extension.
+/// The routes together with the rules that apply to every request.
 ///
 /// A request forwarded by another node has its origin as an `Arc<OriginAgent>` extension. Any other request entered at
 /// this agent.
@@ -75,9 +75,12 @@ impl HttpService {
             None => {
                 let (method, uri) = (request.method().clone(), request.uri().clone());
                 let settings = self.context.origin_of(request.extensions()).settings;
+                let keeps_plan = allows_plan(request.headers());
                 let mut response = Box::pin(self.answer_by_route(&method, request)).await;
                 log_error(&response, &method, &uri);
-                self.plans.take_from(&mut response, &uri, settings);
+                if keeps_plan {
+                    self.plans.take_from(&mut response, &uri, settings);
+                }
                 response
             }
         };

@@ -15,11 +15,11 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
-use http::header::CACHE_CONTROL;
-use http::{HeaderName, Method, Uri};
+use http::{HeaderMap, Method, Uri};
 use tribune_api::{EntrySettings, headers};
 use tribune_core::Authority;
 
+use crate::forwarded_call::VIA;
 use crate::middleware::authorize::authorize_cached;
 use crate::middleware::metrics::RouteMetrics;
 use crate::middleware::route_access::RouteAccess;
@@ -32,8 +32,21 @@ const PLANS_MAX: usize = 16_384;
 /// Maximum length of a cached URL, in bytes. Together with the slot count, this bounds memory use.
 const URL_BYTES_MAX: usize = 512;
 
-/// Headers that can change the meaning of a URL. Requests with one of them bypass this cache.
-const SHAPING_HEADERS: [HeaderName; 2] = [CACHE_CONTROL, HeaderName::from_static(headers::NAMESPACE)];
+/// Headers that cannot change the plan of a URL: planned reads ignore them, or read them again for every request. A
+/// request with any other header takes the normal route, and its plan is not cached.
+const PLAN_NEUTRAL_HEADERS: [&str; 11] = [
+    "host",
+    "user-agent",
+    "accept",
+    "accept-encoding",
+    "connection",
+    "content-length",
+    "content-type",
+    "authorization",
+    headers::TOKEN,
+    headers::FORWARDED_FOR,
+    VIA,
+];
 
 /// A cache of recent plans. Lookups are lock-free.
 #[derive(Default)]
@@ -83,8 +96,7 @@ impl PlanCache {
     /// Returns the response future if the request's plan is cached. Boxed to keep the future of other requests small.
     pub(crate) fn answer(&self, service: &ServiceContext, request: &Request) -> Option<BoxFuture<'static, Response>> {
         let places = self.places.get()?;
-        let is_shaped = || SHAPING_HEADERS.iter().any(|name| request.headers().contains_key(name));
-        if request.method() != Method::GET || !request.body().is_end_stream() || is_shaped() {
+        if request.method() != Method::GET || !request.body().is_end_stream() || !allows_plan(request.headers()) {
             return None;
         }
         let begun = Instant::now();
@@ -105,5 +117,22 @@ impl PlanCache {
 
     fn place_of(&self, url: &str, authority: &Authority, settings: &EntrySettings) -> usize {
         self.hasher.hash_one((url, authority, settings)) as usize % PLANS_MAX
+    }
+}
+
+/// Returns whether a request with these headers may use a cached plan, or leave one.
+pub(crate) fn allows_plan(headers: &HeaderMap) -> bool {
+    headers.keys().all(|name| PLAN_NEUTRAL_HEADERS.contains(&name.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_header_bypasses_the_cache() {
+        let with = |name| Request::get("/").header("host", "h").header(name, "1").body(()).unwrap();
+        assert!(allows_plan(with("X-Consul-Token").headers()));
+        assert!(!allows_plan(with("X-Consul-Partition").headers()));
     }
 }
