@@ -5,6 +5,7 @@ pub(crate) mod cache_refresher;
 pub(crate) mod error;
 pub(crate) mod fetcher;
 pub(crate) mod origin_header;
+pub(crate) mod query;
 pub(crate) mod repeated_reads;
 pub(crate) mod request;
 pub(crate) mod response_body;

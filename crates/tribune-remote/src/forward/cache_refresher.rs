@@ -16,7 +16,7 @@ use tribune_net::{BodyError, CollectError};
 
 use crate::forward::cache::{ForwardCache, ForwardedResponse};
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, collect_response};
-use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
+use crate::forward::request::{ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::target::NodeCall;
 
 /// Wait time of a blocking query. It bounds the time to detect a gateway that vanished without closing its connections.
@@ -142,9 +142,8 @@ impl EntryRefresher {
 
     async fn query_newer(&self, index: u64) -> Result<ForwardedResponse, CollectError<BodyError>> {
         let mut forwarded = self.forwarded.clone();
-        forwarded.query = request::without_parameters(&forwarded.query, &["index", "wait"]);
-        forwarded.query = request::with_parameter(&forwarded.query, "index", &index.to_string());
-        forwarded.query = request::with_parameter(&forwarded.query, "wait", &format!("{}s", QUERY_WAIT.as_secs()));
+        forwarded.query.set("index", &index.to_string());
+        forwarded.query.set("wait", &format!("{}s", QUERY_WAIT.as_secs()));
         // While the query is open, heartbeats confirm the entry. A silent retry on another node would leave a gap.
         (forwarded.kind, forwarded.hold) = (RequestKind::Watch(QUERY_WAIT), HoldPolicy::Never);
         let sent = self.transport.send(&self.datacenter, forwarded).await;

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tribune_api::headers::{self, CacheControl};
-use tribune_api::{ApiError, EntrySettings, QueryParameters};
+use tribune_api::{ApiError, EntrySettings};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
@@ -338,7 +338,7 @@ impl ResponseFetcher {
         let (room, fresh) = (self.memory_permits.clone(), accepts.map(|control| self.fresh_within(control)));
         // Blocking queries are shared only if they wait on the same index.
         let flight_key: Arc<str> = match forwarded.kind {
-            RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query).into(),
+            RequestKind::Wait(_) | RequestKind::Watch(_) => format!("{key}\n{}", forwarded.query.as_str()).into(),
             // A caller with a fallback must not join a request that is held.
             RequestKind::Read if has_fallback => format!("{key}\nfallback").into(),
             RequestKind::Read | RequestKind::Write => key.clone(),
@@ -379,7 +379,7 @@ impl ResponseFetcher {
         if forwarded.method != Method::GET || unshared || is_endless || !forwarded.body.is_empty() {
             return Ok(None);
         }
-        let query = QueryParameters::parse(&forwarded.query)?;
+        let query = &forwarded.query;
         let may_be_cached = CACHEABLE_PATHS.iter().any(|prefix| path.starts_with(prefix));
         let wants_cached = query.has_flag("cached") && !query.has_flag("consistent");
         let waits = matches!(forwarded.kind, RequestKind::Wait(_));
@@ -400,7 +400,7 @@ impl ResponseFetcher {
             FetchMode::New(JoinPolicy::NotStarted)
         };
         let token_version = version.unwrap_or_default();
-        let key = cache_key(datacenter, token_version, forwarded, &query, matches!(mode, FetchMode::Cached(_)));
+        let key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
         Ok(Some(ShareableRequest { key, token_version, mode, allows_stale: is_discovery && version.is_some() }))
     }
 }
@@ -419,10 +419,10 @@ fn cache_key(
     datacenter: &DatacenterName,
     token_version: u64,
     forwarded: &ForwardedRequest,
-    query: &QueryParameters,
     is_cached: bool,
 ) -> Arc<str> {
-    let mut pairs: Vec<(&str, &str)> = query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
+    let mut pairs: Vec<(&str, &str)> =
+        forwarded.query.pairs().filter(|(name, _)| !MODE_PARAMETERS.contains(name)).collect();
     pairs.sort_by_key(|(name, _)| *name);
     let header = |name: &str| forwarded.headers.get(name).map(HeaderValue::as_bytes);
     let text = |bytes: Option<&[u8]>| bytes.map(|bytes| bytes.escape_ascii().to_string());

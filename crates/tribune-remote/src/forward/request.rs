@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
 use http_body::Body;
 use tokio::time::Instant;
 use tribune_api::address_translation::{ADDRESSES_PARAMETER, WAN_ADDRESSES};
-use tribune_api::query_parameters::{PercentEncoded, WaitLimits, may_name, routed_path};
+use tribune_api::query_parameters::{WaitLimits, routed_path};
 use tribune_api::session::SessionCreateRequest;
 use tribune_api::{ApiError, EntrySettings, OriginAgent, QueryParameters, headers};
 use tribune_core::acl::TokenSecret;
@@ -20,6 +20,7 @@ use tribune_net::{BalancedRequest, CollectError, collect_body};
 
 use crate::forward::error::ForwardError;
 use crate::forward::origin_header::write_origin;
+use crate::forward::query::ForwardedQuery;
 use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
 
 /// The datacenters that a request has passed through, comma-separated and in order.
@@ -81,8 +82,7 @@ static HOP_BY_HOP_HEADERS: [HeaderName; 10] = [
 pub(crate) struct ForwardedRequest {
     pub(crate) method: Method,
     pub(crate) target: RequestTarget,
-    /// The query string, without the leading `?`.
-    pub(crate) query: String,
+    pub(crate) query: ForwardedQuery,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) kind: RequestKind,
@@ -112,20 +112,19 @@ impl ForwardedRequest {
             let text = format!("cannot forward a request with more than {HEADER_FIELDS_MAX} header fields");
             return Err(ForwardError::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
         }
-        let raw = head.uri.query().unwrap_or_default();
-        let query = QueryParameters::parse(raw)?;
+        let mut query = ForwardedQuery::parse(head.uri.query().unwrap_or_default())?;
         let kind = request_kind(&head, &query)?;
         let origin = head.extensions.get().cloned();
         let mut headers = move_token(&query, strip_hop_headers(head.headers));
         // The agent has already checked the origin, and node-to-node ports reject requests that have one.
         headers.remove(header::ORIGIN);
-        let query = if query.get("token").is_some() { without_parameters(raw, &["token"]) } else { raw.to_owned() };
+        query.remove("token");
         Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
     }
 
     /// Creates an internal call to another node.
     pub(crate) fn node_call(call: NodeCall, body: Bytes, kind: RequestKind) -> Self {
-        let (target, query) = (RequestTarget::Call(call), String::new());
+        let (target, query) = (RequestTarget::Call(call), ForwardedQuery::default());
         Self {
             method: Method::POST,
             target,
@@ -197,8 +196,8 @@ impl ForwardedRequest {
     /// Adds `dc=<datacenter>` to the query, unless it already names a datacenter.
     #[must_use]
     pub(crate) fn with_datacenter(mut self, datacenter: &DatacenterName) -> Self {
-        if named_datacenter(&self.query).is_none() {
-            self.query = with_parameter(&self.query, "dc", datacenter.as_str());
+        if self.query.datacenter().is_none() {
+            self.query.set("dc", datacenter.as_str());
         }
         self
     }
@@ -207,11 +206,10 @@ impl ForwardedRequest {
     /// is `None`.
     #[must_use]
     pub(crate) fn resolve_near_agent(mut self, agent: Option<&str>) -> Self {
-        let is_agent = |query: QueryParameters| query.get_non_empty("near") == Some(NEAR_AGENT);
-        if may_name(&self.query, "near") && QueryParameters::parse(&self.query).is_ok_and(is_agent) {
-            self.query = without_parameters(&self.query, &["near"]);
-            if let Some(name) = agent {
-                self.query = with_parameter(&self.query, "near", name);
+        if self.query.get_non_empty("near") == Some(NEAR_AGENT) {
+            match agent {
+                Some(name) => self.query.set("near", name),
+                None => self.query.remove("near"),
             }
         }
         self
@@ -243,11 +241,7 @@ impl ForwardedRequest {
         let path = routed_path(self.target.path());
         let has_addresses = PATHS_WITH_ADDRESSES.iter().any(|prefix| path.starts_with(prefix));
         if self.method == Method::GET && has_addresses {
-            self.query = with_parameter(
-                &without_parameters(&self.query, &[ADDRESSES_PARAMETER]),
-                ADDRESSES_PARAMETER,
-                WAN_ADDRESSES,
-            );
+            self.query.set(ADDRESSES_PARAMETER, WAN_ADDRESSES);
         }
         self
     }
@@ -280,13 +274,13 @@ impl ForwardedRequest {
 /// Returns a copy of a blocking query with a new `wait` parameter. A query without one is unchanged.
 fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     let mut request = request.clone();
-    let raw = request.uri().query().unwrap_or_default();
-    if !QueryParameters::parse(raw).is_ok_and(|query| query.get_non_empty("wait").is_some()) {
+    let mut query = ForwardedQuery::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
+    if query.get_non_empty("wait").is_none() {
         return request;
     }
     // Zero would select the default wait.
-    let query = with_parameter(&without_parameters(raw, &["wait"]), "wait", &format!("{}ms", wait.as_millis().max(1)));
-    if let Ok(uri) = format!("{}?{query}", request.uri().path()).parse() {
+    query.set("wait", &format!("{}ms", wait.as_millis().max(1)));
+    if let Ok(uri) = format!("{}?{}", request.uri().path(), query.as_str()).parse() {
         *request.uri_mut() = uri;
     }
     request
@@ -392,26 +386,6 @@ fn move_token(query: &QueryParameters, mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Returns the query's `dc` parameter.
-pub(crate) fn named_datacenter(raw: &str) -> Option<String> {
-    QueryParameters::parse(raw).ok()?.get_non_empty("dc").map(str::to_owned)
-}
-
-/// Removes the named parameters from a query, however they are escaped. Leaves the others unchanged.
-pub(crate) fn without_parameters(raw: &str, names: &[&str]) -> String {
-    let kept = raw.split('&').filter(|part| {
-        let decoded = QueryParameters::parse(part).unwrap_or_default();
-        !decoded.pairs().any(|(name, _)| names.contains(&name))
-    });
-    kept.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
-}
-
-/// Appends a parameter to a query. `name` must not need escaping.
-pub(crate) fn with_parameter(raw: &str, name: &str, value: &str) -> String {
-    let mark = if raw.is_empty() { "" } else { "&" };
-    format!("{raw}{mark}{name}={}", PercentEncoded(value))
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{self, ErrorKind};
@@ -423,7 +397,7 @@ mod tests {
 
     use super::*;
 
-    fn parcel(request: Request<()>) -> Result<ForwardedRequest, ForwardError> {
+    fn forwarded_request(request: Request<()>) -> Result<ForwardedRequest, ForwardError> {
         let target = RequestTarget::from_path(request.uri().path()).unwrap();
         ForwardedRequest::new(target, request.into_parts().0, Bytes::new())
     }
@@ -443,7 +417,8 @@ mod tests {
     #[test]
     fn what_may_be_repeated_follows_from_the_request() {
         let kind = |method: &str, uri: &str| {
-            parcel(Request::builder().method(method).uri(uri).body(()).unwrap()).map(|forwarded| forwarded.kind)
+            forwarded_request(Request::builder().method(method).uri(uri).body(()).unwrap())
+                .map(|forwarded| forwarded.kind)
         };
         assert_eq!(kind("GET", "/v1/kv/a"), Ok(RequestKind::Read));
         assert_eq!(kind("GET", "/v1/kv/a?index=0"), Ok(RequestKind::Read));
@@ -474,7 +449,7 @@ mod tests {
             .header("accept-encoding", "gzip")
             .body(())
             .unwrap();
-        let forwarded = parcel(request).unwrap();
+        let forwarded = forwarded_request(request).unwrap();
         let mut names: Vec<&str> = forwarded.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["accept-encoding", "x-consul-token"]);
@@ -483,25 +458,28 @@ mod tests {
     #[test]
     fn the_way_is_written_down() {
         let dc = |name: &str| DatacenterName::new(name).unwrap();
-        let forwarded = parcel(Request::get("/v1/kv/a").body(()).unwrap()).unwrap();
+        let forwarded = forwarded_request(Request::get("/v1/kv/a").body(()).unwrap()).unwrap();
         let forwarded = forwarded.via(&dc("dc1")).via(&dc("dc2"));
         assert_eq!(read_via(&forwarded.headers), ["dc1", "dc2"]);
     }
 
     #[test]
     fn queries_are_changed_where_they_must_be_only() {
-        assert_eq!(without_parameters("a=%20b&%64c=x&dc=y&&index", &["dc", "index"]), "a=%20b");
-        assert_eq!(with_parameter("a", "dc", "d c&2"), "a&dc=d%20c%262");
         let to = DatacenterName::new("dc2").unwrap();
         let addressed = |uri: &str| {
-            let forwarded = parcel(Request::get(uri).body(()).unwrap()).unwrap();
+            let forwarded = forwarded_request(Request::get(uri).body(()).unwrap()).unwrap();
             forwarded.with_datacenter(&to).to_request().unwrap().uri().to_string()
         };
         assert_eq!(addressed("/v1/kv/a%2fb?x"), "/v1/kv/a%2fb?x&dc=dc2");
         assert_eq!(addressed("/v1/kv/a?dc=DC2"), "/v1/kv/a?dc=DC2");
         assert_eq!(addressed("/v1/kv/a"), "/v1/kv/a?dc=dc2");
         let local = |uri: &str, agent: Option<&str>| {
-            parcel(Request::get(uri).body(()).unwrap()).unwrap().resolve_near_agent(agent).query
+            forwarded_request(Request::get(uri).body(()).unwrap())
+                .unwrap()
+                .resolve_near_agent(agent)
+                .query
+                .as_str()
+                .to_owned()
         };
         assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", Some("n 1")), "stale&near=n%201");
         assert_eq!(local("/v1/catalog/nodes?near=_agent&stale", None), "stale");
@@ -513,7 +491,12 @@ mod tests {
         let asked = |method: Method, uri: &str| {
             let settings = EntrySettings { translates_addresses: true, ..EntrySettings::default() };
             let request = Request::builder().method(method).uri(uri).extension(origin(settings)).body(()).unwrap();
-            parcel(request).unwrap().with_wan_addresses(&DatacenterName::new("dc2").unwrap()).query
+            forwarded_request(request)
+                .unwrap()
+                .with_wan_addresses(&DatacenterName::new("dc2").unwrap())
+                .query
+                .as_str()
+                .to_owned()
         };
         assert_eq!(asked(Method::GET, "/v1/catalog/nodes?dc=dc2"), "dc=dc2&addresses=wan");
         assert_eq!(asked(Method::GET, "/v1/health/service/web?addresses=x&a"), "a&addresses=wan");
@@ -527,7 +510,7 @@ mod tests {
         for at in 0..=HEADER_FIELDS_MAX {
             request = request.header(format!("x-{at}"), "v");
         }
-        let refused = parcel(request.body(()).unwrap()).unwrap_err();
+        let refused = forwarded_request(request.body(()).unwrap()).unwrap_err();
         assert!(matches!(refused, ForwardError::Refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, _)));
     }
 

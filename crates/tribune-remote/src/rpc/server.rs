@@ -111,7 +111,9 @@ impl RpcService {
             Ok(forwarded) => forwarded,
             Err(failure) => return failure.to_peer(),
         };
-        let elsewhere = request::named_datacenter(&forwarded.query)
+        let elsewhere = forwarded
+            .query
+            .datacenter()
             .and_then(|name| DatacenterName::new(name.to_lowercase()).ok())
             .filter(|named| *named != self.own);
         let answered = match (elsewhere, &self.forwarder) {

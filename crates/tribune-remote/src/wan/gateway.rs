@@ -109,7 +109,7 @@ impl Gateway {
             let text = format!("forwarding loop detected: {} and back to {}", via.join(", "), self.own);
             return Err(ForwardError::refused(StatusCode::LOOP_DETECTED, text));
         }
-        let Some(named) = request::named_datacenter(&forwarded.query).map(|name| name.to_lowercase()) else {
+        let Some(named) = forwarded.query.datacenter().map(str::to_lowercase) else {
             return Ok(None);
         };
         match DatacenterName::new(named) {

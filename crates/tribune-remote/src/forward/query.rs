@@ -1,0 +1,71 @@
+//! The query string of a forwarded request, parsed once.
+
+use std::ops::Deref;
+
+use tribune_api::query_parameters::PercentEncoded;
+use tribune_api::{ApiError, QueryParameters};
+
+/// A query string and its parameters. Edits keep both in step, and leave the escaping of other parameters unchanged.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ForwardedQuery {
+    /// Without the question mark.
+    raw: String,
+    parameters: QueryParameters,
+}
+
+impl ForwardedQuery {
+    pub(crate) fn parse(raw: &str) -> Result<Self, ApiError> {
+        Ok(Self { raw: raw.to_owned(), parameters: QueryParameters::parse(raw)? })
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.raw
+    }
+
+    /// Returns the value of the `dc` parameter.
+    pub(crate) fn datacenter(&self) -> Option<&str> {
+        self.get_non_empty("dc")
+    }
+
+    /// Removes every occurrence of a parameter, however it is escaped.
+    pub(crate) fn remove(&mut self, name: &str) {
+        if self.get(name).is_none() {
+            return;
+        }
+        // Each part that is not empty is one parameter.
+        let parts = self.raw.split('&').filter(|part| !part.is_empty()).zip(self.parameters.pairs());
+        let kept: Vec<&str> = parts.filter(|(_, (other, _))| *other != name).map(|(part, _)| part).collect();
+        self.raw = kept.join("&");
+        self.parameters.remove(name);
+    }
+
+    /// Replaces every occurrence of a parameter by one at the end. `name` must not need escaping.
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        self.remove(name);
+        let separator = if self.raw.is_empty() { "" } else { "&" };
+        self.raw = format!("{}{separator}{name}={}", self.raw, PercentEncoded(value));
+        self.parameters.push(name, value);
+    }
+}
+
+impl Deref for ForwardedQuery {
+    type Target = QueryParameters;
+
+    fn deref(&self) -> &QueryParameters {
+        &self.parameters
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_keep_the_text_and_the_parameters_in_step() {
+        let mut query = ForwardedQuery::parse("a=%20b&%64c=x&dc=y&&index").unwrap();
+        query.remove("index");
+        query.set("dc", "d c&2");
+        assert_eq!(query.as_str(), "a=%20b&dc=d%20c%262");
+        assert!(query.pairs().eq(QueryParameters::parse(query.as_str()).unwrap().pairs()));
+    }
+}
