@@ -28,7 +28,7 @@ impl RunningNode {
         }
         let old = self.settings.load_full();
         let (mut new, tls) = (Settings::clone(&old), read.tls.clone());
-        for key in new.take_over(read) {
+        for key in new.apply_reloadable(read) {
             warn!(key, "this key was changed; restart the agent to apply it");
         }
         // Run the fallible steps first. Otherwise a retry would see the new settings as current although only half were

@@ -4,7 +4,7 @@ use super::Settings;
 
 impl Settings {
     /// Applies the reloadable settings of `new`. Returns the names of other changed settings, which need a restart.
-    pub(crate) fn take_over(&mut self, new: Self) -> Vec<&'static str> {
+    pub(crate) fn apply_reloadable(&mut self, new: Self) -> Vec<&'static str> {
         let unapplied = self.keys_needing_restart(&new);
         self.identity.meta = new.identity.meta;
         self.acl.tokens = new.acl.tokens;
@@ -50,9 +50,35 @@ impl Settings {
             ("check settings", self.checks != new.checks),
             ("alerts", self.alerts != new.alerts),
             ("raft settings", self.raft != new.raft),
+            ("ui_config.enabled and content_path", self.ui_path != new.ui_path),
+            ("pid_file", self.pid_file != new.pid_file),
+            ("mass_failure_timeout", self.mass_failure_timeout != new.mass_failure_timeout),
+            ("restored_node_timeout", self.restored_node_timeout != new.restored_node_timeout),
             ("log_json and log_file", (self.logging.form, &self.logging.file) != (new.logging.form, &new.logging.file)),
             ("enable_syslog and syslog_facility", self.logging.syslog != new.logging.syslog),
         ];
         pairs.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigSource, ConfigSources};
+
+    #[test]
+    fn a_change_that_is_not_applied_is_reported() {
+        let read = |text: &str| {
+            let sources = ConfigSources { files: vec![ConfigSource::Fragment(text.into())], ..Default::default() };
+            Settings::read_keys_only(&sources).unwrap().0
+        };
+        for text in [
+            "ui_config { enabled = true }",
+            r#"pid_file = "pid""#,
+            r#"mass_failure_timeout = "7m""#,
+            r#"restored_node_timeout = "7m""#,
+        ] {
+            assert_eq!(read("").apply_reloadable(read(text)).len(), 1, "{text}");
+        }
     }
 }
