@@ -1,5 +1,5 @@
-# A client agent of datacenter dc1: on every host that runs services, beside the files that define them. It checks
-# them, keeps no catalog of its own and asks the servers for everything else.
+# A client agent in datacenter dc1. Install it on every host that runs services, next to the service definitions. It
+# runs their health checks, stores no catalog and forwards everything else to the servers.
 #
 #   tribune tls cert create -client -dc=dc1        # for each client agent of dc1
 
@@ -8,14 +8,14 @@ server = false
 datacenter = "dc1"
 data_dir   = "/var/lib/tribune"
 
-client_addr = "127.0.0.1" # HTTP and DNS for the programs of this host
+client_addr = "127.0.0.1" # HTTP and DNS for applications on this host
 
-# What others are told. Leave it out when the host has one private IPv4 address.
+# The address advertised to other nodes. Optional if the host has exactly one private IPv4 address.
 advertise_addr = "10.1.0.20"
 
 retry_join = ["10.1.0.10", "10.1.0.11", "10.1.0.12"]
 
-# As on the servers.
+# The same gossip key as on the servers.
 encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 
 ca_file   = "/etc/tribune.d/tls/consul-agent-ca.pem"

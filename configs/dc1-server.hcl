@@ -1,31 +1,30 @@
-# A server of datacenter dc1, which has three: this file, with its own advertise_addr and certificate, is on each of
-# them. Certificates are made by two commands on one host:
+# One of the three servers of datacenter dc1. Each uses this file with its own advertise_addr and certificate. Create
+# the certificates on one host:
 #
 #   tribune tls ca create                          # once
 #   tribune tls cert create -server -dc=dc1        # for each server of dc1
 #
-# consul-agent-ca.pem goes to every host of every datacenter; consul-agent-ca-key.pem to none of them.
+# Copy consul-agent-ca.pem to every host in every datacenter, and consul-agent-ca-key.pem to none of them.
 
 server           = true
-bootstrap_expect = 3 # the datacenter begins when three servers have found each other
+bootstrap_expect = 3 # bootstrap the cluster once three servers have joined
 
 datacenter = "dc1"
 data_dir   = "/var/lib/tribune"
 
 client_addr = "127.0.0.1"
 
-# What others are told. Leave it out when the host has one private IPv4 address.
+# The address advertised to other nodes. Optional if the host has exactly one private IPv4 address.
 advertise_addr = "10.1.0.10"
 
-# One server that answers is enough; the rest is learned. Names are looked up again at each attempt.
+# One reachable server is enough; the others are discovered. Host names are resolved again on each attempt.
 retry_join = ["10.1.0.10", "10.1.0.11", "10.1.0.12"]
 
-# What the gossip in this datacenter is encrypted with: the output of `tribune keygen`, the same on all its hosts.
-# Put in one of your own, as everybody can read this one here. Better in a file beside this one, readable by the agent
-# alone.
+# The gossip encryption key, shared by all hosts in this datacenter. This example key is public: replace it with the
+# output of `tribune keygen`, preferably in a separate file that only the agent can read.
 encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 
-# Mutual TLS on every port between nodes. Servers have to carry server.<datacenter>.consul in their certificate.
+# Mutual TLS on every node-to-node port. Server certificates must include the name server.<datacenter>.consul.
 ca_file   = "/etc/tribune.d/tls/consul-agent-ca.pem"
 cert_file = "/etc/tribune.d/tls/dc1-server-consul-0.pem"
 key_file  = "/etc/tribune.d/tls/dc1-server-consul-0-key.pem"
@@ -34,18 +33,18 @@ verify_incoming        = true
 verify_outgoing        = true
 verify_server_hostname = true
 
-# The other datacenter is reached through TCP port 8302 of any of its servers; the rest is learned.
+# Join the other datacenter through TCP port 8302 of any of its servers; the others are discovered.
 retry_join_wan = ["10.2.0.10"]
 
-# What it is told, if servers have an address there that differs from their own:
+# The address advertised to other datacenters, if it differs from advertise_addr:
 # advertise_addr_wan = "192.0.2.10"
 
 ports {
-  server   = 8300 # servers among each other, client agents to servers
-  serf_lan = 8301 # who is there, in this datacenter (UDP and TCP)
+  server   = 8300 # server to server, and client agent to server
+  serf_lan = 8301 # membership gossip in this datacenter (UDP and TCP)
   serf_wan = 8302 # between datacenters
 }
 
-# A leader is replaced after 0.7 seconds of silence. Where servers stand still for longer now and then, this makes it 2.4
-# seconds; it has to be the same on all of them.
+# By default a leader is replaced after 0.7 seconds of silence. If servers occasionally stall for longer, this raises
+# the timeout to 2.4 seconds. Use the same value on all servers.
 # performance { raft_multiplier = 10 }

@@ -1,21 +1,20 @@
-# The only server of a datacenter in production; dc1-server.hcl is one of three. Put it into /etc/tribune.d beside the
-# files that define services; the unit tribune.service reads the whole folder.
+# A production server for a single-server datacenter; see dc1-server.hcl for a cluster of three. Install it in
+# /etc/tribune.d next to the service definitions; tribune.service loads the whole directory.
 
 server           = true
-bootstrap_expect = 1 # a datacenter that is to survive the loss of a server needs three
+bootstrap_expect = 1 # a datacenter needs three servers to survive the loss of one
 
 datacenter = "dc1"
 data_dir   = "/var/lib/tribune"
 
-# What others are told. Leave advertise_addr out when the host has one private IPv4 address.
+# Other nodes connect to advertise_addr, which is optional if the host has exactly one private IPv4 address.
 bind_addr = "0.0.0.0"
 
 # advertise_addr = "{{ GetInterfaceIP \"eth0\" }}"
 advertise_addr = "10.0.0.10"
 
-# The HTTP API and DNS are served to the hosts of this network. Without access control (`acl`) whoever reaches
-# the HTTP port may read and write, so let a firewall decide who does, or serve HTTPS to those alone who have a
-# certificate:
+# Serve the HTTP API and DNS to the hosts on this network. Without ACLs (`acl`), anyone who can reach the HTTP port can
+# read and write, so restrict it with a firewall, or serve only HTTPS and require client certificates:
 #
 #   ports { http = -1 https = 8501 }
 #   ca_file, cert_file, key_file as in dc1-server.hcl
@@ -27,7 +26,7 @@ addresses {
 }
 
 http_config {
-  # Only programs on this host write; everyone else reads.
+  # Allow writes only from this host; other clients can only read.
   allow_write_http_from = ["127.0.0.0/8", "::1/128"]
 
   response_headers {
@@ -36,43 +35,43 @@ http_config {
 }
 
 limits {
-  # Every watcher holds a connection. Once this is written, it holds for addresses of this host itself too.
+  # Each watcher holds a connection. When set explicitly, the limit also applies to this host's own addresses.
   http_max_conns_per_client = 500
 }
 
 domain = "consul."
 
-# Names outside the domain are asked here, on behalf of private networks only. Leave it out when the host's
-# resolver sends nothing but the domain to this server.
+# Forward queries for names outside the domain to these servers, only for clients in private networks. Omit this if the
+# host's resolver sends only the domain's queries to this server.
 recursors = ["10.0.0.2", "10.0.0.3"]
 
 dns_config {
-  # How long resolvers may keep an answer: short enough that a failed instance is soon gone.
+  # How long resolvers may cache an answer. Keep it short so that failed instances disappear quickly.
   service_ttl {
     "*" = "5s"
   }
 
   node_ttl = "30s"
 
-  # Tell clients over UDP when an answer was cut, so that they ask again over TCP. HAProxy discards such answers.
+  # Set the TC flag on truncated UDP answers, so that clients retry over TCP. HAProxy discards such answers.
   enable_truncate = true
 
   soa {
-    min_ttl = 5 # how long "no such service" may be kept
+    min_ttl = 5 # how long resolvers may cache "no such service"
   }
 }
 
-# Checks may run programs when a file on this host says so, never because somebody asked by HTTP.
+# Allow script checks from local configuration files, but never from the HTTP API.
 enable_local_script_checks = true
 
 telemetry {
-  prometheus_retention_time = "60s" # offers /v1/agent/metrics?format=prometheus
+  prometheus_retention_time = "60s" # enables /v1/agent/metrics?format=prometheus
   disable_hostname          = true
   # statsd_address          = "127.0.0.1:8125" # every ten seconds; also statsite_address and dogstatsd_addr
 }
 
-# Tells people once when a check of this host turns critical and once when it recovers: a POST of a JSON object to
-# the webhook, a line in the log, or both. Not a key of Consul's. The address is a secret and is never logged.
+# Send one alert when a check on this host turns critical and one when it recovers: a JSON POST to the webhook, a log
+# line, or both. This is a Tribune extension. The webhook URL is treated as a secret and never logged.
 #
 # alerts {
 #   webhook = "https://hooks.example.com/services/T0/B0/token"

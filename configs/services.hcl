@@ -1,4 +1,4 @@
-# Services of a host, one file for all or one file each. After a change: `tribune reload`, or SIGHUP.
+# The services of a host, in one file or one file each. Apply changes with `tribune reload` or SIGHUP.
 
 service {
   name = "web"
@@ -22,13 +22,13 @@ service {
     interval = "10s"
     timeout  = "2s"
 
-    # Two failures in a row before it counts, one good answer brings it back.
+    # Turn critical after two consecutive failures; one success makes the check passing again.
     failures_before_critical = 2
 
-    # An answer that takes this long is a warning.
+    # Report a warning if the response takes at least this long.
     slow_warning = "500ms"
 
-    # A service that has been critical for so long is removed.
+    # Deregister the service after it has been critical for this long.
     deregister_critical_service_after = "24h"
   }
 }
@@ -36,19 +36,19 @@ service {
 service {
   name = "worker"
 
-  # The program itself says that it lives: PUT /v1/agent/check/pass/service:worker
+  # The service renews this check itself: PUT /v1/agent/check/pass/service:worker
   check {
     ttl = "30s"
   }
 }
 
-# Checks of the host belong to no service; while one is critical all services of the host are left out.
+# A node check belongs to no service. While it is critical, all services on the host are excluded from discovery.
 check {
   id       = "disk"
   name     = "space on /"
   interval = "60s"
 
-  # Until it has run for the first time, within its interval. Without this it is critical until then, as every check is.
+  # The initial status until the first run, which happens within one interval. The default is critical.
   status = "passing"
 
   host {

@@ -1,18 +1,17 @@
-# One server on your own machine, as `tribune agent -dev` gives it, but with a data directory:
-# what is registered is still there after a restart.
+# A single local server like `tribune agent -dev`, but with a data directory, so that registrations survive a restart.
 #
 #   tribune agent -config-file=configs/single.hcl
 
 server           = true
-bootstrap_expect = 1 # it is alone and begins at once
+bootstrap_expect = 1 # a single server bootstraps immediately
 
 datacenter = "dc1"
 node_name  = "laptop"
 
-# Everything durable: the log, snapshots, this agent's own services, the node's id.
+# All persistent state: the Raft log, snapshots, this agent's services and the node ID.
 data_dir = "./tribune-data"
 
-# Nothing outside this machine can reach it.
+# Listen on loopback only.
 bind_addr   = "127.0.0.1"
 client_addr = "127.0.0.1"
 
@@ -23,14 +22,14 @@ ports {
 
 log_level = "info"
 
-# A service with a check, as its own file could also define it (see services.hcl).
+# A service with a check. It could also be defined in its own file (see services.hcl).
 service {
   name = "hello"
   port = 8080
   tags = ["example"]
 
   check {
-    name     = "answers on its port"
+    name     = "port is open"
     tcp      = "127.0.0.1:8080"
     interval = "10s"
     timeout  = "1s"

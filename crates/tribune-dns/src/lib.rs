@@ -12,9 +12,10 @@
 //! bounds neither tasks nor connections, and the encoder cannot report how much will fit.
 //!
 //! Metrics: `dns.queries` (by transport), `dns.domain_query` (milliseconds per query, averaged over a batch),
-//! `dns.truncated` (answers with dropped records), `dns.rate_limited`, `dns.refused`, `dns.recursion`,
-//! `dns.recursion_failed`, `dns.queries_unanswered` (prepared queries that no server could execute), and revoked
-//! permits: `dns.overloaded` (queries), `dns.tcp_refused` (connections).
+//! `dns.ptr_query` (milliseconds per reverse lookup), `dns.truncated` (answers with dropped records),
+//! `dns.rate_limited`, `dns.refused`, `dns.recursion`, `dns.recursion_failed`, `dns.recursion_suppressed` (queries not
+//! forwarded because they have just failed or appear to loop), `dns.queries_unanswered` (prepared queries that no
+//! server could execute), and revoked permits: `dns.overloaded` (queries), `dns.tcp_refused` (connections).
 
 mod config;
 mod source;
