@@ -1,0 +1,590 @@
+# A test compares the paths and methods of this file with the routes. It expects paths at an indentation of two spaces
+# and methods at four.
+openapi: 3.0.3
+info:
+  title: Tribune API extensions
+  version: 0.1.0
+  description: |
+    The endpoints that Tribune adds to Consul's HTTP API. Every agent serves them; a client agent forwards them to a
+    server. With ACLs enabled, lists contain only what the token may read. Add `?pretty` to any request for indented
+    JSON. Errors are plain text unless stated otherwise.
+  license:
+    name: Apache-2.0
+servers:
+  - url: http://localhost:8500
+security:
+  - TokenHeader: []
+  - BearerToken: []
+  - {}
+tags:
+  - name: Catalog
+    description: Health summaries of services, nodes and instances.
+  - name: History
+    description: Past changes, as recorded by the server that responds.
+  - name: ACL
+    description: ACL diagnostics and the admission of secondary datacenters.
+
+paths:
+  /v1/tribune/services:
+    get:
+      tags: [Catalog]
+      operationId: listServiceSummaries
+      summary: List services with instance counts by health
+      description: Supports blocking queries and consistency modes. Filtered by `service:read` and `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - $ref: "#/components/parameters/Index"
+        - $ref: "#/components/parameters/Wait"
+        - $ref: "#/components/parameters/Stale"
+        - $ref: "#/components/parameters/Consistent"
+      responses:
+        "200":
+          description: One entry per service.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/Index"}
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/ServiceSummary"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/services/{name}/datacenters:
+    get:
+      tags: [Catalog]
+      operationId: listServiceDatacenters
+      summary: List the datacenters that run a service
+      description: |
+        Served from summaries that servers replicate in the background, so it does not wait for other datacenters.
+        Requires `service:read` on the service. Returns 404 if the servers have their WAN port disabled.
+      parameters:
+        - {name: name, in: path, required: true, description: The service name., schema: {type: string}}
+      responses:
+        "200":
+          description: One entry per datacenter that has instances of the service.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/ServicePresence"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/nodes:
+    get:
+      tags: [Catalog]
+      operationId: listNodeSummaries
+      summary: List nodes with their health
+      description: Supports blocking queries and consistency modes. Filtered by `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - $ref: "#/components/parameters/Index"
+        - $ref: "#/components/parameters/Wait"
+        - $ref: "#/components/parameters/Stale"
+        - $ref: "#/components/parameters/Consistent"
+      responses:
+        "200":
+          description: One entry per node.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/Index"}
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/NodeSummary"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/instances:
+    get:
+      tags: [Catalog]
+      operationId: findInstances
+      summary: Search service instances by ID or address
+      description: Always a stale read. Filtered by `service:read` and `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - name: matching
+          in: query
+          description: A substring of the instance ID or a prefix of `address:port`. Case-insensitive.
+          schema: {type: string}
+        - $ref: "#/components/parameters/Limit"
+      responses:
+        "200":
+          description: The matching instances.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/InstanceSummary"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/clients:
+    get:
+      tags: [Catalog]
+      operationId: listServiceClients
+      summary: Show which services are being looked up, and by which clients
+      description: |
+        Merges the counts of all servers and returns at most 1,000 services. Requires `node:read` on the empty name,
+        as granted by `node_prefix ""`. Filtered by `service:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - {name: service, in: query, description: Return only this service and its clients., schema: {type: string}}
+      responses:
+        "200":
+          description: The services, highest request rate first.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ServiceDemand"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/history:
+    get:
+      tags: [History]
+      operationId: readHistory
+      summary: Read past changes, wait for new ones, or stream them
+      description: |
+        Returns changes oldest first. Pass the `Cursor` of a response as `after` to get the next page, and add `wait`
+        to block until there is one. With `reverse`, returns the newest first; pass `Older` as `before` to continue.
+
+        With `Accept: text/event-stream`, the response is a stream of server-sent events that starts at `after`, or
+        at the present without it. Each event has the cursor as `id` and a `Change` as `data`. If the position has
+        expired, the stream sends a `gone` event and ends.
+
+        The settings `history_max_age` and `history_max_bytes` limit how much is kept.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - {name: after, in: query, description: Return changes after this cursor., schema: {type: string}}
+        - $ref: "#/components/parameters/Wait"
+        - name: reverse
+          in: query
+          description: Return the newest changes first. Cannot be combined with `after` or `wait`.
+          allowEmptyValue: true
+          schema: {type: string}
+        - {name: before, in: query, description: "With `reverse`, start before this cursor.", schema: {type: string}}
+        - name: since
+          in: query
+          description: Omit changes older than this RFC 3339 time, or than this duration, such as `1h30m`.
+          schema: {type: string}
+        - name: kind
+          in: query
+          description: Return only these kinds of change.
+          explode: false
+          schema:
+            type: array
+            items: {type: string, enum: [node, instance, check, key, session, leader, datacenter]}
+        - $ref: "#/components/parameters/Node"
+        - $ref: "#/components/parameters/Service"
+        - {name: key, in: query, description: Return only changes of this key., schema: {type: string}}
+        - name: prefix
+          in: query
+          description: Return only changes of keys with this prefix. Cannot be combined with `key`.
+          schema: {type: string}
+        - $ref: "#/components/parameters/Limit"
+        - name: Last-Event-ID
+          in: header
+          description: Resumes an event stream. Takes precedence over `after`.
+          schema: {type: string}
+      responses:
+        "200":
+          description: A page of changes, or an event stream.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/HistoryPage"}
+            text/event-stream:
+              schema: {type: string}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "410":
+          description: The changes after the cursor are no longer kept.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Error, Oldest]
+                properties:
+                  Error: {type: string}
+                  Oldest: {type: string, description: The oldest cursor from which the history is complete.}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/since:
+    get:
+      tags: [History]
+      operationId: listCheckStatusTimes
+      summary: Show when checks entered their current status
+      description: |
+        Without parameters, lists the checks that are not passing. With `node` or `service`, lists all their checks.
+        Always a stale read.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - $ref: "#/components/parameters/Node"
+        - $ref: "#/components/parameters/Service"
+      responses:
+        "200":
+          description: The checks, worst status first, and oldest first within a status.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/CheckStatusTime"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/explain:
+    post:
+      tags: [ACL]
+      operationId: explainPermission
+      summary: Explain why a token has or lacks a permission
+      description: Any token may explain itself. Explaining another token requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [Resource, Access]
+              properties:
+                AccessorID: {type: string, description: The token to explain. Defaults to that of the request.}
+                Resource: {$ref: "#/components/schemas/Resource"}
+                Segment: {type: string, description: "The name of the service, key, node or other resource."}
+                Access: {$ref: "#/components/schemas/Access"}
+            example: {Resource: service, Segment: db, Access: write}
+      responses:
+        "200":
+          description: The decision and the rule behind it.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Explanation"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/refusals:
+    get:
+      tags: [ACL]
+      operationId: listRefusals
+      summary: List the permissions that tokens were denied in the last hour
+      description: |
+        With `default_policy = "allow"`, also lists what `deny` would have denied. Merges the counts of all servers
+        and returns at most 1,000 entries. Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The denials, most recent first.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Refusals"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/datacenters:
+    get:
+      tags: [ACL]
+      operationId: listAdmissions
+      summary: List the datacenters that are admitted to replicate ACLs
+      description: Requires `acl:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: One entry per admission.
+          content:
+            application/json:
+              schema: {type: array, items: {$ref: "#/components/schemas/Admission"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/acl/datacenters/{name}:
+    parameters:
+      - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
+    put:
+      tags: [ACL]
+      operationId: admitDatacenter
+      summary: Admit a datacenter
+      description: Forwarded to the primary datacenter. Requires `acl:write`.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      tags: [ACL]
+      operationId: withdrawAdmission
+      summary: Withdraw the admission of a datacenter
+      description: Forwarded to the primary datacenter, which cannot itself be withdrawn. Requires `acl:write`.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+components:
+  securitySchemes:
+    TokenHeader: {type: apiKey, in: header, name: X-Consul-Token}
+    BearerToken: {type: http, scheme: bearer}
+
+  parameters:
+    Datacenter:
+      {name: dc, in: query, description: The datacenter to query. Defaults to the agent's., schema: {type: string}}
+    Index:
+      name: index
+      in: query
+      description: Block until the result has changed since the response that had this `X-Consul-Index`.
+      schema: {type: integer, format: int64, minimum: 0}
+    Wait:
+      name: wait
+      in: query
+      description: The longest time to block, such as `30s`. Limited by the setting `max_query_time`.
+      schema: {type: string}
+    Stale:
+      name: stale
+      in: query
+      description: Allow any server to respond from its own state, even without a leader.
+      allowEmptyValue: true
+      schema: {type: string}
+    Consistent:
+      name: consistent
+      in: query
+      description: Confirm leadership with a quorum before responding.
+      allowEmptyValue: true
+      schema: {type: string}
+    Limit:
+      name: limit
+      in: query
+      description: The largest number of entries to return. Values above 1,000 are treated as 1,000.
+      schema: {type: integer, minimum: 1, default: 100}
+    Node: {name: node, in: query, description: Return only entries of this node., schema: {type: string}}
+    Service: {name: service, in: query, description: Return only entries of this service., schema: {type: string}}
+
+  headers:
+    Index:
+      description: The value to pass as `index` in the next blocking query.
+      schema: {type: integer, format: int64}
+
+  responses:
+    Done:
+      description: The change is committed.
+      content: {application/json: {schema: {type: boolean, enum: [true]}}}
+    BadRequest:
+      description: A parameter or the body is invalid.
+      content: {text/plain: {schema: {type: string}}}
+    Forbidden:
+      description: The token is unknown or lacks a permission.
+      content: {text/plain: {schema: {type: string}}}
+    Error:
+      description: |
+        Another error: 401 from the ACL endpoints if ACLs are disabled, 429 if the client exceeds a limit, or 500 if
+        there is no leader or the datacenter is unreachable.
+      content: {text/plain: {schema: {type: string}}}
+
+  schemas:
+    Status: {type: string, enum: [passing, warning, critical]}
+    Resource:
+      type: string
+      enum: [acl, agent, event, intention, key, keyring, mesh, node, operator, peering, query, service, session]
+    Access: {type: string, enum: [read, list, write], description: "`list` applies only to keys."}
+    FailingSince:
+      type: string
+      format: date-time
+      description: |
+        When the earliest of the currently failing checks entered its status. Absent if all checks pass, or if that
+        was before the start of the history.
+    Unanswered:
+      type: array
+      items: {type: string}
+      description: Servers whose counts are missing from the response, each with the reason.
+
+    ServiceSummary:
+      type: object
+      required: [Name, Tags, Passing, Warning, Critical]
+      properties:
+        Name: {type: string}
+        Tags: {type: array, items: {type: string}, description: The union of the tags of all instances.}
+        Passing: {type: integer, description: "Instances whose checks all pass, including those of their node."}
+        Warning: {type: integer, description: Instances whose worst check is a warning.}
+        Critical: {type: integer, description: Instances with a critical check.}
+        Since: {$ref: "#/components/schemas/FailingSince"}
+
+    ServicePresence:
+      type: object
+      required: [Datacenter, Passing, Warning, Critical, AgeSeconds]
+      properties:
+        Datacenter: {type: string}
+        Passing: {type: integer}
+        Warning: {type: integer}
+        Critical: {type: integer}
+        AgeSeconds: {type: integer, description: Time since the counts were last confirmed; 0 if they are local.}
+
+    NodeSummary:
+      type: object
+      required: [Node, Address, Status, Instances, Critical]
+      properties:
+        Node: {type: string}
+        Address: {type: string}
+        Status: {$ref: "#/components/schemas/Status"}
+        Instances: {type: integer, description: Service instances on the node.}
+        Critical: {type: integer, description: Critical checks on the node.}
+        Since: {$ref: "#/components/schemas/FailingSince"}
+
+    InstanceSummary:
+      type: object
+      required: [Service, ServiceID, Node, Address, Port, Status]
+      properties:
+        Service: {type: string}
+        ServiceID: {type: string}
+        Node: {type: string}
+        Address: {type: string, description: "The address of the instance, or of its node if it has none."}
+        Port: {type: integer}
+        Status: {$ref: "#/components/schemas/Status"}
+
+    ServiceDemand:
+      type: object
+      required: [Unanswered, Services]
+      properties:
+        Unanswered: {$ref: "#/components/schemas/Unanswered"}
+        Services:
+          type: array
+          items:
+            type: object
+            required: [Service, PerSecond, Waiting]
+            properties:
+              Service: {type: string, description: The name in lowercase.}
+              PerSecond: {type: number, description: "HTTP requests and DNS questions, averaged over about 30 s."}
+              Waiting: {type: integer, description: Blocking queries in progress.}
+              Clients:
+                type: array
+                description: Present only with the `service` parameter, and only if there are clients.
+                items: {$ref: "#/components/schemas/ServiceClient"}
+
+    ServiceClient:
+      type: object
+      required: [Address, Program, PerSecond, Waiting, LastAsked]
+      properties:
+        Address: {type: string, description: "The address of the client, or of the client agent that it used."}
+        Program: {type: string, description: "The `User-Agent` header, or `DNS`."}
+        PerSecond: {type: number}
+        Waiting: {type: integer}
+        LastAsked: {type: string, format: date-time}
+
+    HistoryPage:
+      type: object
+      required: [Cursor, Changes]
+      properties:
+        Cursor: {type: string, description: Pass as `after` to get newer changes.}
+        Older: {type: string, description: Pass as `before` to get older changes. Absent if there are none.}
+        Changes: {type: array, items: {$ref: "#/components/schemas/Change"}}
+
+    Change:
+      type: object
+      description: Fields that do not apply to the kind of change are absent.
+      required: [Cursor, Index, Time, Kind, What]
+      properties:
+        Cursor: {type: string, description: The position after this change.}
+        Index: {type: integer, format: int64, description: The `ModifyIndex` of the change; 0 for a gap.}
+        Time: {type: string, format: date-time, description: When the responding server recorded the change.}
+        Kind:
+          type: string
+          enum: [node, instance, check, key, session, leader, datacenter, gap]
+          description: A `gap` marks a period for which this server has no complete record.
+        What:
+          type: string
+          description: |
+            Depends on `Kind`. Node, instance and check: `added`, `changed` or `removed`. Key: `written`, `removed`,
+            `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `cut off` or
+            `reached again`. Gap: `incomplete`.
+        Node: {type: string, description: "The affected node, or the elected server."}
+        Address: {type: string}
+        Port: {type: integer}
+        Service: {type: string}
+        ServiceID: {type: string}
+        CheckID: {type: string}
+        CheckName: {type: string}
+        From: {$ref: "#/components/schemas/Status"}
+        To: {$ref: "#/components/schemas/Status"}
+        Output: {type: string, description: The beginning of the check's output.}
+        Key: {type: string}
+        Flags: {type: integer, minimum: 0}
+        Value: {type: string, format: byte, description: The new value. Absent if it is too long to keep.}
+        ValueBytes: {type: integer, description: The length of the new value.}
+        Previous: {type: string, format: byte, description: The old value. Absent if it is too long to keep.}
+        PreviousBytes: {type: integer, description: The length of the old value.}
+        Session: {type: string}
+        SessionName: {type: string}
+        Reason: {type: string, description: Why the session ended.}
+        Term: {type: integer, format: int64, description: The Raft term of the new leader.}
+        Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
+
+    CheckStatusTime:
+      type: object
+      description: Has either `Since` or `Before`.
+      required: [Node, CheckID, CheckName, Status]
+      properties:
+        Node: {type: string}
+        Service: {type: string}
+        ServiceID: {type: string}
+        CheckID: {type: string}
+        CheckName: {type: string}
+        Status: {$ref: "#/components/schemas/Status"}
+        Since: {type: string, format: date-time, description: When the check entered this status.}
+        Before: {type: string, format: date-time, description: An upper bound if the exact time is unknown.}
+
+    Explanation:
+      type: object
+      required: [Allowed, Rule, DefaultPolicy, GrantedBy, Change]
+      properties:
+        Allowed: {type: boolean}
+        Rule: {type: string, description: The deciding rule. Empty if the default policy decided.}
+        DefaultPolicy: {type: string, enum: [allow, deny]}
+        GrantedBy:
+          type: array
+          description: The sources from which the token has the deciding rule.
+          items:
+            type: object
+            properties:
+              Role: {$ref: "#/components/schemas/Link"}
+              Policy: {$ref: "#/components/schemas/Link"}
+              TemplatedPolicy: {type: string}
+              Name: {type: string, description: The name variable of the templated policy.}
+        Change:
+          type: object
+          description: The smallest change of rules that reverses the decision.
+          required: [Add]
+          properties:
+            Replace: {type: string, description: The rule to remove.}
+            Add: {type: string, description: The rule to add.}
+
+    Link:
+      type: object
+      required: [ID, Name]
+      properties:
+        ID: {type: string}
+        Name: {type: string}
+
+    Refusals:
+      type: object
+      required: [DefaultPolicy, Unanswered, Refusals]
+      properties:
+        DefaultPolicy: {type: string, enum: [allow, deny]}
+        Unanswered: {$ref: "#/components/schemas/Unanswered"}
+        Refusals:
+          type: array
+          items:
+            type: object
+            required: [AccessorID, Description, Resource, Access, Names, Count, Last, DryRun]
+            properties:
+              AccessorID: {type: string, description: Requests without a token count as the anonymous token.}
+              Description: {type: string, description: The description of the token.}
+              Resource: {$ref: "#/components/schemas/Resource"}
+              Access: {$ref: "#/components/schemas/Access"}
+              Names:
+                type: array
+                items: {type: string}
+                description: Up to 16 of the affected names. An empty name stands for a list of all names.
+              Count: {type: integer, format: int64}
+              Last: {type: string, format: date-time}
+              DryRun: {type: boolean, description: True if the default policy `allow` let the request through.}
+
+    Admission:
+      type: object
+      required: [Datacenter]
+      properties:
+        Datacenter: {type: string}
+        AccessorID: {type: string, description: The replication token. Absent if the datacenter was admitted by name.}
