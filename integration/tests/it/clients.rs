@@ -3,6 +3,7 @@
 mod browser;
 mod dig;
 mod haproxy;
+mod monitoring;
 mod patroni;
 mod prometheus;
 mod python;
