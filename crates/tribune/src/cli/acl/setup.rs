@@ -58,8 +58,12 @@ pub(super) fn run(arguments: &AclSetupArguments) -> CommandResult {
         print(tokenless_registrations::describe(&manager, &agents).await)?;
         print(admission::describe_unadmitted(&manager, &agents.datacenter).await)?;
         let missing = verify::wait_until_complete(&manager, &agents).await?;
+        let unverified = verify::describe_unverified_dns(&agents);
+        let verdict =
+            if unverified.is_some() { "The catalog is complete.\n" } else { "The catalog and DNS are complete.\n" };
+        print(unverified.unwrap_or_default())?;
         if missing.is_empty() {
-            print("The catalog and DNS are complete.\n")?;
+            print(verdict)?;
             return Ok(exit_code);
         }
         print(format!("Missing from the catalog or DNS:\n   {}\n", missing.join("\n   ")))?;

@@ -24,12 +24,21 @@ pub(super) struct AgentAccess {
     pub(super) node: String,
     pub(super) datacenter: String,
     pub(super) client: Client,
-    /// The agent's DNS address and domain.
-    pub(super) dns: Option<(SocketAddr, String)>,
+    /// The agent's DNS interface, unless it is disabled.
+    pub(super) dns: Option<AgentDns>,
     /// Whether the agent persists its tokens across restarts.
     pub(super) keeps_tokens: bool,
     /// Services registered without a token, as a map from service ID to name.
     pub(super) services_without_token: BTreeMap<String, String>,
+}
+
+/// An agent's DNS interface, as seen from this host.
+#[derive(Debug)]
+pub(super) enum AgentDns {
+    /// It serves `domain` at `server`.
+    Reachable { server: SocketAddr, domain: String },
+    /// None of its addresses, of which `listener` is the first, is known to lead to the agent from here.
+    Unreachable { listener: SocketAddr },
 }
 
 /// All agents of a datacenter.
@@ -105,17 +114,35 @@ fn address_of(member: &MemberBody, own: &AgentAddress) -> Option<AgentAddress> {
     Some(AgentAddress::Tcp(url))
 }
 
-/// Returns an agent's UDP DNS address and domain. A wildcard address is replaced by the host of its HTTP address.
-fn find_dns(info: &AgentSelf, address: &AgentAddress) -> Option<(SocketAddr, String)> {
+/// Returns where to query the DNS of the agent whose HTTP API is at `address`, or `None` if its DNS is disabled.
+fn find_dns(info: &AgentSelf, address: &AgentAddress) -> Option<AgentDns> {
     let addresses = info.debug_config.get("DNSAddrs")?.as_array()?;
-    let mut udp = addresses.iter().filter_map(|address| address.as_str()?.strip_prefix("udp://")?.parse().ok());
-    let mut server: SocketAddr = udp.next()?;
-    if server.ip().is_unspecified() {
-        let AgentAddress::Tcp(url) = address else { return None };
-        server.set_ip(url.host_str()?.trim_matches(['[', ']']).parse::<IpAddr>().ok()?);
+    let udp = addresses.iter().filter_map(|address| address.as_str()?.strip_prefix("udp://")?.parse().ok());
+    let listeners: Vec<SocketAddr> = udp.collect();
+    let first = *listeners.first()?;
+    let domain = info.debug_config.get("DNSDomain")?.as_str()?.trim_matches('.').to_owned();
+    Some(match listeners.into_iter().find_map(|listener| query_address(listener, address)) {
+        Some(server) => AgentDns::Reachable { server, domain },
+        None => AgentDns::Unreachable { listener: first },
+    })
+}
+
+/// Returns the address at which this host reaches a listener of the agent whose HTTP API is at `http`. The addresses
+/// that another host reports, such as its loopback or a container bridge, may belong to a different machine here, so
+/// only the one that has already led to that agent is used.
+fn query_address(listener: SocketAddr, http: &AgentAddress) -> Option<SocketAddr> {
+    let (http_ip, is_local) = match http {
+        AgentAddress::Unix(_) => (None, true),
+        AgentAddress::Tcp(url) => {
+            let host = url.host_str()?;
+            let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+            (ip, host == "localhost" || ip.is_some_and(|ip| ip.is_loopback()))
+        }
+    };
+    if listener.ip().is_unspecified() {
+        return http_ip.map(|ip| SocketAddr::new(ip, listener.port()));
     }
-    let domain = info.debug_config.get("DNSDomain")?.as_str()?;
-    Some((server, domain.trim_matches('.').to_owned()))
+    (is_local || http_ip == Some(listener.ip())).then_some(listener)
 }
 
 #[cfg(test)]
@@ -133,15 +160,27 @@ mod tests {
     }
 
     #[test]
-    fn dns_is_asked_where_it_listens() {
-        let dns = |listens: &str| {
-            let debug_config = json!({"DNSAddrs": ["tcp://1.1.1.1:53", listens], "DNSDomain": "consul."});
+    fn dns_is_queried_only_at_an_address_of_the_agent() {
+        let check = |http: &str, listeners: &[&str], expected: &str| {
+            let debug_config = json!({"DNSAddrs": listeners, "DNSDomain": "consul."});
             let mut info = AgentSelf { ..AgentSelf::default() };
             info.debug_config = serde_json::from_value(debug_config).unwrap();
-            find_dns(&info, &"http://10.0.0.1:8500".parse().unwrap()).map(|(server, _)| server.to_string())
+            let found = match find_dns(&info, &http.parse().unwrap()) {
+                Some(AgentDns::Reachable { server, .. }) => server.to_string(),
+                Some(AgentDns::Unreachable { .. }) => "unreachable".to_owned(),
+                None => "disabled".to_owned(),
+            };
+            assert_eq!(found, expected, "{http} {listeners:?}");
         };
-        assert_eq!(dns("udp://127.0.0.1:8600").as_deref(), Some("127.0.0.1:8600"));
-        assert_eq!(dns("udp://0.0.0.0:8600").as_deref(), Some("10.0.0.1:8600"));
-        assert_eq!(dns("tcp://0.0.0.0:8600"), None);
+        let (remote, loopback) = ("http://10.0.0.1:8500", "udp://127.0.0.1:8600");
+        check(remote, &[loopback], "unreachable");
+        check(remote, &["udp://172.17.0.1:8600"], "unreachable");
+        check(remote, &[loopback, "udp://10.0.0.1:8600"], "10.0.0.1:8600");
+        check(remote, &["tcp://1.1.1.1:53", "udp://0.0.0.0:8600"], "10.0.0.1:8600");
+        check(remote, &["tcp://0.0.0.0:8600"], "disabled");
+        check("https://server1:8501", &["udp://0.0.0.0:8600"], "unreachable");
+        for local in ["http://127.0.0.1:8500", "http://[::1]:8500", "http://localhost:8500", "unix:///run/agent"] {
+            check(local, &[loopback], "127.0.0.1:8600");
+        }
     }
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tribune_client::agent::{self, NodeService};
 use tribune_client::{ApiQuery, Client, catalog, health};
 
-use super::agent_access::{AgentAccess, Agents};
+use super::agent_access::{AgentAccess, AgentDns, Agents};
 use crate::cli::output::request_failed;
 use crate::dns_client;
 
@@ -60,6 +60,16 @@ pub(super) async fn wait_until_complete(manager: &Client, agents: &Agents) -> an
     }
 }
 
+/// Lists the agents whose DNS cannot be queried from this host. Returns `None` if there are none.
+pub(super) fn describe_unverified_dns(agents: &Agents) -> Option<String> {
+    let describe = |agent: &AgentAccess| match &agent.dns {
+        Some(AgentDns::Unreachable { listener }) => Some(format!("   {} (listens on {listener})\n", agent.node)),
+        Some(AgentDns::Reachable { .. }) | None => None,
+    };
+    let lines: String = agents.reached.iter().filter_map(describe).collect();
+    (!lines.is_empty()).then(|| format!("DNS was not verified on these agents; query it on their own hosts:\n{lines}"))
+}
+
 /// Returns whether to stop waiting.
 fn is_settled(missing: &[MissingAnswer], waited: Duration) -> bool {
     waited > COMPLETE_TIMEOUT || (missing.iter().all(|it| it.is_refused) && (missing.is_empty() || waited > RETRY_TIME))
@@ -72,7 +82,7 @@ async fn find_missing(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<M
     }
     let names = names_in_catalog(manager, &agents.datacenter).await?;
     for agent in &agents.reached {
-        if let Some((server, domain)) = &agent.dns {
+        if let Some(AgentDns::Reachable { server, domain }) = &agent.dns {
             let unanswered = missing_in_dns(&agent.node, (*server, domain), &names).await;
             missing.extend(unanswered.into_iter().map(|text| MissingAnswer { text, is_refused: false }));
         }
