@@ -230,10 +230,14 @@ impl LocalAgent {
     }
 
     /// Applies reloaded definitions from the configuration files. Checks keep their status. Definitions that are no
-    /// longer in the files are removed; API registrations are retained.
+    /// longer in the files are removed; API registrations are retained. As in Consul, a full sync follows in the
+    /// background.
     pub async fn reload(&self, definitions: FileDefinitions) -> Result<(), Error> {
         let _pause = self.pause_sync();
-        self.state.load_definitions(definitions, Vec::new()).await
+        self.state.load_definitions(definitions, Vec::new()).await?;
+        // The end of the pause wakes the sync.
+        self.state.full_sync_wanted.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Replaces the node's own record, for example after a metadata change.

@@ -40,6 +40,8 @@ pub(crate) struct AgentState {
     pub(crate) store: RegistrationStore,
     pub(crate) timers_changed: Notify,
     pub(crate) sync_wanted: Notify,
+    /// Makes the next round of the sync a full sync.
+    pub(crate) full_sync_wanted: AtomicBool,
     pub(crate) pause_count: AtomicUsize,
     /// Set when a catalog write fails, so that the sync schedules a retry.
     pub(crate) sync_failed: AtomicBool,
@@ -96,6 +98,7 @@ impl AgentState {
             store,
             timers_changed: Notify::new(),
             sync_wanted: Notify::new(),
+            full_sync_wanted: AtomicBool::new(false),
             pause_count: AtomicUsize::new(0),
             sync_failed: AtomicBool::new(false),
             syncs: AtomicU64::new(0),

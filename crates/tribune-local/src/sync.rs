@@ -1,10 +1,10 @@
 //! Anti-entropy: keeps the catalog in sync with the agent's registrations.
 //!
-//! A change is sent immediately, without reading the catalog. A full sync, at startup and about once a minute, compares
-//! all registrations with the catalog to find any other differences. It yields the same kind of keys, so
-//! [`AgentState::push_changes`] sends all commands. That method compares again after a command is applied and resends
-//! anything changed or removed in the meantime, so the order in which the catalog applies concurrent commands does not
-//! matter.
+//! A change is sent immediately, without reading the catalog. A full sync, at startup, after a reload and about once a
+//! minute, compares all registrations with the catalog to find any other differences. It yields the same kind of keys,
+//! so [`AgentState::push_changes`] sends all commands. That method compares again after a command is applied and
+//! resends anything changed or removed in the meantime, so the order in which the catalog applies concurrent commands
+//! does not matter.
 
 mod failing_checks;
 
@@ -299,7 +299,8 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         if state.is_paused() {
             continue;
         }
-        let round = run_round(state, full_at <= Instant::now());
+        let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
+        let round = run_round(state, is_wanted || full_at <= Instant::now());
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
         match synced {
             Ok(false) => {}

@@ -53,6 +53,24 @@ async fn what_others_did_to_this_node_is_undone() {
     running.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_reload_restores_what_the_catalog_has_lost() {
+    let catalog = Datacenter::new();
+    catalog.apply(registration_command(&node(), true, Some(service("unknown")), vec![]));
+    let (agent, running) = start(memory(), &catalog).await;
+    catalog.eventually("the first full sync has run", |catalog| !catalog.has_service("unknown")).await;
+    agent.register_service(service("web"), vec![], false).await.unwrap();
+    let target = AgentDeregistrationTarget::Instance(service("web").id);
+    catalog.apply(AgentCommand::Deregister { node: node().name, target });
+    assert!(!catalog.has_service("web"));
+
+    let began = tokio::time::Instant::now();
+    agent.reload(Default::default()).await.unwrap();
+    catalog.eventually("web is back", |catalog| catalog.has_service("web")).await;
+    assert!(began.elapsed() < memory().checks.ae_interval / 2, "it waited for the periodic full sync");
+    running.stop().await;
+}
+
 /// The catalog may have lost the service, or not have got it yet.
 #[tokio::test(start_paused = true)]
 async fn a_check_that_comes_without_its_service_is_no_reason_to_warn() {
