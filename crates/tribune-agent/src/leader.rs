@@ -141,6 +141,7 @@ impl LeaderLoop {
                 info!("this server is not the leader");
                 self.autopilot.health_report.store(None);
                 self.autopilot.mass_failure_guard.reset();
+                member_restriction::record_unverified(0);
             }
         }
         metrics::gauge!("server.isLeader").set(f64::from(u8::from(role != RaftRole::Other)));

@@ -32,6 +32,17 @@ pub const INTERVAL: Duration = Duration::from_secs(10);
 /// series are not recorded.
 const SERIES_MAX: usize = 2_000;
 
+/// Unlabeled gauges that describe a lasting state and are written only when it may have changed. They are refreshed in
+/// every interval, because idle series expire. Their writers must reset them when the state ends.
+const STATE_GAUGES: [&str; 6] = [
+    "raft.recovering",
+    "server.isLeader",
+    "tribune.acl.secret_erasure_failing",
+    "tribune.client.verified_servers",
+    "tribune.leader.mass_failure_guard",
+    "tribune.members.unverified",
+];
+
 /// Settings for exporting metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TelemetrySettings {
@@ -102,6 +113,11 @@ impl MetricsRegistry {
     pub fn close_interval(&self, now: SystemTime) {
         process::record_usage();
         let series = self.series.load();
+        for name in STATE_GAUGES {
+            if let Some(gauge) = series.get(&Key::from_name(name)) {
+                gauge.refresh_gauge();
+            }
+        }
         let summaries = series.iter().map(|(key, series)| (key.clone(), series.finish_interval())).collect();
         self.last.store(Arc::new(Some(ClosedInterval { end: now, summaries })));
     }

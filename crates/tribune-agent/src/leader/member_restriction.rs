@@ -60,13 +60,18 @@ impl MemberRestriction {
                 self.unverified_servers.insert(name.clone(), before.get(&name).copied().unwrap_or(now));
             }
         }
-        metrics::gauge!("tribune.members.unverified").set(f64::from(count));
+        record_unverified(count);
     }
 
     /// Whether a server may just have moved. No event signals the change of its Raft address.
     pub(super) fn awaits_raft_address(&self) -> bool {
         self.unverified_servers.values().any(|since| since.elapsed() < RAFT_ADDRESS_TIMEOUT)
     }
+}
+
+/// Records the number of live members that differ from the catalog.
+pub(super) fn record_unverified(count: u32) {
+    metrics::gauge!("tribune.members.unverified").set(f64::from(count));
 }
 
 fn is_server(member: &Member, server: &ServerInfo) -> bool {

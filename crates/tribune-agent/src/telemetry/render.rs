@@ -313,6 +313,17 @@ mod tests {
     }
 
     #[test]
+    fn state_gauges_outlast_the_retention_time() {
+        let metrics = filled();
+        metrics.register_gauge(&Key::from_name("server.isLeader"), &PLACE).set(1.0);
+        (0..8).for_each(|_| metrics.close_interval(SystemTime::UNIX_EPOCH));
+        let text = render_prometheus(metrics, &settings()).unwrap();
+        assert!(text.contains("consul_box_server_isLeader 1\n"), "{text}");
+        assert!(!text.contains("runtime_alloc_bytes"), "other gauges expire: {text}");
+        assert!(!text.contains("raft_recovering"), "a gauge that was never written is absent: {text}");
+    }
+
+    #[test]
     fn series_have_the_names_from_before_labels_too() {
         let metrics: &'static MetricsRegistry = Box::leak(Box::default());
         let by_peer = Key::from_parts("raft.replication.heartbeat", vec![Label::new("peer_id", "4f-1a")]);

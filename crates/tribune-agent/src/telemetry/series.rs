@@ -79,6 +79,11 @@ impl MetricSeries {
         summary
     }
 
+    /// Counts a gauge as written in this interval without changing its value.
+    pub(super) fn refresh_gauge(&self) {
+        self.update_gauge(|value| value);
+    }
+
     /// The summary so far, without ending the interval.
     pub(super) fn current_summary(&self) -> SeriesSummary {
         self.summarize(|number, _| number.get(), |count| count.load(Ordering::Relaxed))
