@@ -222,12 +222,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.lapse.wait_delay().await;
         let mut effects = BatchEffects::default();
         let mut answers = Vec::new();
-        let before = self.state.index().0;
+        let mut entry_count = 0_u64;
         if Fault::AppliedOutOfOrder.is_planted() {
             return self.apply_out_of_order(entries).await;
         }
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.apply_entry(entry, &mut effects).await?;
+            entry_count += 1;
             answers.extend(responder.map(|responder| (responder, reply)));
         }
         self.publish_state();
@@ -242,7 +243,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             history.record(self.state.index(), effects.changes);
         }
         let applied = self.applied.map_or(0, |id| id.index);
-        self.metrics.batch_entries.set(applied.saturating_sub(before) as f64);
+        self.metrics.batch_entries.set(entry_count as f64);
         self.metrics.applied_index.set(applied as f64);
         Ok(())
     }
@@ -277,5 +278,36 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         Ok(self.snapshots.newest_snapshot())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use tribune_core::state::RestoreMark;
+
+    use super::*;
+    use crate::log::LogGrowth;
+    use crate::snapshot::SnapshotLocation;
+    use crate::types::log_id;
+
+    #[tokio::test]
+    async fn batch_size_ignores_the_index_shift_of_a_restore() {
+        let offload = BlockingPool::Threads;
+        let snapshots =
+            SnapshotStore::new(SnapshotLocation::Nowhere, offload, Duration::ZERO, LogGrowth::default(), None);
+        let mut machine = StateMachine::new(Arc::new(snapshots), Arc::new(StateHashes::new(1, offload)), offload);
+        let gauge = Arc::new(AtomicU64::new(0));
+        machine.metrics.batch_entries = metrics::Gauge::from_arc(gauge.clone());
+        let mark = RestoreMark { at: Index(1001), index_shift: 1000, seconds: 0 };
+        machine.state.take_over_from(&State::default(), mark.at, Some(mark));
+        machine.state.advance_index(mark.at);
+
+        let blank = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
+        let entries = [2, 3].map(|index| Ok::<_, io::Error>((blank(index), None::<ApplyResponder<TypeConfig>>)));
+        machine.apply(futures::stream::iter(entries)).await.unwrap();
+        assert_eq!(f64::from_bits(gauge.load(Ordering::Relaxed)), 2.0);
     }
 }
