@@ -39,6 +39,12 @@ const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
 /// Paths that exist in a Consul data directory.
 const CONSUL_FILES: [&str; 3] = ["raft/raft.db", "serf", "checkpoint-signature"];
 
+/// An error for a data directory that is not this agent's, or whose marker or node ID is damaged. Unlike an I/O error or
+/// a held lock, it recurs on every start until an operator intervenes.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RejectedDataDir(String);
+
 /// The marker file of a data directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct DataDirMarker {
@@ -142,21 +148,27 @@ fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> 
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
         ensure!(
             !CONSUL_FILES.iter().any(|name| path.join(name).exists()),
-            "data_dir {shown}: contains Consul data, which Tribune cannot read; leave it unchanged, use a different \
-             data_dir and register the services again"
+            RejectedDataDir(format!(
+                "data_dir {shown}: contains Consul data, which Tribune cannot read; leave it unchanged, use a \
+                 different data_dir and register the services again"
+            ))
         );
         return write_atomically(&path.join(MARKER_FILE), &DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
     };
     let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
     ensure!(
         format == FORMAT,
-        "data_dir {shown}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; run \
-         the version that wrote it"
+        RejectedDataDir(format!(
+            "data_dir {shown}: has format {format} according to {MARKER_FILE}, but this version supports {FORMAT}; \
+             run the version that wrote it"
+        ))
     );
     ensure!(
         found == expected,
-        "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
-         {expected:?}; set datacenter = {found:?}, or use a different data_dir"
+        RejectedDataDir(format!(
+            "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
+             {expected:?}; set datacenter = {found:?}, or use a different data_dir"
+        ))
     );
     Ok(())
 }
@@ -173,12 +185,12 @@ fn read_marker(path: &Path, datacenter: &str, readable: &'static str) -> anyhow:
         Err(_) if TRIBUNE_FILES.iter().any(|name| path.join(name).exists()) => "is missing".to_owned(),
         Err(_) => return Ok(None),
     };
-    bail!(
+    bail!(RejectedDataDir(format!(
         "data_dir {}: the marker file tribune.json {problem}; the data itself is unchanged. If it belongs to \
          datacenter {datacenter}, recreate the marker with: echo '{}' > {file:?}",
         path.display(),
         DataDirMarker::json_for(datacenter)
-    )
+    )))
 }
 
 fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Result<String> {
@@ -196,11 +208,11 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
         return Err(damaged_file(&file, format!("{kept:?} is not a UUID")));
     }
     if let Some(wanted) = wanted.filter(|wanted| *wanted != kept) {
-        bail!(
+        bail!(RejectedDataDir(format!(
             "data_dir {}: belongs to node {kept}, but node_id is {wanted}; remove node_id, or use a different \
              data_dir",
             path.display()
-        );
+        )));
     }
     Ok(kept)
 }
@@ -223,11 +235,11 @@ fn io_error(doing: &str, path: &Path, source: io::Error, advice: &str) -> anyhow
 }
 
 fn damaged_file(file: &Path, detail: impl std::fmt::Display) -> anyhow::Error {
-    anyhow!(
+    anyhow::Error::new(RejectedDataDir(format!(
         "data_dir: {} is damaged: {detail}; restore this file, the other data is unchanged. A server's ID is also \
          stored in raft/identity",
         file.display()
-    )
+    )))
 }
 
 #[cfg(test)]
@@ -283,6 +295,7 @@ mod tests {
         let _first = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap();
         let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
         assert!(error.to_string().contains("another agent is running in it"), "{error}");
+        assert!(!error.is::<RejectedDataDir>(), "a restart can succeed");
     }
 
     #[test]
@@ -292,8 +305,8 @@ mod tests {
             let file = folder.path().join(name);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(&file, text).unwrap();
-            let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
+            let error = DataDir::open(folder.path(), &dc("dc1"), None, ID).unwrap_err();
+            assert!(error.is::<RejectedDataDir>() && error.to_string().contains(expected), "{error}");
             assert_eq!(fs::read_to_string(&file).unwrap(), text);
         };
         check("tribune.json", "{\"format\":1,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");

@@ -235,7 +235,7 @@ fn a_client_agent_refuses_the_data_of_another_datacenter() {
     agent.kill().unwrap();
     agent.configure(&json!({"datacenter": "dc2"})).unwrap();
     let (status, said) = agent.start_refused().unwrap();
-    assert!(!status.success(), "it took the data of dc1");
+    assert_eq!(status.code(), Some(78), "a restart cannot help: {said}");
     assert!(said.contains("belongs to datacenter \"dc1\""), "{said}");
     agent.configure(&json!({"datacenter": "dc1"})).unwrap();
     agent.restart().unwrap();

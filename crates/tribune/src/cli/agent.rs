@@ -12,7 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tracing::{error, info, warn};
 use tribune_agent::config::ConfigSources;
-use tribune_agent::data_dir::create_directory;
+use tribune_agent::data_dir::{RejectedDataDir, create_directory};
 use tribune_agent::logging::{LogHandle, LoggingThread};
 use tribune_agent::runtimes::Runtimes;
 use tribune_agent::settings::Settings;
@@ -32,7 +32,7 @@ const STOP_WAIT: Duration = Duration::from_secs(15);
 /// Open file limit that a busy server needs: one file per watcher or client connection.
 const OPEN_FILES_WANTED: u64 = 65_536;
 
-/// Exit code for an invalid configuration (`EX_CONFIG`). Restarting without changing it would fail again.
+/// Exit code for an invalid configuration or a rejected data directory (`EX_CONFIG`). A restart would fail again.
 pub(super) const EXIT_CONFIG: u8 = 78;
 
 pub(super) fn run(arguments: AgentArguments) -> CommandResult {
@@ -101,6 +101,10 @@ fn run_daemon(
             Ok(daemon) => daemon,
             Err(error) => {
                 error!(%error, "failed to start agent");
+                if error.is::<RejectedDataDir>() {
+                    eprintln!("==> {error}");
+                    return Ok(ExitCode::from(EXIT_CONFIG));
+                }
                 return Err(anyhow!("==> {error}"));
             }
         };
