@@ -44,7 +44,7 @@ pub(super) struct HistoryArguments {
     /// Shows only keys with this prefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Shows only these kinds, separated by commas: node, instance, check, key, session or leader.
+    /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader or datacenter.
     #[arg(long)]
     kind: Option<String>,
     /// Shows changes since a time (2026-12-20T08:00:00Z) or within a duration (1h30m).
@@ -166,6 +166,24 @@ fn show(printer: &mut Option<ChangePrinter>, changes: &[PastChangeBody]) -> anyh
         None => {
             let lines: Result<Vec<String>, _> = changes.iter().map(serde_json::to_string).collect();
             print(lines?.iter().map(|line| format!("{line}\n")).collect::<String>())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args as _;
+    use tribune_core::ChangeKind;
+
+    use super::HistoryArguments;
+
+    #[test]
+    fn help_lists_every_kind() {
+        let command = HistoryArguments::augment_args(clap::Command::new("history"));
+        let flag = command.get_arguments().find(|flag| flag.get_long() == Some("kind")).unwrap();
+        let help = flag.get_help().unwrap().to_string();
+        for kind in ChangeKind::ALL {
+            assert!(help.contains(kind.as_str()), "{help}");
         }
     }
 }
