@@ -34,9 +34,9 @@ use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
-    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NodeSecurity, RunningNode, RunningParts, RunningRole, StartContext,
-    TokenAuthorities, UnixSocketFile, bind_all, serve_dns_over_https, serve_dns_over_tls, share_open_files,
-    start_lan_pool,
+    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NodeListenerContext, NodeSecurity, RunningNode, RunningParts,
+    RunningRole, StartContext, TokenAuthorities, UnixSocketFile, bind_all, serve_dns_over_https, serve_dns_over_tls,
+    share_open_files, start_lan_pool,
 };
 use crate::retry_join::PoolJoiner;
 use crate::settings::Settings;
@@ -114,7 +114,7 @@ impl Daemon {
         security.warn_of_open_ports(&settings, lan.0.is_encrypted());
         let (role, wan_pool) = RunningRole::start(&context, &lan.0, &security).await?;
         let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), &role, &settings));
-        let started = context.start_local_agent((&role, &lan.0), authorities.clone(), record.clone()).await;
+        let started = context.start_local_agent(&role, &lan.0, authorities.clone(), record.clone()).await;
         let (local_agent, running_agent) = match started {
             Ok(started) => started,
             Err(error) => {
@@ -314,14 +314,13 @@ impl Daemon {
             }
         }
         let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
+        let context = NodeListenerContext { settings, frontend, rpc_service };
         if let Some(listener) = rpc {
-            let (http, rpc_service) = ((settings, frontend.clone()), rpc_service.clone());
             let issuer = crate::node::CertificateIssuer::of(&self.node);
-            server.serve_rpc((listener, security), http, rpc_service, issuer, &mut self.tasks, stop.clone())?;
+            server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
         }
         if let (Some(listener), Some(federation), Some(tls)) = (wan, federation, security.wan_tls()) {
-            let http = (settings, frontend);
-            federation.serve_datacenters((listener, tls), http, rpc_service, &mut self.tasks, stop)?;
+            federation.serve_datacenters(listener, tls, context, &mut self.tasks, stop)?;
         }
         let record = self.node.record.clone();
         server.spawn_tasks(settings, record, &mut self.tasks, self.stop_leading.clone());

@@ -76,7 +76,8 @@ pub(crate) struct LeaderLoop {
 impl LeaderLoop {
     /// Creates the loop for the server that owns `replica` and is a member of `pool`.
     pub(crate) fn new(
-        (replica, pool): (Replica, GossipPool),
+        replica: Replica,
+        pool: GossipPool,
         rpc_client: NodeClient,
         health_report: SharedHealthReport,
         own_record: Node,

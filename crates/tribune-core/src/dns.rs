@@ -71,13 +71,13 @@ pub enum DnsResolution {
 
 /// Resolves `question` against `view`, the state of the zone's datacenter.
 pub fn resolve_question(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
-    resolve_at_depth(question, view, zone, (0, Some(&AliasBudget::default())))
+    resolve_at_depth(question, view, zone, 0, Some(&AliasBudget::default()))
 }
 
 /// Resolves `question` against the slice for [`needed_topic`]. The caller must resolve the alias targets in
 /// [`AnswerDraft::external_names`].
 pub fn resolve_from_slice(question: &DnsQuestion, view: View<'_>, zone: &Zone) -> DnsResolution {
-    resolve_at_depth(question, view, zone, (0, None))
+    resolve_at_depth(question, view, zone, 0, None)
 }
 
 /// Returns the address of a reverse lookup.
@@ -149,7 +149,8 @@ fn resolve_at_depth(
     question: &DnsQuestion,
     view: View<'_>,
     zone: &Zone,
-    (depth, budget): (usize, Option<&AliasBudget>),
+    depth: usize,
+    budget: Option<&AliasBudget>,
 ) -> DnsResolution {
     let Some((domain, labels)) = zone.split_name(&question.name) else {
         return resolve_reverse(question, view, zone);

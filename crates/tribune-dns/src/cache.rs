@@ -68,6 +68,12 @@ impl DnsCacheEntry {
     }
 }
 
+/// A cache and the key under which it stores the answer to the current question.
+pub(crate) struct DnsCacheSlot<'a> {
+    pub(crate) cache: &'a mut DnsAnswerCache,
+    pub(crate) key: &'a DnsCacheKey,
+}
+
 /// A question as a key: the name in lower case and the type.
 #[derive(Debug)]
 pub(crate) struct DnsCacheKey {

@@ -18,7 +18,7 @@ use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords, ReadConsistency, State, Timestamp, Topic};
 
 use self::aliases::{is_required, resolvable_names};
-use crate::cache::{DnsAnswerCache, DnsCacheKey};
+use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
 use crate::config::{Config, LiveDnsConfig};
 use crate::convert::{DnsQuery, UnreadableQuery, unreadable_request};
 use crate::permits::{DnsPermit, DnsPermits};
@@ -133,10 +133,10 @@ impl DnsHandler {
         context: &DnsContext,
         cache: &mut DnsAnswerCache,
         packet: &[u8],
-        from: (SocketAddr, DnsTransport),
+        peer: SocketAddr,
+        transport: DnsTransport,
         out: &mut Vec<u8>,
     ) -> DnsPacketOutcome {
-        let (peer, transport) = from;
         let verdict = match transport {
             DnsTransport::Udp => self.rate_limiter.count_answer(&context.config.rate_limit, peer.ip(), context.now),
             DnsTransport::Tcp => RateVerdict::Send,
@@ -195,9 +195,10 @@ impl DnsHandler {
             return reply.write_prepared(&cached.prepared, out);
         }
         let Some(question) = query.to_question() else { return reply.write_code(ResponseCode::FormErr, out) };
+        let slot = DnsCacheSlot { cache, key: &key };
         let lookup = match &context.state {
-            Some(state) => self.answer_from_state(reply, (cache, &key), question, state, out),
-            None => self.answer_without_catalog(reply, (cache, &key), question, out),
+            Some(state) => self.answer_from_state(reply, slot, question, state, out),
+            None => self.answer_without_catalog(reply, slot, question, out),
         };
         let lookup = match lookup {
             Ok(next) => return next,
@@ -227,7 +228,7 @@ impl DnsHandler {
     fn answer_without_catalog(
         &self,
         reply: &DnsReply<'_>,
-        (cache, key): (&mut DnsAnswerCache, &DnsCacheKey),
+        slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
@@ -240,24 +241,24 @@ impl DnsHandler {
                 return Ok(reply.write_code(ResponseCode::ServFail, out));
             }
             (Some(asked), _) => {
-                return self.execute_plan(asked, reply, (cache, key), question, &self.empty_state, out);
+                return self.execute_plan(asked, reply, slot, question, &self.empty_state, out);
             }
             (None, Some(topic)) => match self.sources.catalog.cached(&topic, authority) {
                 Some(state) => state,
                 None => return Err(Box::new(DeferredLookup::AskServers { question, topic })),
             },
         };
-        if let Some(cached) = cache.get(key, &state) {
+        if let Some(cached) = slot.cache.get(slot.key, &state) {
             return Ok(reply.write_prepared(&cached.prepared, out));
         }
-        self.answer_from_state(reply, (cache, key), question, &state, out)
+        self.answer_from_state(reply, slot, question, &state, out)
     }
 
     /// Answers from `state`, or returns the required lookup.
     fn answer_from_state(
         &self,
         reply: &DnsReply<'_>,
-        kept: (&mut DnsAnswerCache, &DnsCacheKey),
+        slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
         state: &State,
         out: &mut Vec<u8>,
@@ -267,7 +268,7 @@ impl DnsHandler {
             true => resolve_question(&question, state.view(authority), zone),
             false => resolve_from_slice(&question, state.view(authority), zone),
         };
-        self.execute_plan(plan, reply, kept, question, state, out)
+        self.execute_plan(plan, reply, slot, question, state, out)
     }
 
     /// Executes a resolution against `state`, or returns the required lookup.
@@ -275,7 +276,7 @@ impl DnsHandler {
         &self,
         plan: DnsResolution,
         reply: &DnsReply<'_>,
-        (cache, key): (&mut DnsAnswerCache, &DnsCacheKey),
+        slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
         state: &State,
         out: &mut Vec<u8>,
@@ -289,7 +290,7 @@ impl DnsHandler {
                 if !self.sources.has_whole_catalog {
                     draft.dependencies = SLICE_DEPENDENCIES;
                 }
-                reply.write_draft(draft, question.record_type, Some((cache, key, state)), out)
+                reply.write_draft(draft, question.record_type, Some((slot.cache, slot.key, state)), out)
             }
             DnsResolution::AskDatacenter { datacenter, subject, unknown } => {
                 let Config { zone, authority, .. } = &*context.config;
@@ -297,7 +298,7 @@ impl DnsHandler {
                 let Some(found) = self.sources.remote.cached(&datacenter, &subject, &origin, authority) else {
                     return Err(Box::new(DeferredLookup::AskDatacenter { question, datacenter, subject, unknown }));
                 };
-                self.answer_from_fetched(reply, (cache, key), question, (&subject, &found), out)
+                self.answer_from_fetched(reply, slot, question, &subject, &found, out)
             }
             DnsResolution::UnknownAddress(_)
                 if !self.sources.has_whole_catalog && reverse_address(&question).is_some() =>
@@ -320,16 +321,17 @@ impl DnsHandler {
     fn answer_from_fetched(
         &self,
         reply: &DnsReply<'_>,
-        (cache, key): (&mut DnsAnswerCache, &DnsCacheKey),
+        slot: DnsCacheSlot<'_>,
         question: DnsQuestion,
-        (subject, found): (&DnsSubject, &FoundRecords),
+        subject: &DnsSubject,
+        found: &FoundRecords,
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let config = &reply.context.config;
         // A prepared query's result depends on more than one state: on the query, and on which datacenters have
         // instances.
         let is_kept = !matches!(subject, DnsSubject::Query(_));
-        let key = key.for_other_datacenter();
+        let (cache, key) = (slot.cache, slot.key.for_other_datacenter());
         if is_kept && let Some(cached) = cache.get(&key, &found.state) {
             return Ok(reply.write_prepared(&cached.prepared, out));
         }

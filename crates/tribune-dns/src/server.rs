@@ -80,7 +80,7 @@ impl DnsServer {
     /// Serves a DNS-over-TLS connection (RFC 7858) until it closes. It counts toward the TCP connection limit.
     pub async fn serve_secured(&self, stream: impl AsyncRead + AsyncWrite + Unpin, client: IpAddr) {
         let permit = self.handler.connections.acquire(client);
-        tcp::serve_connection(stream, (SocketAddr::new(client, 0), "tls"), &self.handler, permit).await;
+        tcp::serve_connection(stream, SocketAddr::new(client, 0), "tls", &self.handler, permit).await;
     }
 
     /// Answers a DNS-over-HTTPS request (RFC 8484).

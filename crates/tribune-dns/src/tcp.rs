@@ -41,7 +41,7 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
         connections.spawn(async move {
             // A failure only adds latency.
             let _ = stream.set_nodelay(true);
-            serve_connection(stream, (peer, "tcp"), &handler, permit).await;
+            serve_connection(stream, peer, "tcp", &handler, permit).await;
         });
     }
     connections.shutdown().await;
@@ -50,12 +50,13 @@ pub(crate) async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, s
 /// Serves a connection until it closes or its permit is revoked. `transport` is the metric label.
 pub(crate) async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    (peer, transport): (SocketAddr, &'static str),
+    peer: SocketAddr,
+    transport: &'static str,
     handler: &DnsHandler,
     permit: DnsPermit,
 ) {
     let ended = tokio::select! {
-        ended = answer_questions(stream, (peer, transport), handler, &permit) => ended,
+        ended = answer_questions(stream, peer, transport, handler, &permit) => ended,
         () = permit.revoked() => Ok(()),
     };
     if let Err(error) = ended {
@@ -66,7 +67,8 @@ pub(crate) async fn serve_connection(
 /// Answers one question after the other until the client closes the connection or is idle for too long.
 async fn answer_questions(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    (peer, transport): (SocketAddr, &'static str),
+    peer: SocketAddr,
+    transport: &'static str,
     handler: &DnsHandler,
     permit: &DnsPermit,
 ) -> io::Result<()> {
@@ -93,7 +95,7 @@ pub(crate) async fn answer_packet(
     peer: SocketAddr,
 ) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(512);
-    match handler.answer_packet(&handler.context(), cache, packet, (peer, DnsTransport::Tcp), &mut out) {
+    match handler.answer_packet(&handler.context(), cache, packet, peer, DnsTransport::Tcp, &mut out) {
         DnsPacketOutcome::Reply => Some(out),
         DnsPacketOutcome::Ignored => None,
         DnsPacketOutcome::Deferred(deferred) => handler.run_deferred(deferred).await,

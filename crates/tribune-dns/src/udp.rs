@@ -98,7 +98,7 @@ impl UdpWorker {
         out: &mut Vec<u8>,
         reply_later: impl FnOnce(&UdpSocket, &[u8]) + Send + 'static,
     ) -> bool {
-        match self.handler.answer_packet(context, &mut self.cache, packet, (peer, DnsTransport::Udp), out) {
+        match self.handler.answer_packet(context, &mut self.cache, packet, peer, DnsTransport::Udp, out) {
             DnsPacketOutcome::Reply => true,
             DnsPacketOutcome::Ignored => false,
             DnsPacketOutcome::Deferred(deferred) => {

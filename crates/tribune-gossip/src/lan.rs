@@ -135,7 +135,7 @@ async fn accept_connections(pool: GossipPool, tcp: TcpListener, stop: Cancellati
                 Ok((stream, from)) => {
                     metrics::counter!("memberlist.tcp.accept", "network" => "lan").increment(1);
                     if let Some(slot) = slots.acquire(from.ip()) {
-                        serving.spawn(serve_connection(pool.clone(), (stream, from.ip()), slot, warnings.clone()));
+                        serving.spawn(serve_connection(pool.clone(), stream, from.ip(), slot, warnings.clone()));
                     } else {
                         metrics::counter!("memberlist.connections_refused", "network" => "lan").increment(1);
                     }
@@ -152,7 +152,8 @@ async fn accept_connections(pool: GossipPool, tcp: TcpListener, stop: Cancellati
 
 async fn serve_connection(
     pool: GossipPool,
-    (mut stream, client): (TcpStream, IpAddr),
+    mut stream: TcpStream,
+    client: IpAddr,
     slot: ConnectionSlot,
     warnings: Arc<Mutex<LogThrottle<Instant>>>,
 ) {

@@ -56,24 +56,25 @@ impl LocalAgent {
         node_count: impl Fn() -> usize + Send + Sync + 'static,
         definitions: FileDefinitions,
     ) -> Result<(Self, LocalAgentTasks), Error> {
-        Self::start_with_authorizer(config, (catalog, Arc::new(OwnAuthority)), node_count, definitions).await
+        Self::start_with_authorizer(config, catalog, Arc::new(OwnAuthority), node_count, definitions).await
     }
 
     /// Like `start`, for a catalog that requires ACL tokens. The authorizer supplies them.
     pub async fn start_with_authorizer(
         config: Config,
-        (catalog, authorizer): (Arc<dyn Catalog>, Arc<dyn SyncAuthorizer>),
+        catalog: Arc<dyn Catalog>,
+        authorizer: Arc<dyn SyncAuthorizer>,
         node_count: impl Fn() -> usize + Send + Sync + 'static,
         definitions: FileDefinitions,
     ) -> Result<(Self, LocalAgentTasks), Error> {
         let (bytes_max, credentials) = (config.checks.output_bytes_max, config.probe_credentials.clone());
-        let prober = Prober::new((catalog.clone(), authorizer.clone()), bytes_max, credentials)?;
+        let prober = Prober::new(catalog.clone(), authorizer.clone(), bytes_max, credentials)?;
         let prober = Arc::new(prober);
         let at = config.store.clone();
         let opened = tokio::task::spawn_blocking(move || RegistrationStore::open(&at)).await;
         let (store, writer, list) = opened.map_err(|error| Error::Store(error.to_string()))??;
         let (alerts, alert_sender) = AlertQueue::new(&config.alerts, prober.webhook_client());
-        let state = Arc::new(AgentState::new(config, (catalog, authorizer), Box::new(node_count), store, alerts));
+        let state = Arc::new(AgentState::new(config, catalog, authorizer, Box::new(node_count), store, alerts));
         state.restore_registrations(list, definitions).await?;
         let running = LocalAgentTasks::start(state.clone(), prober, alert_sender, writer);
         Ok((Self { state, registrar: Registrar::client(None) }, running))
@@ -101,7 +102,7 @@ impl LocalAgent {
         let key = RegistryKey::Service(instance.id.folded());
         let (changed, saving) = self.state.update_registry(|registry, now| {
             registry.assign_sidecar_port(&mut instance, &mut checks);
-            let put = registry.put_service(&instance, &checks, (&self.registrar, existing), now);
+            let put = registry.put_service(&instance, &checks, &self.registrar, existing, now);
             (put.changed, permit.submit(put.ops))
         });
         self.state.save_and_sync(key, changed, saving).await

@@ -82,7 +82,8 @@ type ValidatedService = (ServiceInstance, ValidatedChecks);
 impl AgentState {
     pub(crate) fn new(
         config: Config,
-        (catalog, authorizer): (Arc<dyn Catalog>, Arc<dyn SyncAuthorizer>),
+        catalog: Arc<dyn Catalog>,
+        authorizer: Arc<dyn SyncAuthorizer>,
         node_count: NodeCount,
         store: RegistrationStore,
         alerts: AlertQueue,
@@ -158,7 +159,7 @@ impl AgentState {
     ) -> Result<(), Error> {
         self.update_registry(|registry, now| {
             for (service, token) in list.services {
-                registry.put_service(&service, &[], (&Registrar::client(token), ExistingChecks::Keep), now);
+                registry.put_service(&service, &[], &Registrar::client(token), ExistingChecks::Keep, now);
             }
         });
         self.load_definitions(definitions, list.checks).await?;
@@ -188,11 +189,11 @@ impl AgentState {
         let permit = self.store.reserve().await?;
         let saving = self.update_registry(|registry, now| {
             let mut put = PutResult::default();
-            remove_stale_definitions(registry, (&services, &checks, &unusable), &mut put.ops, now);
+            remove_stale_definitions(registry, &services, &checks, &unusable, &mut put.ops, now);
             for (instance, checks) in &mut services {
                 registry.assign_sidecar_port(instance, checks);
                 let registrar = Registrar::file(service_tokens.get(&instance.id).cloned());
-                let more = registry.put_service(instance, checks, (&registrar, ExistingChecks::RemoveFromFiles), now);
+                let more = registry.put_service(instance, checks, &registrar, ExistingChecks::RemoveFromFiles, now);
                 put.ops.extend(more.ops);
                 registry.mark_dirty([RegistryKey::Service(instance.id.folded())]);
             }
@@ -348,7 +349,9 @@ fn log_status(check: &RegisteredCheck, before: Option<HealthStatus>) {
 /// Removes registrations that the files no longer define. Keeps `unusable` services, which are defined but invalid.
 fn remove_stale_definitions(
     registry: &mut LocalRegistry,
-    (services, checks, unusable): (&[ValidatedService], &[(CheckSpec, CheckKind)], &BTreeSet<FoldedName>),
+    services: &[ValidatedService],
+    checks: &[(CheckSpec, CheckKind)],
+    unusable: &BTreeSet<FoldedName>,
     ops: &mut Vec<StoreOperation>,
     now: Timestamp,
 ) {

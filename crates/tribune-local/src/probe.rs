@@ -82,7 +82,8 @@ impl ProbeResult {
 
 impl Prober {
     pub(crate) fn new(
-        (catalog, authorizer): (Arc<dyn Catalog>, Arc<dyn SyncAuthorizer>),
+        catalog: Arc<dyn Catalog>,
+        authorizer: Arc<dyn SyncAuthorizer>,
         output_bytes_max: usize,
         credentials: ProbeCredentials,
     ) -> Result<Self, Error> {

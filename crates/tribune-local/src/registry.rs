@@ -136,7 +136,8 @@ impl LocalRegistry {
         &mut self,
         instance: &ServiceInstance,
         checks: &[(CheckSpec, CheckKind)],
-        (registrar, existing): (&Registrar, ExistingChecks),
+        registrar: &Registrar,
+        existing: ExistingChecks,
         now: Timestamp,
     ) -> PutResult {
         let key = instance.id.folded();
@@ -409,7 +410,7 @@ mod tests {
                 )
             };
             let checks = [(check, CheckKind::Ttl)];
-            registry.put_service(&instance, &checks, (&Registrar::client(None), ExistingChecks::Remove), now);
+            registry.put_service(&instance, &checks, &Registrar::client(None), ExistingChecks::Remove, now);
             registry.renew_ttl(&instance.id.folded(), HealthStatus::Passing, "".into(), now);
             registry.mark_dirty([RegistryKey::Service(instance.id.folded())]);
             registry.remove_service(&instance.id.folded(), &mut Vec::new(), now);

@@ -430,7 +430,7 @@ impl ConnectionServer {
         // Mark the connection as active, although the peer sends no requests on it.
         let _in_use = permit.activity.start_request();
         let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
-        let asked = run_reverse_connection(stream, (identity.clone(), client), transport, enough);
+        let asked = run_reverse_connection(stream, identity.clone(), client, transport, enough);
         if let Err(error) = Box::pin(asked).await {
             debug!(%client, %error, "reverse tunnel failed");
         }

@@ -42,7 +42,8 @@ impl Uplink {
     /// Creates the uplink of agent `node` in datacenter `own`. Discovery must report its servers as the gateways of
     /// `own`. Catalog and health responses are cached for use when no server is reachable.
     pub fn new(
-        (own, node): (DatacenterName, NodeName),
+        own: DatacenterName,
+        node: NodeName,
         transport: Arc<dyn NodeTransport>,
         discovery: Arc<dyn EndpointDiscovery>,
         config: ForwardingConfig,
@@ -53,7 +54,8 @@ impl Uplink {
 
     /// Like `new`, for a datacenter with ACLs.
     pub fn with_access_control(
-        (own, node): (DatacenterName, NodeName),
+        own: DatacenterName,
+        node: NodeName,
         transport: Arc<dyn NodeTransport>,
         discovery: Arc<dyn EndpointDiscovery>,
         config: ForwardingConfig,

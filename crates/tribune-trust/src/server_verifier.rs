@@ -27,7 +27,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            Err(refused) if is_trusted_authority(&refused, (end_entity, CertificateUse::Server), &self.trusted) => {
+            Err(refused) if is_trusted_authority(&refused, end_entity, CertificateUse::Server, &self.trusted) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
             }

@@ -24,7 +24,8 @@ pub enum CertificateUse {
 /// names.
 pub fn is_trusted_authority<'a>(
     refused: &Error,
-    (certificate, shown_by): (&CertificateDer<'_>, CertificateUse),
+    certificate: &CertificateDer<'_>,
+    shown_by: CertificateUse,
     trusted: impl IntoIterator<Item = &'a CertificateDer<'static>>,
 ) -> bool {
     let Error::InvalidCertificate(CertificateError::Other(why)) = refused else { return false };

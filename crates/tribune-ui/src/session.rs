@@ -185,7 +185,7 @@ pub(crate) async fn log_in(visit: PageRequest, headers: HeaderMap, body: Bytes) 
     }
     let base = &visit.site.config.content_path;
     let from = fields.get("from").filter(|from| from.starts_with(base.as_str()) && !from.contains(['\\', '\n']));
-    redirect_with_cookie((&visit.site, from.unwrap_or(base)), &headers, &cookie, "")
+    redirect_with_cookie(&visit.site, from.unwrap_or(base), &headers, &cookie, "")
 }
 
 /// Starts a session if there is a token with this secret, and returns the value of its cookie.
@@ -211,10 +211,10 @@ pub(crate) async fn log_out(visit: PageRequest, headers: HeaderMap, body: Bytes)
         return (failure.status, failure.text).into_response();
     }
     login.end();
-    redirect_with_cookie((&visit.site, base), &headers, "", "; Max-Age=0")
+    redirect_with_cookie(&visit.site, base, &headers, "", "; Max-Age=0")
 }
 
-fn redirect_with_cookie((site, to): (&Site, &str), headers: &HeaderMap, value: &str, more: &str) -> Response {
+fn redirect_with_cookie(site: &Site, to: &str, headers: &HeaderMap, value: &str, more: &str) -> Response {
     let base = &site.config.content_path;
     // Browsers send the page's origin with a form submission.
     let is_secure = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));

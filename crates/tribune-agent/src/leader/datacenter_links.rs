@@ -24,7 +24,8 @@ const FAILURES_MIN: u32 = 2;
 
 /// Monitors the links of datacenter `own` while this server is its leader, until `stop`.
 pub(crate) async fn watch_datacenter_links(
-    (own, replica): (DatacenterName, Replica),
+    own: DatacenterName,
+    replica: Replica,
     forwarder: Forwarder,
     stop: CancellationToken,
 ) {

@@ -25,16 +25,16 @@ pub(crate) fn create_uplink(settings: &Settings, pool: &GossipPool, security: &N
         cluster_affinity: ClusterAffinity::default(),
     });
     let config = ForwardingConfig { hold_timeout: settings.raft.rpc_hold_timeout, ..ForwardingConfig::default() };
-    let (own, acl) = ((own_datacenter, settings.identity.name.clone()), &settings.acl);
+    let (node, acl) = (settings.identity.name.clone(), &settings.acl);
     if !acl.enabled {
-        return Uplink::new(own, client, discovery, config);
+        return Uplink::new(own_datacenter, node, client, discovery, config);
     }
     let acl = UplinkAuthorizerConfig {
         default_policy: acl.default_policy,
         down_policy: acl.down_policy,
         token_ttl: acl.token_ttl,
     };
-    Uplink::with_access_control(own, client, discovery, config, acl)
+    Uplink::with_access_control(own_datacenter, node, client, discovery, config, acl)
 }
 
 /// Finds the servers of this datacenter among those it has verified and the members of its pool.

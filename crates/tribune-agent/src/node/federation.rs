@@ -18,18 +18,15 @@ use tribune_net::{
     TlsCredentials, TwoWayTransport,
 };
 use tribune_raft::Replica;
-use tribune_remote::{
-    CatalogCacheConfig, Forwarder, ForwardingConfig, PreparedQueryExecutor, RpcService, ServiceSummaries,
-};
+use tribune_remote::{CatalogCacheConfig, Forwarder, ForwardingConfig, PreparedQueryExecutor, ServiceSummaries};
 
 use super::connection_limits::{WAN_SIXTEENTHS, share_open_files};
-use super::http_frontend::HttpFrontend;
+use super::listener_context::NodeListenerContext;
 use super::reverse_tunnels::{LastContacts, ReverseTunnels};
 use super::security::NodeSecurity;
 use super::start::StartContext;
 use super::{gossip_pools, wan_service};
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
-use crate::settings::Settings;
 
 /// Where gossip packets and push-pull exchanges of the pool arrive.
 pub(crate) const GOSSIP_PACKET_PATH: &str = "/gossip/packet";
@@ -77,7 +74,8 @@ impl Federation {
         context: &StartContext<'_>,
         lan: &GossipPool,
         catalog: Arc<dyn Catalog>,
-        (security, tls): (&NodeSecurity, TlsCredentials),
+        security: &NodeSecurity,
+        tls: TlsCredentials,
     ) -> anyhow::Result<(Self, GossipTasks)> {
         let settings = context.settings;
         let client = security.wan_client(tls.clone(), true);
@@ -90,10 +88,10 @@ impl Federation {
         let (pool, running) = gossip_pools::start_wan_pool(context, lan, Arc::new(gossip_transport)).await?;
         let discovery = Arc::new(WanDiscovery { pool: pool.clone(), own_datacenter: settings.datacenter.clone() });
         let own_datacenter = settings.datacenter.clone();
-        let own = (own_datacenter.clone(), catalog.clone());
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
-        let forwarder = Forwarder::new(own, Arc::new(transport.clone()), discovery, config);
+        let forwarder =
+            Forwarder::new(own_datacenter.clone(), catalog.clone(), Arc::new(transport.clone()), discovery, config);
         let summaries = ServiceSummaries::new(own_datacenter.clone(), catalog.clone(), forwarder.clone());
         let query_executor = PreparedQueryExecutor::with_failover(
             own_datacenter.clone(),
@@ -139,7 +137,7 @@ impl Federation {
 
     /// Starts monitoring the reachability of other datacenters on the leader, until `stop`.
     pub(crate) fn watch_links(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: CancellationToken) {
-        let watching = watch_datacenter_links((self.own_datacenter.clone(), replica), self.forwarder.clone(), stop);
+        let watching = watch_datacenter_links(self.own_datacenter.clone(), replica, self.forwarder.clone(), stop);
         tasks.spawn(async move {
             watching.await;
             "the datacenter link monitor"
@@ -167,12 +165,13 @@ impl Federation {
     /// Serves calls from other datacenters until `stop`.
     pub(crate) fn serve_datacenters(
         &self,
-        (listener, tls): (TcpListener, TlsCredentials),
-        (settings, frontend): (&Settings, HttpFrontend),
-        rpc_service: RpcService,
+        listener: TcpListener,
+        tls: TlsCredentials,
+        context: NodeListenerContext<'_>,
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
+        let NodeListenerContext { settings, frontend, rpc_service } = context;
         let has_access_control = rpc_service.has_access_control();
         let acceptor = Acceptor::new(listener, share_open_files(&settings.node_limits, WAN_SIXTEENTHS));
         let networks = settings.network.wan_networks.clone();

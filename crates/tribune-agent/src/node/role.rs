@@ -37,7 +37,7 @@ impl RunningRole {
             return Ok((Self::Server(server, None), None));
         };
         let catalog = Arc::new(server.replica.clone());
-        match Federation::start(context, lan, catalog, (security, tls)).await {
+        match Federation::start(context, lan, catalog, security, tls).await {
             Ok((federation, running)) => {
                 let pool = (federation.pool.clone(), running);
                 Ok((Self::Server(server, Some(Box::new(federation))), Some(pool)))

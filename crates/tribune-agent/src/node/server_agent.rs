@@ -17,12 +17,11 @@ use tribune_gossip::{CLUSTER_TAG, GossipPool};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
-use tribune_remote::RpcService;
 
 use super::agent_ca_store::AgentCaStore;
 use super::certificate_issuer::CertificateIssuer;
 use super::connection_limits::{NODE_SIXTEENTHS, share_open_files};
-use super::http_frontend::HttpFrontend;
+use super::listener_context::NodeListenerContext;
 use super::raft_transport::HttpRaftTransport;
 use super::rpc_server::RpcServer;
 use super::security::NodeSecurity;
@@ -157,13 +156,14 @@ impl ServerAgent {
     /// Serves RPCs from other nodes until `stop`.
     pub(crate) fn serve_rpc(
         &self,
-        (listener, security): (TcpListener, &NodeSecurity),
-        (settings, frontend): (&Settings, HttpFrontend),
-        rpc_service: RpcService,
+        listener: TcpListener,
+        security: &NodeSecurity,
+        context: NodeListenerContext<'_>,
         issuer: Option<CertificateIssuer>,
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
+        let NodeListenerContext { settings, frontend, rpc_service } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
         let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
         let acceptor = security.rpc_acceptor(acceptor)?;
@@ -255,7 +255,8 @@ impl ServerAgent {
         // Run on the runtime that receives renewals, so that sessions do not expire while it is too busy to serve them.
         tasks.spawn_on(measuring, &self.request_runtime);
         let leader_loop = LeaderLoop::new(
-            (self.replica.clone(), self.pool.clone()),
+            self.replica.clone(),
+            self.pool.clone(),
             self.rpc_client.clone(),
             self.health_report.clone(),
             record,

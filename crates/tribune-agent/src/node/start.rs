@@ -32,7 +32,8 @@ impl StartContext<'_> {
     /// Starts the local agent, which manages this node's services and checks.
     pub(crate) async fn start_local_agent(
         &self,
-        (role, lan): (&RunningRole, &GossipPool),
+        role: &RunningRole,
+        lan: &GossipPool,
         authorities: Arc<TokenAuthorities>,
         record: tribune_core::Node,
     ) -> anyhow::Result<(LocalAgent, tribune_local::LocalAgentTasks)> {
@@ -50,7 +51,7 @@ impl StartContext<'_> {
             ..tribune_local::Config::new(record, store)
         };
         let definitions = settings.definitions.clone();
-        let started = LocalAgent::start_with_authorizer(config, (catalog, authorities), node_count, definitions);
+        let started = LocalAgent::start_with_authorizer(config, catalog, authorities, node_count, definitions);
         Ok(run_on(self.request_runtime, started).await?)
     }
 }

@@ -65,10 +65,10 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
     let about = "decision when no rule matches: `allow` or `deny`";
     let default_policies = [DefaultPolicy::Allow, DefaultPolicy::Deny];
     let default_policy =
-        read_policy(config, ("acl.default_policy", "default", about), default_policies, DefaultPolicy::as_str);
+        read_policy(config, "acl.default_policy", "default", about, default_policies, DefaultPolicy::as_str);
     let about =
         "policy on a client agent while no server is reachable: `extend-cache`, `async-cache`, `deny` or `allow`";
-    let down_policy = read_policy(config, ("acl.down_policy", "down", about), DownPolicy::ALL, DownPolicy::as_str);
+    let down_policy = read_policy(config, "acl.down_policy", "down", about, DownPolicy::ALL, DownPolicy::as_str);
     let about = "how long a client agent caches a resolved token";
     let token_ttl = config.get("acl.token_ttl", Duration::from_secs(30), about);
     let about = "lowers `acl.token_ttl`, because policies and roles are cached together with their tokens";
@@ -105,7 +105,9 @@ pub(super) fn resolve_acl(config: &mut Config) -> AclSettings {
 /// Reads a key that accepts one of the `known` policies. The first is the default.
 fn read_policy<T: Copy, const N: usize>(
     config: &mut Config,
-    (key, name, about): (&str, &str, &'static str),
+    key: &str,
+    name: &str,
+    about: &'static str,
     known: [T; N],
     word: fn(T) -> &'static str,
 ) -> T {

@@ -35,7 +35,7 @@ pub(super) fn read_definitions(config: &mut Config) -> FileDefinitions {
         let written = node.to_json();
         let named = format!("check {:?}", name_of(&written));
         let read = AgentCheckDefinition::decode(written, DefinitionOrigin::AgentFile);
-        let read = read.map(|check| find_fault(config, (&node, &named), with_name(check)));
+        let read = read.map(|check| find_fault(config, &node, &named, with_name(check)));
         let token = read.as_ref().map(|check| check.token.clone()).unwrap_or_default();
         match read.map_err(|error| error.to_string()).and_then(|it| CheckSpec::try_from(it).map_err(|e| e.to_string()))
         {
@@ -72,7 +72,7 @@ fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, S
     let mut service = read.map_err(|error| error.to_string())?;
     for holder in std::iter::once(&mut service.checks).chain(service.sidecar.as_mut().map(|it| &mut it.checks)) {
         let checks = std::mem::take(holder).into_iter();
-        holder.extend(checks.map(|check| find_fault(config, (node, &named), check)));
+        holder.extend(checks.map(|check| find_fault(config, node, &named, check)));
     }
     ServiceSpec::try_from(service).map_err(|error| error.to_string())
 }
@@ -80,7 +80,8 @@ fn read_service(config: &mut Config, node: &ConfigNode) -> Result<ServiceSpec, S
 /// Marks a check that cannot be run. An invalid status is ignored, as in Consul.
 fn find_fault(
     config: &mut Config,
-    (node, named): (&ConfigNode, &str),
+    node: &ConfigNode,
+    named: &str,
     mut check: AgentCheckDefinition,
 ) -> AgentCheckDefinition {
     if !check.status.is_empty() && status_from_text(&check.status).is_none() {

@@ -37,7 +37,8 @@ impl LoginBody {
     /// Builds the ACL token for a successful login.
     pub fn into_token(
         self,
-        (accessor, secret): (AclId, TokenSecret),
+        accessor: AclId,
+        secret: TokenSecret,
         method: &AuthMethod,
         granted: LoginGrants,
         now: Timestamp,

@@ -77,7 +77,7 @@ impl RuleReader {
             let kind = name.to_ascii_lowercase();
             match resource_of_kind(&kind) {
                 Some((resource, is_prefix)) if resource.has_names() => {
-                    reader.read_names(&kind, (resource, is_prefix), node)?;
+                    reader.read_names(&kind, resource, is_prefix, node)?;
                 }
                 Some((resource, _)) => {
                     refuse_repeated(&mut values, &kind, node)?;
@@ -119,16 +119,22 @@ impl RuleReader {
     }
 
     /// Parses one or more blocks such as `key "a" { … }`.
-    fn read_names(&mut self, kind: &str, about: (Resource, bool), node: &ConfigNode) -> Result<(), InvalidRules> {
+    fn read_names(
+        &mut self,
+        kind: &str,
+        resource: Resource,
+        is_prefix: bool,
+        node: &ConfigNode,
+    ) -> Result<(), InvalidRules> {
         let Some(names) = node.value.block_entries() else {
             let found = node.value.kind_name();
             return Err(broken_text(&node.place, &format!("{kind} requires a name and a block, not {found}")));
         };
         for (name, node) in names {
             match &node.value {
-                ConfigValue::Map(_) => self.read_block(kind, about, (name, node))?,
+                ConfigValue::Map(_) => self.read_block(kind, resource, is_prefix, name, node)?,
                 ConfigValue::List(blocks) => {
-                    blocks.iter().try_for_each(|block| self.read_block(kind, about, (name, block)))?;
+                    blocks.iter().try_for_each(|block| self.read_block(kind, resource, is_prefix, name, block))?;
                 }
                 _ => {
                     let text = format!("this has no effect: write {kind} \"<name>\" {{ {name} = … }}");
@@ -143,8 +149,10 @@ impl RuleReader {
     fn read_block(
         &mut self,
         kind: &str,
-        (resource, is_prefix): (Resource, bool),
-        (name, block): (&str, &ConfigNode),
+        resource: Resource,
+        is_prefix: bool,
+        name: &str,
+        block: &ConfigNode,
     ) -> Result<(), InvalidRules> {
         let mut fields = BTreeMap::new();
         for (field, node) in block.value.block_entries().unwrap_or_default() {
@@ -159,24 +167,18 @@ impl RuleReader {
         let text = fields.get("policy").map_or(Ok(String::new()), |node| level_text("policy", node))?;
         let refusal = |what: &str, text: &str| InvalidRules(format!("Invalid {what} policy: {text:?} for {name:?}"));
         let level = parse_level(&text, resource == Resource::Key).ok_or_else(|| refusal(kind, &text))?;
-        self.push_rule(resource, (name, is_prefix), level, block);
+        self.push_rule(resource, name, is_prefix, level, block);
         if let Some(node) = fields.get("intentions") {
             let text = level_text("intentions", node)?;
             if !text.is_empty() {
                 let level = parse_level(&text, false).ok_or_else(|| refusal("service intentions", &text))?;
-                self.push_rule(Resource::Intention, (name, is_prefix), level, node);
+                self.push_rule(Resource::Intention, name, is_prefix, level, node);
             }
         }
         Ok(())
     }
 
-    fn push_rule(
-        &mut self,
-        resource: Resource,
-        (name, is_prefix): (&str, bool),
-        level: AccessLevel,
-        node: &ConfigNode,
-    ) {
+    fn push_rule(&mut self, resource: Resource, name: &str, is_prefix: bool, level: AccessLevel, node: &ConfigNode) {
         let rule = Rule { resource, name: SmolStr::new(name), is_prefix, level };
         self.rules.push((rule, node.place.clone()));
     }

@@ -323,7 +323,8 @@ impl<'a> ExpandedTokenJson<'a> {
     /// Expands a token with its policies and roles in this datacenter, plus the default and down policies.
     pub fn new(
         token: TokenJson<'a>,
-        (stored, acl): (&'a AclToken, &'a AclTable),
+        stored: &'a AclToken,
+        acl: &'a AclTable,
         scope: &'a AccessScope,
         down_policy: &'a str,
         resolved_by_agent: &'a str,

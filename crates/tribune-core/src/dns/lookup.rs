@@ -346,7 +346,7 @@ impl<'a> DnsLookup<'a> {
         }
         let question = DnsQuestion { name: host.clone(), record_type: RecordType::ANY };
         let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
-        match super::resolve_at_depth(&question, self.view, self.zone, (self.depth + 1, self.budget)) {
+        match super::resolve_at_depth(&question, self.view, self.zone, self.depth + 1, self.budget) {
             DnsResolution::Answer(draft) if is_complete(&draft) => {
                 let depends = draft.dependencies.clone();
                 (draft.into_alias_records(host, ttl), None, depends)

@@ -144,7 +144,7 @@ impl CommandAuthorizer<'_> {
         if let Some(service) = service {
             self.put_service(stored, service)?;
         }
-        checks.iter().try_for_each(|check| self.put_check((stored, node.name.as_str()), service.as_ref(), check))
+        checks.iter().try_for_each(|check| self.put_check(stored, node.name.as_str(), service.as_ref(), check))
     }
 
     /// Writing a node replaces both the node with its name and the node with its ID.
@@ -191,12 +191,7 @@ impl CommandAuthorizer<'_> {
     }
 
     /// Checks write access to both the new and the current owner of a check.
-    fn put_check(
-        &self,
-        (on, node): (Option<&NodeRow>, &str),
-        new: Option<&ServiceInstance>,
-        check: &Check,
-    ) -> Judgement {
+    fn put_check(&self, on: Option<&NodeRow>, node: &str, new: Option<&ServiceInstance>, check: &Check) -> Judgement {
         self.put_reserved_check(on, node, check)?;
         let owner = check.service_id.as_ref().map(|id| {
             let new = new.filter(|service| service.id.folded() == id.folded());
@@ -328,7 +323,7 @@ impl CommandAuthorizer<'_> {
                 self.deregister(&node.folded(), &DeregistrationTarget::Instance(id.clone()), node.as_str())
             }
             TxnOp::Check(node, CatalogOp::Set(check) | CatalogOp::SetAt(check, _)) => {
-                self.put_check((row(node), node.as_str()), None, check)
+                self.put_check(row(node), node.as_str(), None, check)
             }
             TxnOp::Check(node, CatalogOp::Delete(id) | CatalogOp::DeleteAt(id, _)) => {
                 self.deregister(&node.folded(), &DeregistrationTarget::Check(id.clone()), node.as_str())

@@ -36,7 +36,7 @@ const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5353);
 
 fn answered(handler: &DnsHandler, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
     let mut out = Vec::new();
-    match handler.answer_packet(&handler.context(), &mut cache(), packet, (PEER, transport), &mut out) {
+    match handler.answer_packet(&handler.context(), &mut cache(), packet, PEER, transport, &mut out) {
         DnsPacketOutcome::Reply => Some(out),
         DnsPacketOutcome::Ignored | DnsPacketOutcome::Deferred(_) => None,
     }
@@ -170,7 +170,7 @@ async fn whoever_has_most_questions_waiting_gives_way_and_ours_are_apart() {
     let (context, mut cache) = (handler.context(), cache());
     let mut ask = |client: u8, name: &str| {
         let (from, packet) = (SocketAddr::from(([127, 0, 0, client], 5353)), foreign(name));
-        match handler.answer_packet(&context, &mut cache, &packet, (from, DnsTransport::Udp), &mut Vec::new()) {
+        match handler.answer_packet(&context, &mut cache, &packet, from, DnsTransport::Udp, &mut Vec::new()) {
             DnsPacketOutcome::Deferred(deferred) => deferred,
             DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => panic!("nobody can answer that at once"),
         }
@@ -305,7 +305,7 @@ impl Servers {
 async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
     let packet = foreign(name);
     let (context, mut out) = (handler.context(), Vec::new());
-    let next = handler.answer_packet(&context, &mut cache(), &packet, (PEER, DnsTransport::Udp), &mut out);
+    let next = handler.answer_packet(&context, &mut cache(), &packet, PEER, DnsTransport::Udp, &mut out);
     let asked = matches!(next, DnsPacketOutcome::Deferred(_));
     if let DnsPacketOutcome::Deferred(deferred) = next {
         out = handler.run_deferred(deferred).await.unwrap();
@@ -356,7 +356,7 @@ async fn answers_about_other_datacenters_are_at_hand_too_and_give_wan_addresses(
     let mut ask = |name: &str| {
         let mut out = Vec::new();
         let context = agent.context();
-        agent.answer_packet(&context, &mut cache, &foreign(name), (PEER, DnsTransport::Udp), &mut out);
+        agent.answer_packet(&context, &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
     for _ in 0..3 {
@@ -387,7 +387,7 @@ async fn what_is_found_for_a_query_is_not_kept_beyond_the_question() {
     let (agent, mut cache) = (agent(true, true), cache());
     let mut ask = |name: &str| {
         let mut out = Vec::new();
-        agent.answer_packet(&agent.context(), &mut cache, &foreign(name), (PEER, DnsTransport::Udp), &mut out);
+        agent.answer_packet(&agent.context(), &mut cache, &foreign(name), PEER, DnsTransport::Udp, &mut out);
         Message::from_vec(&out).unwrap().answers[0].data.to_string()
     };
     for _ in 0..2 {

@@ -97,12 +97,12 @@ impl GossipEngine {
                 }
             }
             PendingExchange::ProbeSuspect { peer, incarnation, last } => {
-                self.finish_suspect_probe((peer, incarnation, last), expect_pong(answer), now);
+                self.finish_suspect_probe(peer, incarnation, last, expect_pong(answer), now);
             }
             PendingExchange::Sweep { peer } => self.finish_sweep_probe(peer, expect_pong(answer).is_ok(), now),
             PendingExchange::ProbeHolder { holder, held, last } => {
                 let lives = expect_pong(answer).is_ok_and(|peer| peer.is_same_agent(holder));
-                self.finish_holder_probe((holder, last), lives, *held, now);
+                self.finish_holder_probe(holder, last, lives, *held, now);
             }
             PendingExchange::Dispute(dispute) => self.continue_dispute(*dispute, answer.ok(), now),
             PendingExchange::FetchFacts => {

@@ -110,12 +110,12 @@ impl GossipEngine {
     /// Accepts or rejects a join based on the result of probing the holder.
     pub(super) fn finish_holder_probe(
         &mut self,
-        asked: (GossipPeer, bool),
+        holder: GossipPeer,
+        last: bool,
         lives: bool,
         held: PendingPushPull,
         now: Instant,
     ) {
-        let (holder, last) = asked;
         if lives {
             let reason = self.conflict_reason(holder, &held.request);
             self.refuse_join(held, reason, now);

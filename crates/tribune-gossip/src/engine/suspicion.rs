@@ -99,11 +99,12 @@ impl GossipEngine {
     /// Handles the outcome of a stream probe of a suspect.
     pub(super) fn finish_suspect_probe(
         &mut self,
-        suspect: (GossipPeer, u16, bool),
+        peer: GossipPeer,
+        incarnation: u16,
+        last: bool,
         alive: Result<GossipPeer, String>,
         now: Instant,
     ) {
-        let (peer, incarnation, last) = suspect;
         match alive {
             Ok(answered) if answered.key == peer.key => {
                 self.lifeguard.isolation.record_contact(now);

@@ -37,7 +37,7 @@ impl SyncAuthorizer for Tokens {
 
 async fn start(config: Config, catalog: &Arc<Datacenter>) -> (LocalAgent, LocalAgentTasks) {
     let definitions = FileDefinitions { services: vec![(service("written"), Vec::new())], ..Default::default() };
-    let started = LocalAgent::start_with_authorizer(config, (catalog.clone(), Arc::new(Tokens)), || 1, definitions);
+    let started = LocalAgent::start_with_authorizer(config, catalog.clone(), Arc::new(Tokens), || 1, definitions);
     let started = started.await.unwrap();
     catalog.eventually("the file's service is known", |catalog| catalog.has_service("written")).await;
     started
@@ -156,7 +156,7 @@ async fn a_waiting_alias_shows_nothing_after_its_token_is_deleted() {
 
     let (catalog, tokens) = (Datacenter::new(), Arc::new(Revocable(AtomicBool::new(false))));
     let started =
-        LocalAgent::start_with_authorizer(memory(), (catalog.clone(), tokens.clone()), || 1, Default::default());
+        LocalAgent::start_with_authorizer(memory(), catalog.clone(), tokens.clone(), || 1, Default::default());
     let (agent, running) = started.await.unwrap();
     let alias = CheckDefinition { alias_node: "n2".into(), ..CheckDefinition::default() };
     bearer(&agent, "a").register_check(check("alias", alias)).await.unwrap();

@@ -112,7 +112,7 @@ impl NodeConnector {
         let name = identity::certificate_name(PeerRole::Server, &to.datacenter, tls.credentials.domain());
         let expected = tls.verify_server_name.then(|| to.datacenter.clone());
         let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: request_authority(&name, to) };
-        let (stream, identity) = handshake::connect_tls(tls, stream, (&name, expected), alpn).await?;
+        let (stream, identity) = handshake::connect_tls(tls, stream, &name, expected, alpn).await?;
         Ok((Box::new(stream), identity, origin))
     }
 

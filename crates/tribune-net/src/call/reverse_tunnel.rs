@@ -68,7 +68,8 @@ impl ReverseConnection {
 /// Registers a reverse tunnel with the transport and runs it until it closes or `enough` resolves.
 pub(crate) async fn run_reverse_connection(
     stream: impl IoStream + 'static,
-    (identity, address): (PeerIdentity, IpAddr),
+    identity: PeerIdentity,
+    address: IpAddr,
     transport: &TwoWayTransport,
     enough: impl Future<Output = ()>,
 ) -> Result<(), CallError> {

@@ -214,7 +214,8 @@ pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
 pub(crate) async fn connect_tls(
     node_tls: &NodeTls,
     stream: TcpStream,
-    (name, expected): (&str, Option<DatacenterName>),
+    name: &str,
+    expected: Option<DatacenterName>,
     alpn: &[u8],
 ) -> Result<(client::TlsStream<TcpStream>, Option<PeerIdentity>), CallError> {
     let name = match DnsName::try_from(name.to_owned()) {

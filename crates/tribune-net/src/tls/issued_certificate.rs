@@ -143,7 +143,8 @@ impl rcgen::SigningKey for OwnKey {
 pub(crate) fn is_issued_by(
     certificate: &[u8],
     server: &[u8],
-    (datacenter, domain): (&DatacenterName, &str),
+    datacenter: &DatacenterName,
+    domain: &str,
     now: UnixTime,
 ) -> bool {
     let claims = identity::certificate_claims(certificate, domain);

@@ -133,18 +133,19 @@ impl<W> CertificateVerifier<W> {
             now,
             algorithms,
         );
-        verified.or_else(|refused| self.accept_authority(refused, (end_entity, CertificateUse::Server), now))
+        verified.or_else(|refused| self.accept_authority(refused, end_entity, CertificateUse::Server, now))
     }
 
     /// Accepts a certificate that was rejected only because it is marked as a CA.
     fn accept_authority(
         &self,
         refused: Error,
-        shown: (&CertificateDer<'_>, CertificateUse),
+        certificate: &CertificateDer<'_>,
+        shown_by: CertificateUse,
         now: UnixTime,
     ) -> Result<(), Error> {
         let trusted = self.material.valid_authorities(system_time(now));
-        if is_trusted_authority(&refused, shown, trusted) { Ok(()) } else { Err(refused) }
+        if is_trusted_authority(&refused, certificate, shown_by, trusted) { Ok(()) } else { Err(refused) }
     }
 
     fn provider(&self) -> &Arc<CryptoProvider> {
@@ -276,8 +277,8 @@ impl CertificateVerifier<ClientAuth> {
         let chain = WebPkiClientVerifier::builder_with_provider(self.roots(now)?, Arc::clone(self.provider()));
         let chain = chain.build().map_err(|error| rejection_error(error.to_string()))?;
         let verified = chain.verify_client_cert(end_entity, intermediates, now).map(drop);
-        let shown = (end_entity, CertificateUse::Client);
-        let verified = verified.or_else(|refused| self.accept_authority(refused, shown, now));
+        let verified =
+            verified.or_else(|refused| self.accept_authority(refused, end_entity, CertificateUse::Client, now));
         let Err(error) = verified else { return Ok(()) };
         // Corporate CAs mostly issue server-only certificates. As in Consul, accept them if no certificate is required.
         let is_of_server =
@@ -299,7 +300,7 @@ impl CertificateVerifier<ClientAuth> {
         let own = &rules.datacenter;
         let identity = ClientAuth::Node(Some(own.clone())).identity(server, &self.tls);
         identity.is_some_and(|identity| identity.role == PeerRole::Server)
-            && issued_certificate::is_issued_by(end_entity, server, (own, self.tls.domain()), now)
+            && issued_certificate::is_issued_by(end_entity, server, own, self.tls.domain(), now)
             && self.verify_server_chain(server, behind, now).is_ok()
     }
 }

@@ -162,7 +162,7 @@ fn compare(question: &AclCopyRequest, state: &State) -> AclUpdate {
     if index == question.known {
         return AclUpdate { index, next: None, differing: Vec::new() };
     }
-    let known = (&question.digests, question.first);
-    let (differing, next) = AclDigests::new(acl).differing_buckets(known, acl, OBJECT_BYTES_MAX);
+    let (differing, next) =
+        AclDigests::new(acl).differing_buckets(&question.digests, question.first, acl, OBJECT_BYTES_MAX);
     AclUpdate { index, next, differing }
 }

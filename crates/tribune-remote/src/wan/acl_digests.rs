@@ -52,7 +52,8 @@ impl AclDigests {
     /// policy that restricts it.
     pub(crate) fn differing_buckets(
         &self,
-        (known, first): (&Self, u16),
+        known: &Self,
+        first: u16,
         acl: &AclTable,
         bytes_max: usize,
     ) -> (Vec<AclBucket>, Option<u16>) {

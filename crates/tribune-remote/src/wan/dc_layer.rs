@@ -90,7 +90,7 @@ impl DcLayer {
         let required = caller.require(Resource::Service, service, Access::Read);
         required.map_err(|denied| forbidden(denied.to_string()))?;
         let default = self.authorizer.default_policy().unwrap_or_default();
-        Ok(summaries.respond(service, (&caller, default), layout))
+        Ok(summaries.respond(service, &caller, default, layout))
     }
 }
 

@@ -43,7 +43,8 @@ pub struct Forwarder {
 impl Forwarder {
     /// Creates the forwarder for a server in datacenter `own`.
     pub fn new(
-        (own, catalog): (DatacenterName, Arc<dyn Catalog>),
+        own: DatacenterName,
+        catalog: Arc<dyn Catalog>,
         transport: Arc<dyn NodeTransport>,
         discovery: Arc<dyn EndpointDiscovery>,
         config: ForwardingConfig,

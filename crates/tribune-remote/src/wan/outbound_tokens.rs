@@ -53,7 +53,7 @@ impl OutboundTokens {
     pub(crate) fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> u64 {
         let Some(state) = self.state().filter(|state| state.acl().objects().next().is_some()) else { return 0 };
         let secret = if is_withheld(&state, datacenter, secret) { TokenSecret::ANONYMOUS } else { secret.clone() };
-        let caller = authorize_in(&state, &secret, (datacenter, DefaultPolicy::Deny));
+        let caller = authorize_in(&state, &secret, datacenter, DefaultPolicy::Deny);
         caller.map_or(1, |caller| caller.rights.digest())
     }
 }
@@ -70,7 +70,8 @@ fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret)
 pub(crate) fn may_read_service_elsewhere(
     state: &State,
     caller: &Authority,
-    scope: (&DatacenterName, DefaultPolicy),
+    datacenter: &DatacenterName,
+    default: DefaultPolicy,
     service: &str,
 ) -> bool {
     match caller {
@@ -78,8 +79,8 @@ pub(crate) fn may_read_service_elsewhere(
         Authority::Bearer(_) => false,
         Authority::Token(token) => {
             let secret =
-                if is_withheld(state, scope.0, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
-            let there = authorize_in(state, secret, scope);
+                if is_withheld(state, datacenter, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
+            let there = authorize_in(state, secret, datacenter, default);
             there.is_some_and(|there| there.rights.allows(Resource::Service, service, Access::Read))
         }
     }
@@ -90,7 +91,8 @@ pub(crate) fn may_read_service_elsewhere(
 pub(crate) fn authorize_in(
     state: &State,
     secret: &TokenSecret,
-    (datacenter, default): (&DatacenterName, DefaultPolicy),
+    datacenter: &DatacenterName,
+    default: DefaultPolicy,
 ) -> Option<TokenAuthority> {
     state.authorize(
         secret,

@@ -282,7 +282,7 @@ impl QueryExecutorInner {
         match caller {
             Authority::Token(token) if !query.token.is_empty() => {
                 let secret = TokenSecret::new(query.token.clone());
-                let found = authorize_in(state, &secret, (&self.own, token.rights.default_policy()));
+                let found = authorize_in(state, &secret, &self.own, token.rights.default_policy());
                 Ok(Authority::Token(Arc::new(found.ok_or(QueryFailure::QueryToken)?)))
             }
             caller => Ok(caller.clone()),

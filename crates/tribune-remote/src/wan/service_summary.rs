@@ -123,7 +123,8 @@ impl ServiceSummaries {
     pub fn find_service(
         &self,
         service: &str,
-        (authority, default): (&Authority, DefaultPolicy),
+        authority: &Authority,
+        default: DefaultPolicy,
     ) -> Result<Vec<ServicePresence>, CallError> {
         let shared = &*self.0;
         let (key, now) = (FoldedName::new(service), Instant::now());
@@ -139,7 +140,7 @@ impl ServiceSummaries {
             let remotes = shared.remotes.lock();
             let there = remotes.iter().filter_map(|(datacenter, known)| {
                 let (name, tally) = known.services.get(&key)?;
-                if !may_read_service_elsewhere(&state, authority, (datacenter, default), name.as_str()) {
+                if !may_read_service_elsewhere(&state, authority, datacenter, default, name.as_str()) {
                     return None;
                 }
                 let (datacenter, tally) = (datacenter.clone(), *tally);
@@ -194,7 +195,8 @@ impl ServiceSummaries {
     pub(crate) fn respond(
         &self,
         service: &str,
-        caller: (&Authority, DefaultPolicy),
+        authority: &Authority,
+        default: DefaultPolicy,
         layout: Layout,
     ) -> Response<RemoteBody> {
         #[derive(Serialize)]
@@ -206,7 +208,7 @@ impl ServiceSummaries {
             critical: u32,
             age_seconds: u64,
         }
-        let presences = match self.find_service(service, caller) {
+        let presences = match self.find_service(service, authority, default) {
             Ok(presences) => presences,
             Err(error) => return text_response(StatusCode::INTERNAL_SERVER_ERROR, error.reason().to_owned()),
         };

@@ -302,8 +302,7 @@ impl Client {
 
     fn look_at_summaries(&self, gateway: &Alive) {
         let now = Instant::now();
-        for presence in gateway.summaries.find_service(SERVICE, (&Authority::anonymous(), Default::default())).unwrap()
-        {
+        for presence in gateway.summaries.find_service(SERVICE, &Authority::anonymous(), Default::default()).unwrap() {
             let site = self.world.sites.iter().find(|site| site.name == presence.datacenter).unwrap();
             let slack = match site.number == self.home {
                 true => Duration::ZERO,

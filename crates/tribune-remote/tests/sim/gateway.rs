@@ -72,7 +72,7 @@ impl Plan {
         let (pool, running) = tribune_gossip::start_wan_pool(config, plug.clone()).await.expect("a pool starts");
         let roster = Arc::new(WanRoster { pool: pool.clone(), own: own.clone() });
         let exchange = ForwardingConfig { seed: self.seed ^ life, ..ForwardingConfig::default() };
-        let forwarder = Forwarder::new((own.clone(), self.site.clone()), plug, roster, exchange);
+        let forwarder = Forwarder::new(own.clone(), self.site.clone(), plug, roster, exchange);
         let summaries = ServiceSummaries::new(own.clone(), self.site.clone(), forwarder.clone());
         let rpc = RpcService::new(
             Arc::new(tribune_core::NoAccessControl),

@@ -296,7 +296,7 @@ impl World {
     fn all_summaries_are_right(&self) -> bool {
         let alive = self.alive.lock();
         alive.values().all(|gateway| {
-            let known = gateway.summaries.find_service(SERVICE, (&Authority::anonymous(), Default::default())).unwrap();
+            let known = gateway.summaries.find_service(SERVICE, &Authority::anonymous(), Default::default()).unwrap();
             known.len() == DATACENTERS
                 && known.iter().all(|presence| {
                     let site = self.sites.iter().find(|site| site.name == presence.datacenter);

@@ -87,9 +87,12 @@ fn agent_of(
         async move { rpc.answer_call(request.map(Full::new)).await }
     });
     let (roads, roster) = (world.roads("dc1"), world.roster("dc1"));
-    let own = (dc("dc1"), NodeName::new("n").unwrap());
+    let node = NodeName::new("n").unwrap();
     let config = UplinkAuthorizerConfig { default_policy, down_policy, token_ttl: TTL };
-    (world, Uplink::with_access_control(own, roads, roster, ForwardingConfig::default(), config).authorizer())
+    (
+        world,
+        Uplink::with_access_control(dc("dc1"), node, roads, roster, ForwardingConfig::default(), config).authorizer(),
+    )
 }
 
 /// Whether the bearer may write `web`.

@@ -311,7 +311,7 @@ async fn wan_addresses_are_requested_for_an_origin_that_translates() {
     }
     // A client agent does so for other datacenters, not for its own.
     let (agent, config) = (NodeName::new("agent-1").unwrap(), ForwardingConfig::default());
-    let uplink = tribune_remote::Uplink::new((dc("dc2"), agent), world.roads("dc2"), world.roster("dc2"), config);
+    let uplink = tribune_remote::Uplink::new(dc("dc2"), agent, world.roads("dc2"), world.roster("dc2"), config);
     for (uri, sent) in [
         ("/v1/catalog/nodes", "a /v1/catalog/nodes"),
         ("/v1/catalog/nodes?dc=DC2", "a /v1/catalog/nodes?dc=DC2"),

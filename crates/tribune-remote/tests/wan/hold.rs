@@ -32,8 +32,8 @@ fn agent_of(servers: usize) -> (World, Uplink) {
             }
         });
     }
-    let own = (dc("dc1"), NodeName::new("agent").unwrap());
-    let uplink = Uplink::new(own, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let node = NodeName::new("agent").unwrap();
+    let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     (world, uplink)
 }
 

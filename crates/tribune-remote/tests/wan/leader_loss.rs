@@ -47,8 +47,8 @@ impl Servers {
             });
         }
         world.link("far", Link::Up(Duration::from_millis(50)));
-        let own = (dc("dc1"), NodeName::new("agent").unwrap());
-        let uplink = Uplink::new(own, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+        let node = NodeName::new("agent").unwrap();
+        let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
         let servers = Self { world, states, uplink };
         while servers.answering("/v1/kv/a").await != "near" {}
         servers

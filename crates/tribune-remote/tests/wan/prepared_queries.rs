@@ -78,7 +78,7 @@ impl Federation {
         });
         let agent = NodeName::new("agent-1").unwrap();
         let (roads, roster) = (self.world.roads("dc1"), self.world.roster("dc1-agents"));
-        Uplink::new((dc("dc1-agents"), agent), roads, roster, Default::default()).catalog_cache()
+        Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default()).catalog_cache()
     }
 
     fn remove(&self, at: usize, node: &str) {

@@ -176,7 +176,7 @@ async fn agents_get_slices_of_other_datacenters_from_their_servers() {
     });
     let agent = tribune_core::NodeName::new("agent-1").unwrap();
     let (roads, roster) = (world.roads("dc1"), world.roster("dc1-agents"));
-    let uplink = tribune_remote::Uplink::new((dc("dc1-agents"), agent), roads, roster, Default::default());
+    let uplink = tribune_remote::Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default());
     assert_eq!(count(&uplink.catalog_cache()).await, Ok(1));
 }
 

@@ -82,7 +82,7 @@ async fn api(request: Request<Body>) -> Vec<u8> {
 fn gateway(own: &str, tls: &TlsCredentials, book: Book, desk: Arc<Shelf>) -> Router {
     let road = Arc::new(NodeClient::tls(tls.clone(), true));
     let forwarder =
-        Forwarder::new((dc(own), Arc::new(Shelf::default())), road, Arc::new(book), ForwardingConfig::default());
+        Forwarder::new(dc(own), Arc::new(Shelf::default()), road, Arc::new(book), ForwardingConfig::default());
     let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), desk, Some(forwarder.clone()));
     Gateway::router(dc(own), Router::new().fallback(api), rpc, forwarder)
 }
@@ -145,7 +145,8 @@ async fn requests_travel_over_mutual_tls() {
     let server_dc2 = Server::start(there, server(&ca, "dc2"), book.clone(), desk).await;
     let road = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
     let forwarder = Forwarder::new(
-        (dc("dc1"), Arc::new(Shelf::default())),
+        dc("dc1"),
+        Arc::new(Shelf::default()),
         road,
         Arc::new(book.clone()),
         ForwardingConfig::default(),
@@ -185,7 +186,7 @@ async fn requests_travel_over_mutual_tls() {
         let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
         let own = if name == "dc2" { dc("dc1") } else { dc(name) };
         let stranger =
-            Forwarder::new((own, Arc::new(Shelf::default())), road, Arc::new(known), ForwardingConfig::default());
+            Forwarder::new(own, Arc::new(Shelf::default()), road, Arc::new(known), ForwardingConfig::default());
         let (status, body) = reach(&stranger, || get("/v1/kv/a")).await;
         assert_eq!(status, 403, "{body}");
         assert!(body.contains(text), "{body}");
@@ -193,7 +194,7 @@ async fn requests_travel_over_mutual_tls() {
     let other_ca = ca::create_ca(&CaRequest::default()).unwrap();
     let road = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
     let stranger =
-        Forwarder::new((dc("dc1"), Arc::new(Shelf::default())), road, Arc::new(book), ForwardingConfig::default());
+        Forwarder::new(dc("dc1"), Arc::new(Shelf::default()), road, Arc::new(book), ForwardingConfig::default());
     let (status, _, body) = ask(&stranger, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
     drop((forwarder, slices, stranger));
@@ -216,7 +217,8 @@ async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opene
         let _ = stopped.await;
     }));
     let forwarder = Forwarder::new(
-        (dc("dc1"), Arc::new(Shelf::default())),
+        dc("dc1"),
+        Arc::new(Shelf::default()),
         Arc::new(road.clone()),
         Arc::new(book.clone()),
         Default::default(),

@@ -15,7 +15,7 @@ fn secs(seconds: u64) -> Duration {
 }
 
 fn seen(summaries: &ServiceSummaries, service: &str) -> Vec<(String, u32, u64)> {
-    let presences = summaries.find_service(service, (&Authority::anonymous(), Default::default())).unwrap().into_iter();
+    let presences = summaries.find_service(service, &Authority::anonymous(), Default::default()).unwrap().into_iter();
     presences.map(|it| (it.datacenter.to_string(), it.tally.passing, it.age.as_secs())).collect()
 }
 

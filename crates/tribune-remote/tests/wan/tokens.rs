@@ -90,7 +90,7 @@ fn admit(shelf: &Shelf, name: &str) {
 }
 
 fn forwarder(world: &World, home: &Arc<Shelf>) -> Forwarder {
-    Forwarder::new((dc("dc1"), home.clone()), world.roads("dc1"), world.roster("dc1"), Default::default())
+    Forwarder::new(dc("dc1"), home.clone(), world.roads("dc1"), world.roster("dc1"), Default::default())
 }
 
 fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
@@ -198,7 +198,7 @@ async fn a_datacenter_that_is_not_admitted_gets_no_summary_by_claiming_to_enforc
     let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
     let found = async || {
         let _ = tokio::time::timeout(Duration::from_secs(3), summaries.follow(true)).await;
-        summaries.find_service("web", (&Authority::Unrestricted, DefaultPolicy::Deny)).unwrap().len()
+        summaries.find_service("web", &Authority::Unrestricted, DefaultPolicy::Deny).unwrap().len()
     };
     assert_eq!(found().await, 0);
     admit(&far, "dc2");

@@ -35,8 +35,7 @@ fn world() -> (World, Arc<Shelf>, Uplink) {
             }
         });
     }
-    let uplink =
-        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     (world, shelf, uplink)
 }
 
@@ -133,7 +132,7 @@ fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
         });
     }
     let config = ForwardingConfig { seed: 1, ..ForwardingConfig::default() };
-    let uplink = Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), config);
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), config);
     (world, uplink)
 }
 
@@ -263,8 +262,7 @@ async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allo
         }
         response
     });
-    let uplink =
-        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     let ask = async |control: &str| {
         let mut request = get("/v1/health/service/web?dc=dc2&cached");
         request.headers_mut().insert("cache-control", control.parse().unwrap());
@@ -285,8 +283,7 @@ async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allo
 #[tokio::test(start_paused = true)]
 async fn an_agent_without_any_server_says_so() {
     let world = World::default();
-    let uplink =
-        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     let (status, _, body) = read(uplink.answer(get("/v1/kv/a")).await).await;
     assert_eq!((status, body.as_str()), (500, "No known Consul servers"));
 }
@@ -313,8 +310,7 @@ async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
         // What is under way when a server dies gets lost.
         world.link(name, Link::OneWay);
     }
-    let uplink =
-        Uplink::new((dc("dc1"), agent()), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     let waiting = uplink.answer(get("/v1/catalog/nodes?index=7&wait=60s"));
     let meanwhile = async {
         tokio::time::sleep(Duration::from_secs(1)).await;

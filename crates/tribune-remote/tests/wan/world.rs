@@ -146,7 +146,7 @@ impl World {
     }
 
     pub(crate) fn forwarder_with(&self, own: &str, config: ForwardingConfig) -> Forwarder {
-        Forwarder::new((dc(own), Arc::new(Shelf::default())), self.roads(own), self.roster(own), config)
+        Forwarder::new(dc(own), Arc::new(Shelf::default()), self.roads(own), self.roster(own), config)
     }
 
     /// Puts a server with a whole gateway into the world, in front of `inner`.

@@ -122,8 +122,8 @@ impl Datacenter {
         let scope = AccessScope { datacenter: dc(name), default: DefaultPolicy::Deny };
         let authorizer = Arc::new(CatalogAuthorizer::new(Arc::new(replica.clone()), scope));
         let link = Arc::new(Link { gateway: Mutex::new(None), is_cut: AtomicBool::new(false) });
-        let own = (dc(name), Arc::new(replica.clone()) as Arc<_>);
-        let forwarder = Forwarder::new(own, link.clone(), Arc::new(BothKnown), Default::default());
+        let catalog = Arc::new(replica.clone());
+        let forwarder = Forwarder::new(dc(name), catalog, link.clone(), Arc::new(BothKnown), Default::default());
         Self { replica, authorizer, forwarder, link }
     }
 

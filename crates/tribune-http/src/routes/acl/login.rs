@@ -155,7 +155,7 @@ async fn make_token(
         return Err(ApiError::new(403, "Permission denied").into());
     }
     let NewTokenIds { accessor, secret } = new_token_ids();
-    Ok(body.into_token((accessor, secret), judge, granted, now())?)
+    Ok(body.into_token(accessor, secret, judge, granted, now())?)
 }
 
 /// Deletes the caller's token if it was created by a login.

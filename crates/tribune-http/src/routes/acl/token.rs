@@ -167,7 +167,7 @@ async fn respond_with_token(
         if !is_expanded {
             return json::to_vec(&shown, layout);
         }
-        json::to_vec(&ExpandedTokenJson::new(shown, (token, acl), &scope, &down_policy, &node), layout)
+        json::to_vec(&ExpandedTokenJson::new(shown, token, acl, &scope, &down_policy, &node), layout)
     };
     let missing = ApiError::new(403, format!("token does not exist: {ACL_NOT_FOUND}"));
     match call.filter(|_| secrets.of_shared_tokens && needs_primary_secrets(read)) {

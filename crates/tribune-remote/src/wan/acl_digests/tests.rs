@@ -58,7 +58,7 @@ impl Datacenter {
         let (mut first, mut answers, mut written) = (Some(0), 0, 0);
         while let Some(from) = first {
             let there = primary.0.acl();
-            let (buckets, next) = AclDigests::new(there).differing_buckets((&known, from), there, bytes_max);
+            let (buckets, next) = AclDigests::new(there).differing_buckets(&known, from, there, bytes_max);
             for change in changes_to_copy(&buckets, self.0.acl(), NOW).unwrap() {
                 self.change(change);
                 written += 1;
@@ -77,7 +77,7 @@ impl Datacenter {
 fn no_digest_makes_the_primary_send_a_secret() {
     let primary = Datacenter::with([AclObject::Token(token(1, "s3cret"))]);
     let acl = primary.0.acl();
-    let (buckets, _) = AclDigests::new(acl).differing_buckets((&AclDigests::default(), 0), acl, usize::MAX);
+    let (buckets, _) = AclDigests::new(acl).differing_buckets(&AclDigests::default(), 0, acl, usize::MAX);
     assert_eq!(buckets.iter().map(|bucket| bucket.objects.len()).sum::<usize>(), 1);
     assert!(!encode(&buckets).windows(6).any(|window| window == b"s3cret"));
 }
@@ -116,7 +116,7 @@ fn a_policy_is_there_before_the_tokens_and_gone_after_them() {
     let there = Datacenter::with([AclObject::Token(token(1, "s1")), policy(2, &huge)]);
     let here = Datacenter::with([AclObject::Token(token(3, "s3")), policy(4, "")]);
     let known = AclDigests::new(here.0.acl());
-    let (buckets, _) = AclDigests::new(there.0.acl()).differing_buckets((&known, 0), there.0.acl(), usize::MAX);
+    let (buckets, _) = AclDigests::new(there.0.acl()).differing_buckets(&known, 0, there.0.acl(), usize::MAX);
     let changes = changes_to_copy(&buckets, here.0.acl(), NOW).unwrap();
     let steps = changes.into_iter().map(|change| match change {
         AclChange::Copy { put, removed } => (put.iter().map(AclObject::key).collect::<Vec<_>>(), removed),

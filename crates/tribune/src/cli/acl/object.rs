@@ -63,7 +63,7 @@ pub(super) fn determine_id_for_update<T: ManagedObject>(scope: &ScopeArguments, 
 
 /// Reads the object with this key. Fails with a "not found" message if it does not exist.
 pub(super) fn read<T: ManagedObject>(scope: &ScopeArguments, failure: &str, key: &str) -> anyhow::Result<T> {
-    query_one(scope, failure, acl::read(key), (T::KEY_NAME, key))
+    query_one(scope, failure, acl::read(key), T::KEY_NAME, key)
 }
 
 /// Reads the current version of an object before an update.
@@ -71,12 +71,13 @@ pub(super) fn read_current<T: ManagedObject>(scope: &ScopeArguments, key: &str) 
     read(scope, &format!("Error when retrieving current {}", T::NOUN), key)
 }
 
-/// Queries a single object. `by` is the field name and value for the "not found" message.
+/// Queries a single object. `field` and `value` name it in the "not found" message.
 pub(super) fn query_one<T: ManagedObject>(
     scope: &ScopeArguments,
     failure: &str,
     question: ApiQuery<T>,
-    by: (&str, &str),
+    field: &str,
+    value: &str,
 ) -> anyhow::Result<T> {
     let question = scope.apply_to(question);
     let found = scope.connection.send(failure, async |client| match client.query(&question).await {
@@ -84,7 +85,7 @@ pub(super) fn query_one<T: ManagedObject>(
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),
     })?;
-    found.ok_or_else(|| anyhow!("{} not found with {} {:?}", capitalize(T::NOUN), by.0, by.1))
+    found.ok_or_else(|| anyhow!("{} not found with {field} {value:?}", capitalize(T::NOUN)))
 }
 
 /// Creates an object and prints the result.

@@ -96,7 +96,7 @@ fn read(arguments: &ReadArguments<ByIdOrName>) -> CommandResult {
         return arguments.run::<RoleEntry>();
     }
     let failure = format!("Error reading role {name:?}");
-    format.print::<RoleEntry>(&object::query_one(scope, &failure, acl::read_by_name(name), ("name", name))?)
+    format.print::<RoleEntry>(&object::query_one(scope, &failure, acl::read_by_name(name), "name", name)?)
 }
 
 fn update(arguments: &RoleUpdateArguments) -> CommandResult {

@@ -83,7 +83,7 @@ async fn find_missing(manager: &Client, agents: &Agents) -> anyhow::Result<Vec<M
     let names = names_in_catalog(manager, &agents.datacenter).await?;
     for agent in &agents.reached {
         if let Some(AgentDns::Reachable { server, domain }) = &agent.dns {
-            let unanswered = missing_in_dns(&agent.node, (*server, domain), &names).await;
+            let unanswered = missing_in_dns(&agent.node, *server, domain, &names).await;
             missing.extend(unanswered.into_iter().map(|text| MissingAnswer { text, is_refused: false }));
         }
     }
@@ -131,7 +131,7 @@ async fn names_in_catalog(manager: &Client, datacenter: &str) -> anyhow::Result<
 }
 
 /// Returns the names that an agent fails to resolve.
-async fn missing_in_dns(node: &str, (server, domain): (SocketAddr, &str), names: &BTreeSet<String>) -> Vec<String> {
+async fn missing_in_dns(node: &str, server: SocketAddr, domain: &str, names: &BTreeSet<String>) -> Vec<String> {
     let query =
         async |name: &String| match dns_client::query_code(server, &format!("{name}.{domain}."), DNS_TIMEOUT).await {
             Ok(ResponseCode::NoError) => None,

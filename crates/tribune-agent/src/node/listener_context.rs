@@ -1,0 +1,15 @@
+//! The inputs that a server's RPC listener and WAN listener have in common. Each has its own socket and TLS setup.
+
+use tribune_remote::RpcService;
+
+use super::http_frontend::HttpFrontend;
+use crate::settings::Settings;
+
+/// The settings and request handlers of a listener for calls from other nodes.
+#[derive(Clone)]
+pub(crate) struct NodeListenerContext<'a> {
+    pub(crate) settings: &'a Settings,
+    /// Serves forwarded HTTP API requests.
+    pub(crate) frontend: HttpFrontend,
+    pub(crate) rpc_service: RpcService,
+}
