@@ -33,7 +33,7 @@ pub struct TestedAgent {
     pub dns: SocketAddr,
     /// An agent in the target datacenter, on which services are registered.
     pub local_agent: SocketAddr,
-    /// Its node name.
+    /// The agent's node name.
     pub local_node: String,
     /// Maximum attempts per check while requests fail with status 500. With several servers, a machine that stalls for
     /// seconds makes the leader step down, which correctly fails in-flight requests. That will not happen on every

@@ -58,12 +58,12 @@ pub struct TestCluster {
     locations: Vec<NodeLocation>,
 }
 
-/// Where an agent listens.
+/// The host and ports on which an agent listens.
 #[derive(Debug, Clone)]
 pub struct NodeLocation {
-    /// Its address and how to start programs there.
+    /// The agent's host, which provides its address and starts processes there.
     pub host: Host,
-    /// Its ports.
+    /// The agent's ports.
     pub ports: Ports,
 }
 
@@ -169,7 +169,7 @@ impl TestCluster {
         self.settings.name(number)
     }
 
-    /// Where an agent listens.
+    /// Returns the host and ports of an agent.
     pub fn location(&self, number: usize) -> &NodeLocation {
         &self.locations[number]
     }

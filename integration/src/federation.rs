@@ -19,7 +19,7 @@ const JOIN_LIMIT: Duration = Duration::from_secs(120);
 /// One datacenter of a federation.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Its name.
+    /// The datacenter name.
     pub datacenter: String,
     /// Prefix of its node names.
     pub label: String,
@@ -27,7 +27,7 @@ pub struct Member {
     pub servers: usize,
     /// Number of client agents.
     pub clients: usize,
-    /// Where its agents run, as in [`ClusterSettings`].
+    /// The hosts of the datacenter's agents, as in [`ClusterSettings`].
     pub hosts: Vec<Host>,
 }
 

@@ -41,7 +41,7 @@ pub trait Model {
 pub struct Event<C> {
     /// The call.
     pub call: C,
-    /// When it was sent, on a clock that all clients share.
+    /// When the call was sent, on a clock that all clients share.
     pub sent: u64,
     /// When the response arrived, or `None` if the outcome is unknown.
     pub answered: Option<u64>,

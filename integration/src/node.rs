@@ -30,11 +30,11 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 pub struct NodeSettings {
     /// The binary to run.
     pub program: Program,
-    /// Where it runs.
+    /// The host that the node runs on.
     pub host: Host,
     /// Arguments after `agent`, placed before the data directory and the configuration file.
     pub arguments: Vec<String>,
-    /// When it counts as started.
+    /// The node's readiness condition.
     pub ready: Ready,
     /// Merged into the base configuration of every test node.
     pub configuration: Value,
@@ -44,12 +44,12 @@ pub struct NodeSettings {
     pub data_dir: Option<PathBuf>,
 }
 
-/// When a node counts as started.
+/// The condition under which a node counts as started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ready {
-    /// It is the leader and its own node is in the catalog.
+    /// The node is the leader and is in the catalog.
     Leads,
-    /// It responds over HTTP. Cluster membership is checked elsewhere.
+    /// The node responds over HTTP. Cluster membership is checked elsewhere.
     Answers,
 }
 

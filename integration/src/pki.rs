@@ -34,7 +34,7 @@ pub struct CertificateFiles {
     pub authority: PathBuf,
     /// The certificate.
     pub certificate: PathBuf,
-    /// Its key.
+    /// Path of the certificate's private key.
     pub key: PathBuf,
 }
 

@@ -252,7 +252,7 @@ mod tests {
         ConfigSources { files, ..ConfigSources::default() }
     }
 
-    /// What is said about the keys themselves, whatever their values amount to.
+    /// Returns the diagnostics about the keys themselves, regardless of their values.
     fn check_keys(sources: &ConfigSources) -> Result<Vec<Diagnostic>, ConfigError> {
         Ok(Settings::read_keys_only(sources)?.1)
     }
@@ -385,7 +385,7 @@ mod tests {
         }
     }
 
-    /// Those that are listed as inert are read by nobody, and older spellings lead to keys that are.
+    /// Keys listed as ignored are never read, and legacy names map to keys that are.
     #[test]
     fn a_key_is_known_for_one_reason() {
         let names: Vec<&str> = INERT_KEYS.iter().flat_map(|(_, _, names)| names.split(' ')).collect();

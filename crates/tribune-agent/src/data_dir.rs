@@ -119,8 +119,8 @@ pub fn create_directory(path: &Path) -> anyhow::Result<()> {
     create_durably(path).map_err(|source| io_error("create it", path, source, usable))
 }
 
-/// Creates a directory with its missing ancestors, and fsyncs the parent of each. Otherwise a power failure could remove a
-/// new directory together with the files that were synced inside it.
+/// Creates a directory with its missing ancestors, and fsyncs the parent of each. Otherwise a power failure could
+/// remove a new directory together with the files that were synced inside it.
 fn create_durably(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|directory| !directory.exists()).count();

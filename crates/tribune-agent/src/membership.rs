@@ -22,7 +22,8 @@ const CLIENT_ROLE: &str = "node";
 /// The tag with the address at which other datacenters reach a server.
 const WAN_ADDRESS_TAG: &str = "wan_address";
 
-/// The tag of a server that cannot vote because it is recovering its Raft log. The value says what it waits for.
+/// The tag of a server that cannot vote because it is recovering its Raft log. The value names the step it is waiting
+/// for.
 pub const RECOVERY_TAG: &str = "raft_recovery";
 /// The value of [`RECOVERY_TAG`] while the server waits for a leader to send the log.
 pub const AWAITS_LOG: &str = "log";

@@ -181,7 +181,7 @@ impl RunningNode {
         vec![own]
     }
 
-    /// Why Raft has stopped on this server, if it has.
+    /// Returns the reason if Raft has stopped on this server.
     pub(crate) fn consensus_failure(&self) -> Option<String> {
         match &self.parts.role {
             RunningRole::Server(server, _) => server.replica.cluster().stopped,

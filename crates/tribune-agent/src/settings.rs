@@ -326,7 +326,7 @@ mod tests {
         refuse("encrypt = \"?\"", "encrypt is not a valid gossip key: the key is not valid base64");
     }
 
-    /// In groups that grow and shrink nobody waits for a host that is gone.
+    /// Autoscaling groups should not wait for a host that is gone.
     #[test]
     fn members_that_failed_may_be_forgotten_soon() {
         let (settings, warnings) = resolve("reconnect_timeout = \"15m\" retry_max = -1", true).unwrap();

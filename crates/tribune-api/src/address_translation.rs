@@ -80,7 +80,7 @@ mod tests {
         }
     }
 
-    /// As a running reference version answered.
+    /// The expected values were recorded from the reference Consul version.
     #[test]
     fn nodes_are_shown_as_the_reference_does() {
         for (tagged, shown) in [

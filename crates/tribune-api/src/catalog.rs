@@ -86,7 +86,7 @@ impl From<ServiceWeights> for WeightsBody {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeService {
-    /// Unique on its node. In a registration, empty defaults to the service name.
+    /// Instance ID, unique on the node. In a registration, empty defaults to the service name.
     #[serde(rename = "ID")]
     pub id: String,
     /// The service's name.
@@ -153,7 +153,7 @@ pub struct CatalogService {
     /// Metadata of the node.
     #[serde(deserialize_with = "or_default")]
     pub node_meta: BTreeMap<String, String>,
-    /// Unique on its node.
+    /// Instance ID, unique on the node.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
     /// The service's name.

@@ -17,7 +17,7 @@ pub struct CoordinateEntry {
     pub node: String,
     /// Always empty: a datacenter has a single segment.
     pub segment: String,
-    /// Its coordinate.
+    /// The node's network coordinate.
     pub coord: CoordinateBody,
 }
 
@@ -30,7 +30,7 @@ pub struct DatacenterCoordinates {
     /// Coordinates are comparable only within an area. The only area is `wan`.
     #[serde(rename = "AreaID")]
     pub area_id: String,
-    /// Its servers.
+    /// Coordinates of the datacenter's servers.
     #[serde(deserialize_with = "or_default")]
     pub coordinates: Vec<CoordinateEntry>,
 }
@@ -43,9 +43,9 @@ pub struct CoordinateUpdate {
     pub datacenter: String,
     /// The node.
     pub node: String,
-    /// Its segment.
+    /// The node's network segment.
     pub segment: String,
-    /// Its coordinate, if it was given.
+    /// The new coordinate, if the request has one.
     pub coord: Option<CoordinateBody>,
 }
 

@@ -19,7 +19,7 @@ use crate::render::{CheckDefinitionJson, SecretVisibility, SparseMapWriter};
 pub struct HealthCheck {
     /// Node name. In a registration, empty means the node being registered.
     pub node: String,
-    /// Unique on its node. In a registration, empty defaults to the name.
+    /// Check ID, unique on the node. In a registration, empty defaults to the name.
     #[serde(rename = "CheckID")]
     pub check_id: String,
     /// Human-readable name.
@@ -30,7 +30,7 @@ pub struct HealthCheck {
     pub notes: String,
     /// Output of the last probe.
     pub output: String,
-    /// The instance it belongs to, or empty.
+    /// ID of the instance that the check belongs to, or empty.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
     /// The service of that instance, or empty.
@@ -48,9 +48,9 @@ pub struct HealthCheck {
     /// The probe definition, if the catalog has one.
     #[serde(deserialize_with = "definition")]
     pub definition: CheckDefinition,
-    /// When it was created.
+    /// Raft index at which the check was created.
     pub create_index: u64,
-    /// When it last changed.
+    /// Raft index at which the check was last modified.
     pub modify_index: u64,
 }
 

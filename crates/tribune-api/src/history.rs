@@ -208,12 +208,12 @@ fn encode_value(value: Option<&ChangedValue>) -> Option<String> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StatusSinceBody {
-    /// Its node.
+    /// Name of the check's node.
     pub node: String,
-    /// The service it belongs to.
+    /// Name of the service that the check belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// The instance it belongs to.
+    /// ID of the instance that the check belongs to.
     #[serde(rename = "ServiceID", skip_serializing_if = "Option::is_none")]
     pub service_id: Option<String>,
     /// The check.
@@ -221,7 +221,7 @@ pub struct StatusSinceBody {
     pub check_id: String,
     /// The check's name.
     pub check_name: String,
-    /// Its status.
+    /// The check's status.
     pub status: String,
     /// Time of the status change, in RFC 3339 format.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -38,13 +38,13 @@ pub struct RaftServerBody {
     pub node: String,
     /// Address at which other servers reach it.
     pub address: String,
-    /// Whether it is the leader.
+    /// Whether the server is the leader.
     pub leader: bool,
     /// Raft protocol version.
     pub protocol_version: String,
-    /// Whether it is a voter.
+    /// Whether the server is a voter.
     pub voter: bool,
-    /// Index of its last log entry, if known. Added in later Consul versions.
+    /// Index of the server's last log entry, if known. Added in later Consul versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_index: Option<u64>,
 }
@@ -81,7 +81,7 @@ impl KeyringRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct KeyringPool {
-    /// Whether it is the WAN pool: the servers of all datacenters.
+    /// Whether this is the WAN pool, which contains the servers of all datacenters.
     #[serde(rename = "WAN")]
     pub wan: bool,
     /// The datacenter that was queried.

@@ -42,7 +42,8 @@ pub struct EntrySettings {
 }
 
 impl OriginAgent {
-    /// Parses the header value that nodes send to each other. Unknown fields are ignored, so that later versions can add some.
+    /// Parses the header value that nodes send to each other. Unknown fields are ignored, so that later versions can
+    /// add some.
     pub fn from_header(value: &[u8]) -> Option<Self> {
         serde_json::from_slice(value).ok()
     }

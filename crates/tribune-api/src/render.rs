@@ -25,7 +25,7 @@ use crate::mesh::ProxyBody;
 pub struct NodeJson<'a> {
     /// The node.
     pub node: &'a Versioned<Node>,
-    /// The datacenter it is in.
+    /// The node's datacenter.
     pub datacenter: &'a str,
     /// Address translation to apply.
     pub addresses: AddressTranslation,
@@ -136,7 +136,7 @@ impl Serialize for CatalogServiceJson<'_> {
 pub struct NodeServicesJson<'a> {
     /// The node.
     pub node: NodeJson<'a>,
-    /// Its instances, sorted by ID.
+    /// The node's service instances, sorted by ID.
     pub services: &'a [ServiceJson<'a>],
 }
 
@@ -186,7 +186,7 @@ pub struct CheckJson<'a> {
     pub node: &'a str,
     /// The check.
     pub check: &'a Check,
-    /// The instance it belongs to, if any.
+    /// The instance that the check belongs to, if any.
     pub service: Option<&'a ServiceInstance>,
     /// Create and modify indexes; zero for checks that exist only on an agent.
     pub indexes: (u64, u64),
@@ -315,7 +315,7 @@ pub struct ServiceHealthJson<'a> {
     pub status: &'a str,
     /// The service; `None` when there is none.
     pub service: Option<AgentServiceJson<'a>>,
-    /// Its checks, then those of the node.
+    /// The instance's checks, followed by those of its node.
     pub checks: Option<&'a [CheckJson<'a>]>,
 }
 

@@ -24,9 +24,9 @@ pub const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct SessionCreateRequest {
     /// Human-readable name.
     pub name: String,
-    /// The node it belongs to; empty means the agent's.
+    /// The node that the session belongs to; empty means the agent's node.
     pub node: String,
-    /// How long its keys cannot be acquired after it ends.
+    /// How long the session's keys cannot be acquired after it ends.
     pub lock_delay: Duration,
     /// `release` or `delete`; empty means `release`.
     pub behavior: String,
@@ -161,16 +161,16 @@ pub struct SessionEntry {
     pub id: String,
     /// Human-readable name.
     pub name: String,
-    /// The node it belongs to.
+    /// The node that the session belongs to.
     pub node: String,
-    /// How long its keys cannot be acquired after it ends, in nanoseconds.
+    /// How long the session's keys cannot be acquired after it ends, in nanoseconds.
     pub lock_delay: u64,
     /// `release` or `delete`.
     pub behavior: String,
     /// Time to live, or empty.
     #[serde(rename = "TTL")]
     pub ttl: String,
-    /// Checks of its node.
+    /// IDs of the node checks that the session depends on.
     #[serde(deserialize_with = "or_default")]
     pub node_checks: Vec<String>,
     /// Index at which the session was created.

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSummary {
-    /// Its name.
+    /// The service name.
     pub name: String,
-    /// The union of its instances' tags.
+    /// The union of the tags of all instances.
     pub tags: Vec<String>,
     /// Number of instances whose checks all pass, including node checks.
     pub passing: usize,
@@ -33,18 +33,18 @@ impl ServiceSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct InstanceSummary {
-    /// Its service.
+    /// Name of the instance's service.
     pub service: String,
     /// Instance ID.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
-    /// The node it runs on.
+    /// The node that the instance runs on.
     pub node: String,
     /// The service address, or the node's address if it has none.
     pub address: String,
-    /// Its port, or 0.
+    /// The instance's port, or 0.
     pub port: u16,
-    /// The worst of its checks and its node's: `passing`, `warning` or `critical`.
+    /// The worst status among the checks of the instance and its node: `passing`, `warning` or `critical`.
     pub status: String,
 }
 
@@ -52,9 +52,9 @@ pub struct InstanceSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeSummary {
-    /// Its name.
+    /// The node name.
     pub node: String,
-    /// Its address.
+    /// The node's address.
     pub address: String,
     /// The worst of all checks on it: `passing`, `warning` or `critical`.
     pub status: String,

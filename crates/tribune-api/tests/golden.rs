@@ -212,7 +212,7 @@ fn status_answers() {
     assert_eq!(json::to_vec("", Layout::Compact).expect("JSON"), b"\"\"");
 }
 
-/// What clients read, from the same files.
+/// Decodes the same golden files with the client types.
 #[test]
 fn clients_read_what_servers_write() {
     let entries: Vec<HealthEntry> = serde_json::from_str(&golden("health-service-web.json")).unwrap();

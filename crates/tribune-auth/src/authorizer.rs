@@ -61,7 +61,8 @@ impl CatalogAuthorizer {
         Self { first_token, ..self }
     }
 
-    /// Returns the state once the first token has been created. Fails with a retryable error if the deadline passes first.
+    /// Returns the state once the first token has been created. Fails with a retryable error if the deadline passes
+    /// first.
     async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Result<Arc<State>, CallError> {
         while state.acl().bootstrapped() == Index(0) {
             let seen = state.index_of(&Topic::Acl);

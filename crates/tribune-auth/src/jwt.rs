@@ -1,8 +1,8 @@
 //! Signature verification for JSON Web Tokens. Validating the claims is left to the caller.
 //!
 //! ```text
-//!   JwtVerifier::verify ─▶ SignedToken ─▶ a key that is known? ─▶ claims
-//!                                            └─ no: KeyFetcher ─▶ JSON Web Key Set
+//!   JwtVerifier::verify ─▶ SignedToken ─▶ known key? ─ yes ─▶ verify the signature ─▶ claims
+//!                                            └─ no ─▶ KeyFetcher ─▶ JSON Web Key Set
 //! ```
 //!
 //! Keys are fetched from an operator-configured URL, and any login attempt can trigger a fetch. Fetches are therefore

@@ -158,7 +158,7 @@ mod tests {
     }
 
     impl CircuitBreaker {
-        /// Its phase at `now`.
+        /// Returns the breaker's phase at `now`.
         fn phase(&self, now: Instant) -> BreakerPhase {
             match self.state {
                 BreakerState::Closed { .. } => BreakerPhase::Closed,

@@ -38,9 +38,9 @@ pub struct Config {
     /// Wait time of each blocking query of a watch. Agents cap it at ten minutes. A shorter time detects a dead
     /// connection sooner.
     pub watch_wait: Duration,
-    /// When and how often requests are retried.
+    /// The retry policy for failed requests.
     pub retry: retry::RetryPolicy,
-    /// When the circuit breaker of a failing agent opens, and for how long.
+    /// Thresholds and cool-down of each agent's circuit breaker.
     pub breaker: circuit_breaker::BreakerThresholds,
     /// Maximum number of responses cached as a fallback for when no agent is reachable. 0 disables the cache.
     pub fallback_responses_max: usize,

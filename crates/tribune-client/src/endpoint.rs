@@ -51,7 +51,7 @@ pub(crate) struct RawResponse {
     pub(crate) body: Bytes,
 }
 
-/// Why one attempt failed, classified by whether it may be retried.
+/// The error of one attempt, classified by whether it may be retried.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     /// Not retryable: every agent would return the same error.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Why a call failed.
+/// An error returned by a client call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The configuration of the client is invalid. Correct it; a retry will not help.
@@ -60,7 +60,7 @@ impl Error {
     }
 }
 
-/// Why one attempt with one agent failed.
+/// The failure of one attempt against one agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AttemptFailure {
     /// The connection could not be established, so the request was never sent.

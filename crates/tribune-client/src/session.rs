@@ -23,10 +23,10 @@ pub struct NewSession {
     /// Time within which the session must be renewed. At least 10 s, unless the servers allow less.
     #[serde(rename = "TTL", skip_serializing_if = "Option::is_none", serialize_with = "write_span")]
     pub ttl: Option<Duration>,
-    /// How long its keys cannot be locked after it ends. `None` means 15 s.
+    /// How long the session's keys cannot be locked after it ends. `None` means 15 s.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write_span")]
     pub lock_delay: Option<Duration>,
-    /// Whether its keys are removed when it ends, instead of being released.
+    /// Whether the session's keys are deleted instead of released when it ends.
     #[serde(rename = "Behavior", serialize_with = "write_behavior")]
     pub deletes_keys: bool,
     /// Node checks that invalidate the session when they become critical. `None` means the node's liveness check.

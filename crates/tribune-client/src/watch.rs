@@ -111,7 +111,7 @@ impl WatchLoop {
         if answer.index.0 == 0 && hash.is_none() {
             return Err(Error::Malformed {
                 address: reply.address,
-                reason: "it has no index, so this query cannot be watched; poll it instead".into(),
+                reason: "the response has no index, so this query cannot be watched; poll it instead".into(),
             });
         }
         Ok(self.cursor.advance_to(answer.index.0, reply.body).then_some(answer))
@@ -136,7 +136,7 @@ impl WatchCursor {
     }
 }
 
-/// How soon the next request may follow.
+/// The pacing of a watch's next request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum WatchPacing {
     /// No request was sent yet.

@@ -53,7 +53,8 @@ pub enum TokenSource {
         scope: AccessScope,
         /// The index of [`Topic::Acl`] in that state.
         acl_index: Index,
-        /// When the token or one of its roles or policies last changed; zero if none has since the token was created.
+        /// Index of the last change to the token or one of its roles or policies; zero if none has changed since the
+        /// token was created.
         changed_at: Index,
     },
     /// The response of a server to this client agent.

@@ -69,38 +69,39 @@ impl Default for Config {
 /// A server as seen by gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotMember {
-    /// Its stable id, the same as in Raft.
+    /// The server's stable ID, the same as in Raft.
     pub id: SmolStr,
-    /// Its node name.
+    /// The server's node name.
     pub name: SmolStr,
     /// The server's `ip:port`.
     pub address: SmolStr,
     /// The Consul version that it advertises.
     pub version: SmolStr,
-    /// Its Tribune version.
+    /// The server's Tribune version.
     pub release: SmolStr,
     /// The feature level that it supports.
     pub feature_level: FeatureLevel,
-    /// Its gossip status.
+    /// The server's gossip status.
     pub liveness: Liveness,
-    /// Whether it only replicates and never votes.
+    /// Whether the server only replicates and never votes.
     pub read_replica: bool,
 }
 
 /// A server of the Raft cluster, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotPeer {
-    /// Its stable id.
+    /// The server's stable ID.
     pub id: SmolStr,
-    /// Its address in the Raft membership.
+    /// The server's address in the Raft membership.
     pub address: SmolStr,
-    /// Whether it is a voter.
+    /// Whether the server is a voter.
     pub voter: bool,
     /// The last log entry it is known to have (Raft's match index).
     pub matched: Index,
-    /// Time since its last response to the leader: zero for the leader itself, `None` if it has never responded.
+    /// Time since the server last responded to the leader: zero for the leader itself, `None` if it has never
+    /// responded.
     pub last_contact: Option<Duration>,
-    /// Whether it has lost log entries that it had acknowledged.
+    /// Whether the server has lost log entries that it had acknowledged.
     pub lost_log: bool,
 }
 
@@ -149,13 +150,13 @@ pub enum AutopilotStep {
 /// The reason for removing a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RemovalReason {
-    /// It left gracefully.
+    /// The server left gracefully.
     Left,
-    /// It stopped responding.
+    /// The server stopped responding.
     Failed,
     /// No gossip member has its ID.
     NotAMember,
-    /// It restarted without its log and must be added again.
+    /// The server restarted without its log and must be added again.
     LostLog,
 }
 
@@ -182,7 +183,7 @@ struct ServerHistory {
     healthy: bool,
     /// When `healthy` last changed.
     since: Timestamp,
-    /// When it became failed or unknown.
+    /// When the server's status became failed or unknown.
     dead_since: Option<Timestamp>,
 }
 

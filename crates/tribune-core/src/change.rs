@@ -36,34 +36,35 @@ pub enum Change {
     },
     /// A service instance was added, changed or removed.
     Instance {
-        /// The node it runs on.
+        /// The node that the instance runs on.
         node: NodeName,
         /// The instance.
         instance: InstanceId,
-        /// Its service. An instance that moves to another service is removed from the old one and added to the new one.
+        /// The instance's service. An instance that moves to another service is removed from the old one and added to
+        /// the new one.
         service: ServiceName,
         /// The kind of change.
         what: RecordChange,
-        /// Its own address, or empty.
+        /// The instance's own address, or empty.
         address: SmolStr,
-        /// Its port, or 0.
+        /// The instance's port, or 0.
         port: u16,
     },
     /// A check was added or removed, or its status changed. Output-only updates are not recorded.
     Check {
-        /// The node it is on.
+        /// The check's node.
         node: NodeName,
         /// The check.
         check: CheckId,
         /// The human-readable name.
         name: SmolStr,
-        /// The instance it belongs to, with its service.
+        /// The instance that the check belongs to, with its service.
         owner: Option<(InstanceId, ServiceName)>,
         /// The previous status, or `None` if the check is new.
         from: Option<HealthStatus>,
         /// The new status, or `None` if the check was removed.
         to: Option<HealthStatus>,
-        /// Its output after the change, or the last one.
+        /// The check's output after the change, or its last output.
         output: Arc<str>,
     },
     /// A key was written, removed, locked or unlocked.
@@ -74,7 +75,7 @@ pub enum Change {
         what: KeyChange,
         /// The session that holds or just released the lock.
         session: Option<SessionId>,
-        /// Its flags.
+        /// The key's flags.
         flags: u64,
         /// The new value, or `None` if the key was removed.
         value: Option<ChangedValue>,
@@ -87,9 +88,9 @@ pub enum Change {
         session: SessionId,
         /// The human-readable name.
         name: SmolStr,
-        /// The node it belongs to.
+        /// The node that the session belongs to.
         node: NodeName,
-        /// The reason it ended, or `None` if it was just created.
+        /// The reason the session ended, or `None` if it was just created.
         ended: Option<SessionEnd>,
     },
     /// A server was elected.
@@ -103,7 +104,7 @@ pub enum Change {
     DatacenterLink {
         /// The datacenter.
         datacenter: DatacenterName,
-        /// Whether it became unreachable.
+        /// Whether the datacenter became unreachable.
         is_cut: bool,
     },
 }
@@ -158,7 +159,7 @@ impl KeyChange {
 /// The value of a key before or after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedValue {
-    /// Its length in bytes.
+    /// Length of the value in bytes.
     pub length: u64,
     /// The value itself, unless it is longer than [`CHANGE_VALUE_BYTES_MAX`].
     pub value: Option<KvValue>,
@@ -174,13 +175,13 @@ impl From<&KvValue> for ChangedValue {
 /// The reason a session ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionEnd {
-    /// It was destroyed explicitly.
+    /// The session was destroyed explicitly.
     Destroyed,
-    /// It was not renewed in time.
+    /// The session was not renewed in time.
     Expired,
-    /// Its node was removed.
+    /// The session's node was removed.
     NodeRemoved,
-    /// This check of its node was removed or turned critical.
+    /// This check on the session's node was removed or turned critical.
     CheckFailed(SmolStr),
     /// The state was replaced by a snapshot that does not contain it.
     Restored,

@@ -55,7 +55,7 @@ pub enum Command {
     SetDatacenterLink {
         /// The datacenter.
         datacenter: DatacenterName,
-        /// Whether none of its servers can be reached.
+        /// Whether all servers of the datacenter are unreachable.
         is_cut: bool,
     },
     /// Writes only those checks that worsen the health of an existing node's services.
@@ -133,7 +133,7 @@ pub enum CommandOutcome {
     Transacted {
         /// Whether something changed.
         changed: bool,
-        /// The results of its operations.
+        /// The results of the transaction's operations.
         results: Vec<TxnResult>,
     },
 }
@@ -154,7 +154,7 @@ pub enum CommandRefusal {
         name: NodeName,
         /// The ID of the node that holds the name.
         holder: SmolStr,
-        /// Its address.
+        /// Address of the node that holds the name.
         holder_address: SmolStr,
         /// The ID of the requesting node.
         id: SmolStr,

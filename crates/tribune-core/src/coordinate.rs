@@ -18,9 +18,9 @@ pub const DIMENSIONS: usize = 8;
 
 /// The initial and maximum error estimate.
 const ERROR_MAX: f64 = 1.5;
-/// How much one measurement may change the error estimate.
+/// Maximum weight of one measurement in the error estimate.
 const ERROR_SHARE: f64 = 0.25;
-/// How much one measurement may change the position.
+/// Maximum weight of one measurement in the position.
 const POSITION_SHARE: f64 = 0.25;
 /// Minimum height.
 const HEIGHT_MIN: f64 = 10.0e-6;
@@ -55,7 +55,7 @@ pub struct Coordinate {
 pub struct NodeCoordinate {
     /// The node.
     pub node: NodeName,
-    /// Its coordinate.
+    /// The node's network coordinate.
     pub coordinate: Coordinate,
 }
 

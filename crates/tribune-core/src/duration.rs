@@ -13,7 +13,7 @@ pub struct GoDuration(pub i64);
 /// A duration parse error. The messages match Go's because they appear in API responses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
-    /// It is not a sequence of numbers with units, or too large.
+    /// The text is not a sequence of numbers with units, or the duration is too large.
     #[error("time: invalid duration {0:?}")]
     Malformed(String),
     /// A number has no unit after it.
@@ -114,7 +114,7 @@ fn parse_term<'a>(rest: &'a str, text: &str) -> Result<(u64, &'a str), InvalidDu
     nanos.checked_add(fraction_of(fraction, unit)).map(|nanos| (nanos, after)).ok_or_else(malformed)
 }
 
-/// `0.<digits>` of a unit, rounded down. Digits beyond what a nanosecond can show are dropped.
+/// Returns `0.<digits>` of a unit, rounded down to whole nanoseconds.
 fn fraction_of(digits: &str, unit: u64) -> u64 {
     /// An hour has fewer than 10^13 nanoseconds; more digits than this cannot matter.
     const DIGITS_MAX: usize = 18;

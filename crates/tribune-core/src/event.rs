@@ -38,10 +38,10 @@ pub struct Event {
 /// An event validation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEvent {
-    /// It has no name.
+    /// The event has no name.
     #[error("Missing name")]
     Nameless,
-    /// It has a tag filter, but no service filter.
+    /// The event has a tag filter but no service filter.
     #[error("Cannot provide tag filter without service filter")]
     TagWithoutService,
     /// A filter is not a valid regular expression. The first field names the filter.

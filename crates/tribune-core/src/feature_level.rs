@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(restored.feature_level(), FeatureLevel::CURRENT, "a restore does not forget it");
     }
 
-    /// External monitors register a host anew after it was set up again.
+    /// External monitors register a host again after it is reprovisioned.
     #[test]
     fn a_node_without_a_liveness_check_takes_another_id_once_all_servers_know_that_rule() {
         let node = |id: &str| Node { id: id.into(), ..Node::new(NodeName::new("ext").unwrap(), "10.0.0.1") };

@@ -145,7 +145,7 @@ impl<V> MapKeys for BTreeMap<SmolStr, V> {
 
 /// A type whose values can be filtered.
 pub trait Filterable {
-    /// Its fields.
+    /// The fields that a filter can select.
     const FIELDS: &'static [FilterField];
 
     /// Whether `probe` accepts any of the values that the path leads to, tried in order. Filters pass only paths that

@@ -106,7 +106,7 @@ macro_rules! name_types {
                 Ok(Self(text))
             }
 
-            /// The name as it was written.
+            /// Returns the name as it was written.
             pub fn as_str(&self) -> &str {
                 &self.0
             }

@@ -16,10 +16,10 @@ pub const KV_KEY_BYTES_MAX: usize = 4096;
 /// A key validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidKvKey {
-    /// It is the empty string, which stands for the whole store.
+    /// The key is empty. The empty string denotes the whole store.
     #[error("a key must not be empty")]
     Empty,
-    /// It is longer than [`KV_KEY_BYTES_MAX`].
+    /// The key is longer than [`KV_KEY_BYTES_MAX`].
     #[error("key is {0} bytes long, but the limit is {KV_KEY_BYTES_MAX} bytes")]
     TooLong(usize),
 }
@@ -40,7 +40,7 @@ impl KvKey {
         }
     }
 
-    /// The key as it was written.
+    /// Returns the key as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }

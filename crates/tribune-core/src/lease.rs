@@ -157,7 +157,7 @@ impl LeaseTimers {
         }
     }
 
-    /// When the next lease expires.
+    /// Returns the time at which the next lease expires.
     pub fn next_deadline(&self) -> Option<Duration> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }

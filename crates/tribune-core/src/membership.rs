@@ -35,23 +35,23 @@ pub const NOT_ALIVE_OUTPUT: &str = "Agent not live or unreachable";
 pub struct Member {
     /// The record that is registered when the catalog does not have the node yet, or has it with another address or id.
     pub node: Node,
-    /// Whether it is alive.
+    /// The member's gossip status.
     pub liveness: Liveness,
-    /// How a server is registered as a service; `None` for nodes that are not servers.
+    /// The service registration of a server; `None` for nodes that are not servers.
     pub server: Option<ServerRegistration>,
 }
 
 /// Whether a member is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// It responds to probes.
+    /// The member responds to probes.
     Alive,
-    /// It stopped responding without leaving.
+    /// The member stopped responding without leaving.
     Failed,
-    /// It left gracefully.
+    /// The member left gracefully.
     Left,
-    /// It seems to have failed together with many others, so the fault may be on the observer's side: its catalog
-    /// entry is left as it is.
+    /// The member seems to have failed together with many others, so the fault may be on the observer's side. Its
+    /// catalog entry is left unchanged.
     Unconfirmed,
 }
 
@@ -60,18 +60,18 @@ pub enum Liveness {
 pub struct ServerRegistration {
     /// Port for other servers.
     pub port: u16,
-    /// Its metadata.
+    /// Metadata of the server's service instance.
     pub meta: SmallMap,
 }
 
-/// What happens to nodes that a leader registered and that are no longer members.
+/// The policy for nodes that a leader registered and that are no longer members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnknownNodes {
-    /// They are removed.
+    /// Remove the nodes.
     Remove,
-    /// They are kept, but marked as failed if a member has their name.
+    /// Keep the nodes, but mark one as failed if a member has its name.
     FailReplaced,
-    /// They are kept: the list of members may not be complete yet, as after a start.
+    /// Keep the nodes, because the member list may still be incomplete, as after startup.
     Keep,
 }
 
@@ -161,7 +161,7 @@ fn release_name(
     mark_failed(&Member { node: holder.clone(), ..member.clone() }, Some(known))
 }
 
-/// Registers what the catalog lacks of a node that is alive, in one command.
+/// Returns one command that registers the parts of a live node that the catalog lacks.
 fn register_member(member: &Member, known: Option<NodeView<'_>>) -> Result<Option<Command>, InvalidName> {
     let service = member.server.as_ref().map(server_instance).transpose()?;
     let check = liveness_check(HealthStatus::Passing, ALIVE_OUTPUT)?;

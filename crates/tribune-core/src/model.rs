@@ -67,20 +67,20 @@ impl<V> FromIterator<(SmolStr, V)> for SmallMap<V> {
 pub struct Versioned<T> {
     /// The record itself.
     pub value: T,
-    /// When it was created (`CreateIndex`).
+    /// Raft index at which the record was created (`CreateIndex`).
     pub created: Index,
-    /// When it last changed (`ModifyIndex`).
+    /// Raft index at which the record was last modified (`ModifyIndex`).
     pub modified: Index,
 }
 
 /// A host that runs services.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name; the identity of a node in the catalog.
+    /// The node name, which identifies the node in the catalog.
     pub name: NodeName,
-    /// Its UUID in lower case, or empty for nodes registered without one.
+    /// The node's UUID in lowercase, or empty for nodes registered without one.
     pub id: SmolStr,
-    /// Its IP address or host name.
+    /// The node's IP address or hostname.
     pub address: SmolStr,
     /// Further addresses by purpose (`lan`, `wan`, `lan_ipv4`, …).
     pub tagged_addresses: SmallMap,
@@ -105,7 +105,7 @@ pub struct ServiceAddress {
     pub port: u16,
 }
 
-/// How much traffic an instance should get, relative to its siblings (SRV weight).
+/// The share of traffic that an instance should get, relative to other instances of its service (SRV weight).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceWeights {
     /// While all checks pass; 1 to 65535.
@@ -123,7 +123,7 @@ impl Default for ServiceWeights {
 /// One port of a service that has several.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedPort {
-    /// Its name, unique within the service.
+    /// The port name, unique within the service.
     pub name: SmolStr,
     /// Port, never 0.
     pub port: u16,
@@ -151,13 +151,13 @@ pub struct MeshRole {
 /// One running instance of a service on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceInstance {
-    /// Unique on its node.
+    /// The instance ID, unique on the node.
     pub id: InstanceId,
-    /// The service it is an instance of.
+    /// The name of the service.
     pub name: ServiceName,
     /// Labels in the order given, duplicates kept.
     pub tags: Box<[SmolStr]>,
-    /// Its IP address or host name; empty means that of the node.
+    /// The instance's IP address or hostname; empty means the node's address.
     pub address: SmolStr,
     /// Further addresses by purpose.
     pub tagged_addresses: SmallMap<ServiceAddress>,
@@ -170,15 +170,15 @@ pub struct ServiceInstance {
     pub socket_path: SmolStr,
     /// SRV weights.
     pub weights: ServiceWeights,
-    /// Whether its tags may be changed in the catalog without the agent reverting them.
+    /// Whether the tags may be changed in the catalog without the agent reverting them.
     pub enable_tag_override: bool,
-    /// Whether it supports the service mesh's protocol natively.
+    /// Whether the instance supports the service mesh's protocol natively.
     #[serde(default)]
     pub connect_native: bool,
-    /// All its ports, when it has several; [`ServiceInstance::port`] is the default one.
+    /// All ports of a multi-port instance; [`ServiceInstance::port`] is the default one.
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
     pub named_ports: Box<[NamedPort]>,
-    /// Its service mesh role, which is usually `None`.
+    /// The instance's service mesh role, which is usually `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<Arc<MeshRole>>,
 }
@@ -254,11 +254,11 @@ fn deserialize_shared_text<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<st
 /// those of the instance it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// Unique on its node.
+    /// The check ID, unique on the node.
     pub id: CheckId,
     /// The human-readable name.
     pub name: SmolStr,
-    /// Its current status.
+    /// The check's current status.
     pub status: HealthStatus,
     /// Free-form notes from the check's definition.
     #[serde(deserialize_with = "deserialize_shared_text")]
@@ -266,11 +266,11 @@ pub struct Check {
     /// The output of the last probe.
     #[serde(deserialize_with = "deserialize_shared_text")]
     pub output: Arc<str>,
-    /// The instance it belongs to; `None` for a check of the node itself.
+    /// The instance that the check belongs to; `None` for a node check.
     pub service_id: Option<InstanceId>,
     /// The kind of check (`http`, `ttl`, …), or empty.
     pub kind: SmolStr,
-    /// How it is probed, for external monitors; `None` for an agent's own checks.
+    /// The probe definition, for external monitors; `None` for an agent's own checks.
     pub definition: Option<Arc<CheckDefinition>>,
     /// The formatted probe interval (`10s`), or empty.
     #[serde(default)]
@@ -298,7 +298,8 @@ impl Check {
     }
 }
 
-/// How a check is probed. Each kind has its own fields; [`CheckSpec::kind`](crate::CheckSpec::kind) says which apply.
+/// The probe settings of a check. Each kind has its own fields; [`CheckSpec::kind`](crate::CheckSpec::kind) determines
+/// which apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CheckDefinition {

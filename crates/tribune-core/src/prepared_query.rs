@@ -45,7 +45,7 @@ pub struct PreparedQueryDefinition {
     pub name: SmolStr,
     /// The session that bounds its lifetime, or empty.
     pub session: SmolStr,
-    /// The token it is executed with, or empty.
+    /// The token that the query is executed with, or empty.
     pub token: SmolStr,
     /// The template settings, if this is a template.
     pub template: Option<QueryTemplateSpec>,
@@ -144,7 +144,8 @@ impl ServiceQuery {
 }
 
 impl PreparedQueryDefinition {
-    /// Whether it has neither a name nor a template. No `query` rule applies to such a query, and its id is its secret.
+    /// Returns whether the query has neither a name nor a template. No `query` rule applies to such a query, and its ID
+    /// is its secret.
     pub fn is_unnamed(&self) -> bool {
         self.name.is_empty() && self.template.is_none()
     }

@@ -15,18 +15,18 @@ use crate::state::{LIVENESS_CHECK, NodeView, View};
 /// The instance under which a server of the datacenter is registered; the leader registers and removes it.
 pub const SERVER_INSTANCE: &str = "consul";
 
-/// How many checks go into one command, when their instances are registered already: large enough that a thousand
-/// changes are a handful of log entries, small enough that each entry stays small.
+/// Number of checks per command when their instances are already registered: large enough that a thousand changes are a
+/// handful of log entries, small enough that each entry stays small.
 pub const CHECKS_PER_COMMAND: usize = 256;
 
 /// The state that the catalog should have for a node, according to its agent.
 #[derive(Debug, Clone)]
 pub struct DesiredNode<'a> {
-    /// Its own record.
+    /// The node record.
     pub node: &'a Node,
-    /// Its services.
+    /// The node's service instances.
     pub services: Vec<&'a ServiceInstance>,
-    /// Its checks.
+    /// The node's checks.
     pub checks: Vec<DesiredCheck>,
 }
 
@@ -80,7 +80,7 @@ pub fn reconcile_node(mine: &DesiredNode<'_>, view: View<'_>) -> ReconcilePlan {
     plan
 }
 
-/// A registration of part of a node. Its own record is written only when the catalog has none.
+/// Returns a command that registers part of a node. The node record is written only if the catalog has none.
 pub fn registration_command(
     node: &Node,
     skip_node: bool,

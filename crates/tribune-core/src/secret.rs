@@ -38,7 +38,7 @@ pub struct SecretUrl(SmolStr);
 pub struct SecretHeaders(SmallMap<Box<[SmolStr]>>);
 
 impl SecretUrl {
-    /// The URL with its secrets.
+    /// Returns the URL with its secrets unmasked.
     pub fn expose_secret(&self) -> &str {
         &self.0
     }

@@ -63,10 +63,10 @@ impl fmt::Display for SessionId {
 /// The handling of a session's locked keys when it ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionBehavior {
-    /// They are released.
+    /// The session's keys are released.
     #[default]
     Release,
-    /// They are deleted.
+    /// The session's keys are deleted.
     Delete,
 }
 
@@ -74,21 +74,21 @@ pub enum SessionBehavior {
 /// TTL, while it is renewed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Its id.
+    /// The session ID.
     pub id: SessionId,
     /// The human-readable name.
     pub name: SmolStr,
-    /// The node it belongs to.
+    /// The node that the session belongs to.
     pub node: NodeName,
-    /// How long its keys cannot be locked after it ends. At most [`LOCK_DELAY_MAX`].
+    /// How long the session's keys cannot be locked after it ends. At most [`LOCK_DELAY_MAX`].
     pub lock_delay: Duration,
-    /// The handling of its keys when it ends.
+    /// Whether the session's keys are released or deleted when it ends.
     pub behavior: SessionBehavior,
     /// The TTL within which it must be renewed; `None` when it need not be.
     pub ttl: Option<Duration>,
     /// The TTL as originally written, for display.
     pub ttl_text: SmolStr,
-    /// Checks of its node that must not turn critical; `None` when none were named.
+    /// Node checks that must not turn critical; `None` if none were specified.
     pub node_checks: Option<Box<[CheckId]>>,
     /// Checks of instances on its node that must not turn critical; `None` when none were named.
     pub service_checks: Option<Box<[CheckId]>>,
@@ -110,7 +110,7 @@ impl Session {
         }
     }
 
-    /// All checks that it depends on; there may be duplicates.
+    /// Returns all checks that the session depends on, possibly with duplicates.
     pub fn checks(&self) -> impl Iterator<Item = &CheckId> {
         self.node_checks.iter().flatten().chain(self.service_checks.iter().flatten())
     }

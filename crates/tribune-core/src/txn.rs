@@ -21,12 +21,12 @@ pub(crate) const TXN_RESULT_OVERHEAD_BYTES: usize = 1024;
 pub struct Transaction(pub Vec<TxnOp>);
 
 impl Transaction {
-    /// Returns whether it reads key trees, whose results may be large.
+    /// Returns whether the transaction reads key trees, whose results may be large.
     pub fn reads_trees(&self) -> bool {
         self.0.iter().any(|op| matches!(op, TxnOp::KvRead(KvRead::GetTree(_))))
     }
 
-    /// Whether it reads records of the catalog.
+    /// Returns whether the transaction reads catalog records.
     pub(crate) fn reads_catalog(&self) -> bool {
         self.0.iter().any(|op| {
             matches!(
@@ -38,7 +38,7 @@ impl Transaction {
         })
     }
 
-    /// The instances that it writes.
+    /// Returns the instances that the transaction writes.
     pub(crate) fn written_services(&self) -> impl Iterator<Item = &ServiceInstance> {
         self.0.iter().filter_map(|op| match op {
             TxnOp::Service(_, CatalogOp::Set(service) | CatalogOp::SetAt(service, _)) => Some(&**service),
@@ -46,7 +46,7 @@ impl Transaction {
         })
     }
 
-    /// Returns whether it contains only reads.
+    /// Returns whether the transaction contains only reads.
     pub fn is_read_only(&self) -> bool {
         self.0.iter().all(|op| match op {
             TxnOp::KvRead(_) => true,
@@ -104,11 +104,11 @@ pub enum KvRead {
 pub enum CatalogOp<K, T> {
     /// Reads the record, which must exist.
     Get(K),
-    /// Writes it.
+    /// Writes the record.
     Set(Box<T>),
     /// Writes the record if it has this modify index. 0 means that it must not exist.
     SetAt(Box<T>, Index),
-    /// Removes it.
+    /// Removes the record.
     Delete(K),
     /// Removes the record if it has this modify index.
     DeleteAt(K, Index),
@@ -117,7 +117,7 @@ pub enum CatalogOp<K, T> {
 /// The result of one operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnResult {
-    /// An entry. Those that were written come without their value.
+    /// A KV entry. The result of a write omits the value.
     Kv(Versioned<KvEntry>),
     /// A node.
     Node(Versioned<Node>),
@@ -129,7 +129,7 @@ pub enum TxnResult {
         node: NodeName,
         /// The check.
         check: Versioned<Check>,
-        /// The instance it belongs to.
+        /// The instance that the check belongs to.
         service: Option<Box<ServiceInstance>>,
     },
     /// The remaining results exceed [`TXN_RESULTS_BYTES_MAX`]. Such a transaction is rejected when proposed, but is

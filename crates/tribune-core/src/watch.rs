@@ -41,7 +41,7 @@ pub struct Watch<'a> {
     pub authorizer: &'a dyn Authorizer,
     /// The topics to wait for.
     pub topics: &'a WatchedTopics,
-    /// How current the resulting state must be.
+    /// The required consistency of the resulting state.
     pub consistency: ReadConsistency,
 }
 
@@ -76,8 +76,8 @@ impl WatchedTopics {
         self.data_index(view).max(self.rights_index(view))
     }
 
-    /// Returns when the data last changed, as far as the caller may know; zero if it never has. It is the same for
-    /// callers with equal rights.
+    /// Returns the index of the last change to the data, as far as the caller may know; zero if it has never changed.
+    /// It is the same for callers with equal rights.
     pub fn data_index(&self, view: View<'_>) -> Index {
         self.visible_topics(view).fold(Index(0), |latest, topic| latest.max(view.state().index_of(topic)))
     }
@@ -98,8 +98,8 @@ impl Watch<'_> {
     ///
     /// # Errors
     ///
-    /// [`AuthorizeError::UnknownToken`] if the caller's token no longer exists, and [`AuthorizeError::Call`] if there is
-    /// no state of the required consistency.
+    /// [`AuthorizeError::UnknownToken`] if the caller's token no longer exists, and [`AuthorizeError::Call`] if there
+    /// is no state of the required consistency.
     pub async fn wait(self, caller: &Authority, after: Index, wait: Duration) -> Result<WatchOutcome, AuthorizeError> {
         let Self { catalog, authorizer, topics, consistency } = self;
         let changes = {

@@ -145,7 +145,7 @@ impl DnsAnswerCache {
         Some(entry)
     }
 
-    /// Caches a prepared answer that was made from `state`.
+    /// Caches a prepared answer that was built from `state`.
     pub(crate) fn insert(
         &mut self,
         key: &DnsCacheKey,

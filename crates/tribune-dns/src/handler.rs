@@ -405,7 +405,7 @@ impl DnsHandler {
         }
     }
 
-    /// Drafts the answer from what a datacenter returns for `subject`.
+    /// Drafts the answer from the records that a datacenter returns for `subject`.
     async fn ask_datacenter(
         &self,
         deferred: &DeferredQuery,

@@ -48,7 +48,7 @@ pub(crate) struct RecursorClient {
 #[derive(Debug, Default)]
 struct RecursorHealth {
     last_answer: Option<Instant>,
-    /// It is skipped until then.
+    /// The recursor is skipped until this time.
     skipped_until: Option<Instant>,
 }
 

@@ -47,7 +47,7 @@ enum ReplySource {
 }
 
 impl UdpWorker {
-    /// The same as [`UdpWorker::run`], one datagram at a time.
+    /// Like [`UdpWorker::run`], but handles one datagram at a time.
     pub(crate) fn run_on_all_addresses(self, shutdown: &CancellationToken) {
         let (mut packet, mut control) = (vec![0; DATAGRAM_BYTES_MAX], cmsg_space!(in6_pktinfo));
         let mut answer = Vec::new();

@@ -105,7 +105,7 @@ async fn the_letter_case_of_a_question_comes_back() {
     server.stop().await;
 }
 
-/// What RFC 8906 asks of every server, case by case.
+/// Checks each requirement of RFC 8906.
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_questions_get_the_answers_of_rfc_8906() {
     let server = Server::start(config());
@@ -362,7 +362,7 @@ async fn aliases_that_lead_outside_are_followed() {
     server.stop().await;
 }
 
-/// Who does not ask for recursion (RD=0) wants to know what this server knows itself.
+/// A query without recursion (RD=0) is answered from local data only.
 #[tokio::test(flavor = "multi_thread")]
 async fn recursors_are_asked_only_for_those_who_want_it() {
     let recursor = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -538,7 +538,7 @@ async fn an_alias_to_an_unreachable_datacenter_is_a_failure() {
     server.stop().await;
 }
 
-/// What the caches of all workers may take, with what the allocator and the sockets add.
+/// Memory limit for the caches of all workers, including allocator and socket overhead.
 const GROWTH_BYTES_MAX: usize = 96 << 20;
 
 /// Set in the process that has nothing but the following test, so that it can look at its memory.

@@ -225,7 +225,7 @@ async fn a_clock_on_disk_that_has_ended_begins_anew() {
     assert_eq!((fired.lamport_time, node.pool.events().len()), (1, 1));
 }
 
-/// A packet that names members nobody has heard of.
+/// Builds a packet that names unknown members.
 fn packet(to: GossipPeer, numbers: std::ops::Range<usize>, broadcast: Option<&GossipBroadcast>) -> Vec<u8> {
     let (mut codec, mut packet) = (PostcardCodec, Vec::new());
     let header = Header { src: ghost(0), src_incarnation: 0, dst: to, message: Message::Gossip };

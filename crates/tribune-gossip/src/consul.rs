@@ -17,7 +17,7 @@ use tokio::time::timeout;
 )]
 pub struct ConsulAgentFound;
 
-/// A request that a Consul agent answers for any sender: a ping with a sequence number and an empty node name.
+/// A request that a Consul agent responds to for any sender: a ping with a sequence number and an empty node name.
 const PING: &[u8] = b"\x00\x82\xa5SeqNo\x01\xa4Node\xa0";
 
 /// First bytes of Consul messages: ack, push-pull state, compressed, encrypted, error and label.
@@ -58,7 +58,7 @@ mod tests {
     use crate::lan::LanTransport;
     use crate::transport::{GossipTransport, MemberAddress};
 
-    /// Answers as Consul 1.8.7 does, with or without a gossip key.
+    /// Responds like Consul 1.8.7, with or without a gossip key.
     async fn serve_like_consul(listener: TcpListener, has_key: bool) {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();

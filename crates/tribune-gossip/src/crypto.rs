@@ -4,7 +4,7 @@
 //! ```text
 //! packet   version  mode  pool tag (4)             [nonce (12)]  body
 //! request  version  mode  length (2)  pool name     nonce (12)   body
-//! answer   version  mode  length (2)  pool name     nonce (12)   body     bound to the request's nonce
+//! response version  mode  length (2)  pool name     nonce (12)   body     bound to the request's nonce
 //! ```
 //!
 //! The label (pool type and datacenter) is authenticated in every message, so pools that share a key never accept each

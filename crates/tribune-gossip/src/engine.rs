@@ -5,7 +5,7 @@
 //!  commands ──┐                                          ┌──▶ packet sender ──▶ transport (packets)
 //!  packets ───┼──▶ loop: foca, member list, broadcasts ──┼──▶ exchanges ──▶ transport (requests) ──┐
 //!  timers ────┤                                          └──▶ members, events (published)          │
-//!  answers ───┴────────────────────────────────────────────────────────────────────────────────────┘
+//!  responses ─┴────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! foca schedules timers through the loop. Timers that would declare a member failed are not passed back to it:

@@ -6,10 +6,10 @@ use crate::keyring::KeyringFileError;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A configuration value is invalid.
-    #[error("gossip configuration: {0}")]
+    #[error("invalid gossip configuration: {0}")]
     Config(String),
     /// A socket operation failed.
-    #[error("gossip socket: {0}")]
+    #[error("gossip socket error: {0}")]
     Socket(#[from] std::io::Error),
     /// The keyring file could not be read or written.
     #[error(transparent)]

@@ -314,8 +314,8 @@ impl GossipPool {
         self.shared.commands.send(command).await.is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// Sets or removes one tag of this node, and leaves the others as they are. Fails if the tags would exceed their limits.
-    /// Does nothing once the pool has stopped.
+    /// Sets or removes one tag of this node, and leaves the others as they are. Fails if the tags would exceed their
+    /// limits. Does nothing once the pool has stopped.
     pub async fn set_tag(&self, name: &str, value: Option<String>) -> Result<(), Error> {
         let (reply, answer) = oneshot::channel();
         let _ = self.shared.commands.send(EngineCommand::SetTag { name: name.to_owned(), value, reply }).await;

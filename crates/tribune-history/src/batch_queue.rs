@@ -16,7 +16,7 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 pub struct AppliedChanges {
     /// The index of the last entry of the batch.
     pub through: Index,
-    /// When it was applied.
+    /// When the batch was applied.
     pub time: Timestamp,
     /// The entries that changed the state, with their changes.
     pub entries: Vec<(Index, Vec<Change>)>,

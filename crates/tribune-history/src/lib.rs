@@ -4,7 +4,7 @@
 //! files. Readers use an immutable timeline and read older files themselves.
 //!
 //! ```text
-//!   state machine ─▶ BatchQueue ─▶ Recorder ─▶ segment files          HistoryReader
+//!   state machine ─▶ BatchQueue ─▶ Recorder ─▶ segment files          History::read_*
 //!                    bounded          └──────▶ Timeline (published) ─────┘   └─ older segments, by their summaries
 //! ```
 //!

@@ -25,7 +25,7 @@ pub struct PastChange {
     pub cursor: HistoryCursor,
     /// The index of the log entry that caused it, or 0 for a gap.
     pub index: Index,
-    /// When this server applied it.
+    /// When this server applied the change.
     pub time: Timestamp,
     /// The event.
     pub event: PastEvent,

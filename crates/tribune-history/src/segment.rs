@@ -22,9 +22,9 @@ pub(crate) type SegmentRecords = imbl::Vector<Arc<HistoryRecord>>;
 pub(crate) struct SegmentSummary {
     pub(crate) start: HistoryCursor,
     pub(crate) end: HistoryCursor,
-    /// Where its last gap ends.
+    /// The end of the segment's last gap.
     pub(crate) last_gap: Option<HistoryCursor>,
-    /// When its last change happened.
+    /// Time of the segment's last change.
     pub(crate) last_time: Timestamp,
     pub(crate) names: BloomFilter,
     /// The approximate size of its records in bytes.
@@ -109,7 +109,7 @@ pub(crate) fn summary_path(records: &Path) -> PathBuf {
 pub(crate) struct ClosedSegment {
     pub(crate) summary: SegmentSummary,
     pub(crate) content: SegmentContent,
-    /// Its size in bytes, on disk or in memory.
+    /// The segment's size in bytes, on disk or in memory.
     pub(crate) bytes: u64,
 }
 
@@ -127,7 +127,7 @@ impl ClosedSegment {
         Ok(Self { summary: SegmentSummary::read_beside(&path, bytes)?, content: SegmentContent::File(path), bytes })
     }
 
-    /// Its records. Blocks while a file is read.
+    /// Returns the segment's records. Blocks while a file is read.
     pub(crate) fn records(&self) -> io::Result<SegmentRecords> {
         match &self.content {
             SegmentContent::Memory(records) => Ok(records.clone()),

@@ -34,7 +34,7 @@ impl StatusSince {
     }
 }
 
-/// When each check that is in the catalog last changed its status.
+/// The time of the last status change of each check in the catalog.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct StatusTimes {
     times: imbl::OrdMap<CheckHash, (Timestamp, HealthStatus)>,

@@ -39,7 +39,7 @@ impl Server {
         Self::start(config)
     }
 
-    /// The same server after a restart: its log is applied again from here.
+    /// Restarts the server, which applies its log again from here.
     fn restart(self) -> Self {
         self.history.close();
         Self::start(self.config)
@@ -97,7 +97,7 @@ impl Server {
     }
 }
 
-/// What two servers tell must be the same, but for the time at which each has learned of it.
+/// Asserts that two servers report the same changes, except for the time at which each applied them.
 fn assert_same(seen: &[PastChange], expected: &[PastChange]) {
     let told = |past: &PastChange| (past.cursor, past.index, past.event.clone());
     for (at, (seen, expected)) in seen.iter().zip(expected).enumerate() {
@@ -372,7 +372,7 @@ fn the_times_of_checks_are_not_written_with_every_segment_and_outlive_a_crash() 
     );
 }
 
-/// What a state machine hands over is recorded within moments, and it waits for nothing.
+/// Changes from the state machine are recorded promptly and never block it.
 #[test]
 fn sixty_thousand_changes_a_second_pass_through() {
     let directory = tempfile::tempdir().unwrap();

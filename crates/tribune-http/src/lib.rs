@@ -1,17 +1,15 @@
-//! The Consul-compatible HTTP API over a datacenter's [`Replica`] and a node's
-//! [`LocalAgent`].
+//! The Consul-compatible HTTP API, served from a datacenter's [`Replica`] and a node's [`LocalAgent`].
 //!
-//! [`agent_router`] answers for the node (`/v1/agent/…`), [`event_router`] for the events it sends and has received,
-//! [`datacenter_router`] for the datacenter (catalog, health, status, keys, sessions, transactions). A server merges
-//! all three, a client agent the first two, and [`HttpService`] puts Consul's rules around them. Handlers know one
-//! datacenter, their own.
+//! [`agent_router`] serves the node's endpoints (`/v1/agent/…`), [`event_router`] serves user events, and
+//! [`datacenter_router`] serves the replicated state (catalog, health, KV, sessions, ACLs and more). A server merges
+//! all three routers and a client agent the first two. [`HttpService`] wraps the result and applies Consul's rules for
+//! paths, methods and response formats. Handlers serve only the local datacenter; `tribune-remote` routes `?dc`.
 //!
 //! ```text
-//!   HttpService ──▶ route_layer ─▶ extract ─▶ handler ─▶ datacenter ───▶ response_cache ─▶ response
-//!   paths, formats  token, body,   caller,       │       consistency,    rendered once,
-//!      │            latency        parameters    │       blocking        shared
-//!      ╰─ plan_cache: the same URL again ────────┼──────────▶
-//!                                                └─▶ LocalAgent, AgentOperations, ServerOperations
+//!   HttpService ─▶ middleware ─▶ extract ─▶ routes ─┬─▶ LocalAgent, Replica, AgentOperations, ServerOperations
+//!     │            ACLs, body    authority,         ╰─▶ read::blocking ─▶ read::response_cache
+//!     │            limit         parameters               ▲  consistency,   rendered once, shared
+//!     ╰─ repeated URL ─▶ read::plan_cache ────────────────╯  long polls
 //! ```
 
 mod error;
@@ -63,7 +61,7 @@ use routes::{
 };
 use server_context::ServerContext;
 
-/// The API of this node: everything below `/v1/agent/`.
+/// Returns the routes of this node: everything under `/v1/agent/`.
 pub fn agent_router(
     agent: LocalAgent,
     operations: Arc<dyn AgentOperations>,
@@ -75,12 +73,12 @@ pub fn agent_router(
     guard_routes(routes).with_state(Guarded::new(Arc::new(context)))
 }
 
-/// User events, which every agent sends and receives.
+/// Returns the routes for user events, which every agent sends and receives.
 pub fn event_router(events: Arc<dyn UserEvents>) -> Router {
     guard_routes(event::routes()).with_state(Guarded::new(events))
 }
 
-/// The API of the datacenter: catalog, health, status, keys, sessions, transactions, operators, and a clear error
+/// Returns the routes of the datacenter: catalog, health, status, KV, sessions, transactions, operator, and an error
 /// for each endpoint that is not supported.
 pub fn datacenter_router(
     replica: Replica,

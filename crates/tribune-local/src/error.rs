@@ -8,13 +8,13 @@ use tribune_core::{CheckId, InstanceId, InvalidCheck};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No such service on this node.
-    #[error("unknown service id {0}; use the id, not the name, of a service registered with this agent")]
+    #[error("unknown service ID {0}; use the ID, not the name, of a service registered with this agent")]
     UnknownService(InstanceId),
     /// No such check on this node.
-    #[error("unknown check id {0}; use the id of a check registered with this agent")]
+    #[error("unknown check ID {0}; use the ID of a check registered with this agent")]
     UnknownCheck(CheckId),
     /// The check has no TTL, so clients cannot update it.
-    #[error("check {0} is not a ttl check and cannot be updated manually; register it with a ttl")]
+    #[error("check {0} is not a TTL check and cannot be updated manually; register it with a TTL")]
     NotTtl(CheckId),
     /// The check cannot be run as defined.
     #[error("check {id} is invalid: {reason}")]
@@ -25,7 +25,7 @@ pub enum Error {
         reason: InvalidCheck,
     },
     /// Script checks may not be defined through the API.
-    #[error("script checks are disabled for the api; set enable_script_checks to allow them")]
+    #[error("script checks are disabled for the HTTP API; set enable_script_checks to allow them")]
     RemoteScriptsDisabled,
     /// Script checks are disabled entirely.
     #[error("script checks are disabled; set enable_local_script_checks to allow them in configuration files")]

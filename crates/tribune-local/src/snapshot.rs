@@ -24,7 +24,7 @@ pub struct AgentSnapshot {
 /// A service of this node. The same `Arc` stays in all snapshots until the service itself changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegisteredService {
-    /// Its current definition.
+    /// The service's current definition.
     pub instance: ServiceInstance,
     /// The tags it was registered with, if they were overridden in the catalog.
     pub registered_tags: Option<Box<[SmolStr]>>,

@@ -322,7 +322,7 @@ impl ConnectedClient {
 enum ConnectionEnd {
     Finished(std::io::Result<()>),
     TimedOut(ConnectionTimeout),
-    /// It was evicted to make room for another client.
+    /// The connection was evicted to make room for another client.
     Evicted,
     /// The client did not read its response in time.
     Stalled,

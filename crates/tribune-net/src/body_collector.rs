@@ -79,7 +79,7 @@ mod tests {
 
     const TIME_MAX: Duration = Duration::from_secs(30);
 
-    /// A body whose length nobody knows before; a silent one does not end.
+    /// A body of unknown length. A silent one never ends.
     struct Pieces {
         left: &'static [&'static str],
         is_silent: bool,

@@ -74,7 +74,7 @@ struct OpenConnections {
 struct ClientConnections {
     /// Connections in arrival order.
     connections: BTreeMap<u64, Arc<ConnectionActivity>>,
-    /// Where the next search for an idle one begins.
+    /// Start position of the next search for an idle connection.
     next_search: u64,
     memory: Arc<MemoryShare>,
 }

@@ -165,7 +165,7 @@ mod tests {
         OutgoingBody::new(Full::new(Bytes::from(vec![7; bytes])), MemoryShare::new(0).part(0), request)
     }
 
-    /// Takes an answer with a rest before each piece, and gives how much came.
+    /// Reads a response, pausing before each chunk, and returns the number of bytes received.
     async fn taken(mut answer: OutgoingBody<Full<Bytes>>, rest: Duration) -> Option<usize> {
         let taking = async {
             let mut taken = 0;

@@ -13,7 +13,7 @@ use std::io::BufRead as _;
 /// Number of bytes inspected per line, enough for a `Content-Length` header.
 const LINE_START_MAX: usize = 64;
 
-/// Which part of a connection the next byte belongs to.
+/// The part of a request that the next byte belongs to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum ConnectionPart {
     #[default]
@@ -132,7 +132,7 @@ fn must_be_escaped(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    /// What the library is given when the bytes come in pieces of this length.
+    /// Returns the bytes that hyper receives when the input arrives in chunks of `length`.
     fn escape_pieces(sent: &[u8], length: usize) -> Vec<u8> {
         let mut escaper = RequestLineEscaper::default();
         sent.chunks(length).flat_map(|piece| escaper.escape(piece).unwrap_or_else(|| piece.to_vec())).collect()

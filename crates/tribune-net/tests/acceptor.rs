@@ -97,7 +97,7 @@ async fn a_client_beyond_its_share_hears_429_and_is_served_again_later() {
     }
 }
 
-/// Bodies look like requests here: whoever loses count changes them, or takes the next request for a part of them.
+/// The bodies look like requests, so a parser that miscounts either changes them or consumes the next request.
 #[tokio::test]
 async fn request_lines_are_taken_unescaped_and_bodies_stay_as_they_are() {
     let server = serve(|_| ()).await;

@@ -23,7 +23,7 @@ const LAST: &str = "GET /last HTTP/1.1\r\nConnection: close\r\n\r\n";
 
 struct Server {
     address: SocketAddr,
-    /// For each request to `/held`, what lets it be answered.
+    /// One sender per request to `/held`, which releases its response.
     held: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     stop: CancellationToken,
     task: JoinSet<()>,
@@ -60,7 +60,7 @@ impl Server {
         in_time(self.held.recv()).await.unwrap()
     }
 
-    /// A connection whose long poll was answered.
+    /// Returns a connection whose long poll has completed.
     async fn answered_watcher(&mut self, sent_behind: &str) -> TcpStream {
         let mut stream = self.send(&[HELD, sent_behind].concat()).await;
         drop(self.next_held().await);

@@ -18,21 +18,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tribune_net::{Acceptor, AcceptorLimits, RequestBody};
 
-/// How long a test waits for what must happen.
+/// Timeout for expected events.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Length of an answer to `/long`: more than the buffers of two sockets hold.
+/// Size of a response to `/long`, which exceeds the buffers of two sockets.
 const LONG: usize = 16 << 20;
 const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 1));
 const MODEST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 
-/// A server and how many of its long answers are held somewhere.
+/// A server and the number of its long responses still in memory.
 struct Server {
     address: SocketAddr,
     long_answers: Arc<AtomicUsize>,
     _task: JoinSet<()>,
 }
 
-/// An answer that is counted while anybody holds a piece of it.
+/// A response that is counted while any chunk of it is held.
 struct LongAnswer(Vec<u8>, Arc<AtomicUsize>);
 
 impl AsRef<[u8]> for LongAnswer {
@@ -83,7 +83,7 @@ async fn connect(from: IpAddr, to: SocketAddr) -> TcpStream {
     socket.connect(to).await.unwrap()
 }
 
-/// The answer to one request on a connection of its own.
+/// Sends one request on a new connection and returns the response.
 async fn ask(from: IpAddr, to: SocketAddr, request: &str) -> String {
     let asking = async {
         let mut stream = connect(from, to).await;

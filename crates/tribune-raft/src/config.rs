@@ -163,11 +163,11 @@ pub enum ReplicaStorage {
 /// The identity and address of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerInfo {
-    /// Its persistent id, a lowercase UUID.
+    /// The server's persistent ID, a lowercase UUID.
     pub id: String,
     /// The name of the node it runs on.
     pub name: NodeName,
-    /// Its address for server-to-server traffic.
+    /// The address for server-to-server traffic.
     pub address: SocketAddr,
 }
 

@@ -1,12 +1,14 @@
 //! Fault injection, used to verify that the tests detect each fault. Disabled outside of tests.
 //!
-//! | Fault | Found by |
-//! |---|---|
-//! | `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`, `ReadBeforeApplied`, `ConfirmationLeftOut`, `AppliedOutOfOrder`, `SnapshotAheadOfItself`, `SnapshotUnannounced`, `WriteDecidedByLease`, `VoteAfterRestart`, `RollbackAccepted`, `VoteWithoutLog`, `RefillNotVerified` | the simulation, `tests/sim.rs` |
-//! | `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`, `LeaseWithoutEnd`, `RestoredUnchanged`, `QuorumNotChecked`, `TermNotChecked`, `LeaderReadsBehind` | a scenario each, `tests/faults.rs` |
-//! | `SessionTimesKept` | a scenario of the leader's tasks, `tribune/src/leader/sessions/` |
+//! - The simulation (`tests/sim.rs`) detects `SyncLeftOut`, `AcknowledgedEarly`, `StaleServedAsDefault`,
+//!   `ReadBeforeApplied`, `ConfirmationLeftOut`, `AppliedOutOfOrder`, `SnapshotAheadOfItself`, `SnapshotUnannounced`,
+//!   `WriteDecidedByLease`, `VoteAfterRestart`, `RollbackAccepted`, `VoteWithoutLog` and `RefillNotVerified`.
+//! - One scenario each (`tests/it/faults.rs`) detects `VoteNotSaved`, `ResentBlindly`, `LeaseKeptInTransfer`,
+//!   `LeaseWithoutEnd`, `RestoredUnchanged`, `QuorumNotChecked`, `TermNotChecked` and `LeaderReadsBehind`.
+//! - A scenario of the leader's tasks (`tribune-agent/src/leader/session_expiry/fail_over.rs`) detects
+//!   `SessionTimesKept`.
 //!
-//! `Fault::found_by` encodes this table for the tests, so that every fault is covered.
+//! `Fault::found_by` encodes this list for the tests, so that every fault is covered.
 
 /// An injectable bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Storage for a server's Raft log and vote.
 //!
 //! ```text
-//! append ──► tail (readable at once) ──► queue ──► writer thread: one sync for all that is queued ──► callbacks
-//! read   ◄── tail, or the tables on the disk for what is older
+//! append ──► tail (readable at once) ──► queue ──► writer thread: one fsync per queued batch ──► callbacks
+//! read   ◄── tail, or the on-disk tables for older entries
 //! ```
 //!
 //! All writes go through a single queue, so votes, entries, truncations and purges reach the disk in submission order.
@@ -183,8 +183,8 @@ impl LogStore {
         let _ = self.queue_job(LogWriteJob::Compact);
     }
 
-    /// Rewrites the files so that nothing remains of removed entries. The log must be purged up to `purged`. Writes wait
-    /// while the remaining entries are copied.
+    /// Rewrites the files so that nothing remains of removed entries. The log must be purged up to `purged`. Writes
+    /// wait while the remaining entries are copied.
     pub(crate) async fn rewrite(&self, purged: u64) -> Result<(), io::Error> {
         self.write_durably(|done| LogWriteJob::Rewrite(purged, done)).await
     }

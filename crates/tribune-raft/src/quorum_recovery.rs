@@ -30,7 +30,7 @@ use crate::types::{
 pub struct RecoveryReport {
     /// The last entry that was kept.
     pub last: Index,
-    /// Its term.
+    /// The term of the last entry kept.
     pub term: u64,
     /// The file that records the recovery.
     pub note: PathBuf,

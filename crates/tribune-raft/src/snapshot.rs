@@ -289,7 +289,8 @@ mod tests {
     use super::*;
     use crate::types::log_id;
 
-    /// A start restores the newest snapshot. The log behind it would grow from start to start if it were forgotten then.
+    /// Startup restores the newest snapshot. If that were not recorded, the log before it would grow with every
+    /// restart.
     #[tokio::test]
     async fn the_log_since_the_newest_snapshot_still_counts_when_that_is_restored() {
         const SINCE: u64 = 70;
@@ -315,7 +316,7 @@ mod tests {
         reception.finish().await
     }
 
-    /// A snapshot whose state tells its position, and the chunks in which it is sent.
+    /// Returns a snapshot whose state encodes its position, and the chunks in which it is sent.
     fn sent(position: u64) -> (Snapshot, Vec<Bytes>) {
         let meta = SnapshotMeta { last_log_id: Some(log_id(1, position)), ..SnapshotMeta::default() };
         let mut state = State::default();

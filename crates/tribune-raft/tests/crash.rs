@@ -41,7 +41,7 @@ enum Event {
     Sync,
 }
 
-/// What happened, and how many operations had been acknowledged before.
+/// A disk event and the number of operations acknowledged before it.
 #[derive(Debug, Clone)]
 struct Moment {
     file: usize,
@@ -118,7 +118,7 @@ fn beyond_the_end() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "beyond the end of the disk")
 }
 
-/// What the log holds.
+/// The expected contents of the log.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Model {
     entries: BTreeMap<u64, Entry>,
@@ -216,7 +216,7 @@ async fn perform(log: &mut LogStore, operation: Operation) -> Option<Acknowledge
     None
 }
 
-/// What happened to a disk under the script.
+/// The disk events recorded during the script.
 struct Recording {
     /// The disk with an empty log on it.
     made: Files<Vec<u8>>,
@@ -248,14 +248,14 @@ async fn record(forgotten: Range<usize>) -> Recording {
     Recording { made, moments, models }
 }
 
-/// A file as it is known to be, and what was written to it since.
+/// The durable contents of a file, and the writes since.
 struct FileImage {
     synced: Vec<u8>,
     unsynced: Vec<Event>,
 }
 
 impl FileImage {
-    /// Puts the first events of those not synced into the file, of each sector only as `survives` says.
+    /// Applies the first unsynced events to the file, keeping only the sectors that `survives` selects.
     fn with(&self, events: usize, mut survives: impl FnMut() -> bool) -> Vec<u8> {
         let mut content = self.synced.clone();
         for event in &self.unsynced[..events] {
@@ -291,7 +291,7 @@ fn write_sectors(content: &mut [u8], offset: usize, bytes: &[u8], survives: &mut
     }
 }
 
-/// Opens a disk and compares it with what the log may be.
+/// Opens a disk and compares it with the permissible log contents.
 fn verify(files: Files<Vec<u8>>, acknowledged: usize, models: &[Model]) -> Result<(), String> {
     let [disk, journal] =
         files.map(|content| Recorder { content: Arc::new(Mutex::new(content)), ..Recorder::default() });

@@ -71,7 +71,7 @@ fn one_seed() {
     println!("seed {seed} trace {trace}");
 }
 
-/// Longest time for one seed, on a busy machine. What takes longer goes round in circles.
+/// Timeout for one seed on a busy machine. A longer run is a livelock.
 const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn start(seed: u64, fault: Option<Fault>, clients: Option<&str>) -> Child {
@@ -153,7 +153,7 @@ fn every_promise_holds_whatever_happens() {
     println!("{done} seeds held");
 }
 
-/// Needs `RUSTFLAGS="--cfg tokio_unstable"`: only then tokio's own chance can be fixed as well.
+/// Needs `RUSTFLAGS="--cfg tokio_unstable"`, without which tokio's own randomness cannot be seeded.
 #[cfg(tokio_unstable)]
 #[test]
 fn the_same_seed_gives_the_same_trace() {
@@ -168,7 +168,7 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// The simulation finds what it is there to find.
+/// The simulation detects injected faults.
 #[test]
 fn the_simulation_finds_planted_faults() {
     if number("TRIBUNE_SIM_SEED").is_some() {
@@ -185,7 +185,7 @@ fn the_simulation_finds_planted_faults() {
     }
 }
 
-/// What clients find of a fault that others would find first.
+/// Each kind of client detects faults that other kinds would otherwise find first.
 #[test]
 fn each_kind_of_client_finds_faults_by_itself() {
     if number("TRIBUNE_SIM_SEED").is_some() {

@@ -2,8 +2,10 @@
 //! caching.
 //!
 //! [`DcLayer`] wraps a node's HTTP service and is the only place that inspects `?dc`; the handlers behind it know only
-//! the local datacenter. Requests for other datacenters go through a [`Forwarder`]. Transport and discovery are traits
-//! from `tribune-net`, so this crate opens no sockets.
+//! the local datacenter. Requests for other datacenters go through a [`Forwarder`] and arrive at a [`Gateway`] (`wan`).
+//! A client agent reaches its servers through an [`Uplink`] (`uplink`). Both paths share the fetcher and cache in
+//! `forward`, and `rpc` implements the calls outside the HTTP API. Transport and discovery are traits from
+//! `tribune-net`, so this crate opens no sockets.
 //!
 //! ```text
 //!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer

@@ -1,5 +1,7 @@
 //! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, service summaries,
-//! token resolution, and pings. Bodies are MessagePack.
+//! token resolution, ACL replication and pings. Bodies are MessagePack.
+//!
+//! `messages` defines the requests and responses, `client` sends them, and `server` authorizes and dispatches them.
 
 mod client;
 mod messages;

@@ -69,7 +69,7 @@ mod tests {
 
     const NOW: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-    /// What `openssl req -x509` makes: a certificate of a host that is marked as one of a CA.
+    /// Returns parameters like those of `openssl req -x509`: a host certificate that is marked as a CA.
     fn marked_params(name: &str) -> CertificateParams {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

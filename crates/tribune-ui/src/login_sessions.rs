@@ -1,8 +1,8 @@
 //! The sessions of logged-in users.
 //!
 //! Browsers send a cookie to every port of a host, so the cookie must not be the token. It holds a session id and the
-//! token, sealed with AES-GCM under a key that exists only in this process and only as long as the session. Logging out,
-//! expiry and a restart destroy the key, and with it every copy of the cookie. The agent stores no tokens.
+//! token, sealed with AES-GCM under a key that exists only in this process and only as long as the session. Logging
+//! out, expiry and a restart destroy the key, and with it every copy of the cookie. The agent stores no tokens.
 
 use std::collections::BTreeMap;
 use std::fmt;

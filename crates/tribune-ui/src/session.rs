@@ -67,7 +67,8 @@ impl FormToken {
     }
 }
 
-/// Returns the name of an agent's session cookie. Agents on one host share the browser's cookies, so each has its own name.
+/// Returns the name of an agent's session cookie. Agents on one host share the browser's cookies, so each has its own
+/// name.
 pub(crate) fn cookie_name(config: &Config) -> String {
     let hash = digest(&SHA256, format!("{}.{}", config.node, config.datacenter).as_bytes());
     let suffix: String = hash.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect();

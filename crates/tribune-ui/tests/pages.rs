@@ -16,10 +16,10 @@ use tribune_ui::{Api, Config};
 /// Breaks out of text, attributes, scripts and addresses where something forgets to escape it.
 const HOSTILE: &str = r#""'><script>alert(1)</script><img src=x onerror=alert(1)> javascript:alert(1)"#;
 
-/// What the agent answers to questions whose path begins so; others get 404.
+/// The agent's responses by path prefix; other paths get 404.
 type Answers = &'static [(&'static str, fn() -> Value)];
 
-/// What the pages have asked for: method, path, token and body.
+/// The requests that pages sent: method, path, token and body.
 type Asked = Arc<Mutex<Vec<(String, String, String, String)>>>;
 
 struct Site {
@@ -379,7 +379,7 @@ async fn who_may_see_nothing_is_not_told_that_all_is_well() {
     }
 }
 
-/// What happened to the nodes of a service happened to it, also when none is left.
+/// Events on a service's nodes belong to its history, even when no instance is left.
 #[tokio::test]
 async fn a_service_without_instances_still_has_its_history() {
     const ANSWERS: Answers = &[
@@ -439,7 +439,7 @@ async fn a_filtered_list_says_how_many_are_left() {
     assert!(text.contains("2 of 3 services"), "{text}");
 }
 
-/// Readers may have a few pages made at a time; one that only waits for news is not being made.
+/// Each user may render only a few pages at a time, but a page that is waiting for a change does not count.
 #[tokio::test]
 async fn open_pages_keep_nobody_from_opening_another() {
     const OPEN_PAGES: usize = 8;

@@ -18,13 +18,13 @@ const READ_BYTES: usize = 64 << 10;
 /// The attacked server.
 #[derive(Debug, Clone, Copy)]
 pub struct AttackTarget {
-    /// Its HTTP port.
+    /// The HTTP address.
     pub http: SocketAddr,
-    /// Its HTTPS port.
+    /// The HTTPS address.
     pub https: SocketAddr,
-    /// Its DNS port, UDP and TCP.
+    /// The DNS address, for UDP and TCP.
     pub dns: SocketAddr,
-    /// Its node-to-node port.
+    /// The node-to-node RPC address.
     pub node: SocketAddr,
     /// When the attack ends.
     pub until: Instant,

@@ -11,18 +11,17 @@ use todc_utils::{Action, History, Specification, WGLChecker};
 use super::kv::KeyState;
 use super::*;
 
-/// A call somewhere in a history that really happened: its kind, how long before and after it took, and what is
-/// done to its answer.
+/// A call in a real history: its kind, the time before and after it took effect, and the fate of its response.
 type CallSeed = (u8, u8, u64, u64, CallFate);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallFate {
     Answered,
-    /// Done, but nobody was told.
+    /// Applied, but the response was lost.
     Lost,
-    /// Not done, and nobody was told.
+    /// Not applied, and there was no response.
     Undone,
-    /// Answered with something that was not so.
+    /// The response was falsified.
     Forged,
 }
 
@@ -73,7 +72,7 @@ fn seeds() -> impl Strategy<Value = Vec<CallSeed>> {
     prop::collection::vec((0..12u8, 0..3u8, 0..35u64, 0..35u64, fate), 1..24)
 }
 
-/// Runs the seeds on a real object: `make` gives the call with its true answer, `forge` another one.
+/// Runs the seeds on a real object: `make` returns the call with its true result, and `forge` a false one.
 fn simulate<M: Model>(
     seeds: &[CallSeed],
     mut make: impl FnMut(usize, &CallSeed, &M::State) -> M::Call,

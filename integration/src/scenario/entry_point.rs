@@ -32,7 +32,7 @@ pub(super) enum Condition {
     Consul,
 }
 
-/// Where the requests of one run of a scenario are sent.
+/// The destination of the requests in one run of a scenario.
 pub(super) struct EntryPoint<'a> {
     /// Names the entry point in failure messages.
     pub(super) label: &'static str,

@@ -10,8 +10,8 @@ use tribune_integration::{Client, NodeSettings, Program, Request, TestNode, skip
 
 use crate::LIMIT;
 
-/// Requests in order. `name = …` remembers the first id in the answer as `{name}`. `~` marks what later Consuls answer
-/// otherwise, as we do: there only success or failure is compared.
+/// Requests in order. `name = …` stores the first ID in the response as `{name}`. `~` marks requests for which Tribune
+/// follows later Consul versions; for those, only success or failure is compared.
 const REQUESTS: &str = r#"
 root = PUT bootstrap
 PUT bootstrap
@@ -91,7 +91,7 @@ fn objects_of_access_control_are_those_of_consul() {
     compare(REQUESTS, &[]);
 }
 
-/// Sends requests to both, with what names in braces stand for.
+/// Sends requests to both agents, substituting the names in braces.
 pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
     let peer = match Program::under_test() {
         Program::Consul(_) => return skip("there is nothing to compare Consul with"),
@@ -116,11 +116,11 @@ pub(crate) fn compare(requests: &str, names: &[(&str, &str)]) {
     assert!(differences.is_empty(), "{} answers differ:\n\n{}", differences.len(), differences.join("\n\n"));
 }
 
-/// An agent with access control, and what was seen of it.
+/// An agent with ACLs, and the values observed from it.
 struct Side {
     node: TestNode,
     secret: String,
-    /// What names in braces stand for.
+    /// Values of the names in braces.
     names: BTreeMap<String, String>,
     /// Ids in the order in which they were seen.
     ids: Vec<String>,
@@ -140,7 +140,7 @@ impl Side {
         Self { node, secret: String::new(), names, ids: Vec::new() }
     }
 
-    /// Status and body of the answer, with numbers for what every agent chooses for itself.
+    /// Returns the response status and body, with agent-generated values replaced by numbers.
     fn ask(&mut self, line: &str) -> (u16, String) {
         let (name, line) = match line.split_once(" = ").filter(|(name, _)| !name.contains(' ')) {
             Some((name, line)) => (Some(name), line),

@@ -12,8 +12,8 @@ use regex::Regex;
 use serde_json::json;
 use tribune_integration::{Client, NodeSettings, Program, TestNode};
 
-/// Command lines in order. `name = …` remembers the first id in the output as `{name}`. `=` marks what only reads, `~`
-/// where ours says more on standard error.
+/// Command lines in order. `name = …` stores the first ID in the output as `{name}`. `=` marks read-only commands, and
+/// `~` those for which Tribune prints more on standard error.
 const LINES: &str = r#"
 root = acl bootstrap
 ~ acl bootstrap
@@ -152,18 +152,18 @@ fn acl_commands_are_those_of_consul() {
     assert!(differences.is_empty(), "{} lines differ:\n\n{}", differences.len(), differences.join("\n\n"));
 }
 
-/// An agent, and the program whose commands change it.
+/// An agent, and the binary whose commands modify it.
 struct Side {
     node: TestNode,
     program: PathBuf,
     secret: String,
-    /// What names in braces stand for.
+    /// Values of the names in braces.
     names: BTreeMap<String, String>,
     /// Ids in the order in which they were seen.
     ids: Vec<String>,
 }
 
-/// How a command ended.
+/// The result of a command.
 struct Outcome {
     code: Option<i32>,
     out: String,
@@ -212,7 +212,7 @@ impl Side {
         Outcome { code: said.status.code(), out: text(said.stdout), error: text(said.stderr) }
     }
 
-    /// Runs a line that changes something. What every agent chooses for itself is replaced by numbers.
+    /// Runs a modifying command. Agent-generated values are replaced by numbers.
     fn run_numbered(&mut self, line: &str) -> Outcome {
         let (name, line) = match line.split_once(" = ").filter(|(name, _)| !name.contains(' ')) {
             Some((name, line)) => (Some(name), line),

@@ -133,7 +133,7 @@ fn command(node: &TestNode, token: &str, words: &[&str]) -> Command {
     command
 }
 
-/// Runs one of our commands, which must succeed; returns what it printed.
+/// Runs a Tribune command, which must succeed, and returns its output.
 fn run(node: &TestNode, token: &str, words: &[&str]) -> String {
     let said = command(node, token, words).output().unwrap();
     let (out, error) = (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));

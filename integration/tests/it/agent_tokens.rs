@@ -14,7 +14,7 @@ const MANAGEMENT: &str = "11111111-aaaa-4000-8000-000000000001";
 const RECOVERY: &str = "22222222-aaaa-4000-8000-000000000002";
 const UNKNOWN: &str = "33333333-aaaa-4000-8000-000000000003";
 
-/// How soon an agent decides whoever is away.
+/// Time limit for an agent's decision, regardless of which nodes are down.
 const DECISION_TIME_MAX: Duration = Duration::from_secs(3);
 
 struct Datacenter {
@@ -24,7 +24,7 @@ struct Datacenter {
 }
 
 impl Datacenter {
-    /// Until they are one datacenter, everybody may do everything.
+    /// All requests are allowed until the agents have formed one datacenter.
     fn start() -> Self {
         let tokens = json!({"initial_management": MANAGEMENT, "default": MANAGEMENT, "agent_recovery": RECOVERY});
         let acl = json!({
@@ -66,7 +66,7 @@ impl Datacenter {
         self.put(node, &format!("/v1/agent/token/{name}"), MANAGEMENT, &json!({"Token": secret}));
     }
 
-    /// Waits until DNS on a node says this of `web`.
+    /// Waits until DNS on a node returns this result for `web`.
     fn wait_for_dns(&self, node: usize, expected: (ResponseCode, usize)) {
         let probe = DnsProbe::new(self.cluster.node(node).dns());
         let mut last = None;

@@ -20,23 +20,23 @@ use tribune_integration::{NodeSettings, Response, TestNode, skip};
 
 const WATCHERS: usize = 10_000;
 const SERVICES: usize = 100;
-/// Changes of each service; half of the services are changed, the others must wake nobody.
+/// Number of changes per service. Half of the services change; watchers of the others must not wake.
 const CHANGES: u64 = 5;
 /// Open files that the test itself, the runtime and other tests need beside the watchers.
 const OTHER_FILES: u64 = 500;
-/// How long all of them together may take for anything on a busy machine; nothing is measured by it.
+/// Overall timeout for each phase on a busy machine. Not a performance bound.
 const WATCH_LIMIT: Duration = Duration::from_secs(600);
 /// Connections opened at once: the listen queue is finite.
 const OPENING: usize = 128;
 /// Memory of a watcher. It takes 9 kB, and a page more with any buffer that its connection keeps.
 const WATCHER_BYTES_MAX: usize = 11_000;
-/// What a server may grow by beside them.
+/// Allowed server memory growth apart from the watchers.
 const OTHER_BYTES_MAX: usize = 16 << 20;
 
 /// The changes of one service: index of each, and the version it brought.
 type History = BTreeMap<u64, u64>;
 
-/// What one watcher saw, in order.
+/// One watcher's observations, in order.
 struct WatcherHistory {
     service: usize,
     answers: Vec<(u64, u64)>,
@@ -58,7 +58,7 @@ fn ten_thousand_watchers_take_little_memory_miss_no_change_and_wake_for_none_tha
     }
 }
 
-/// How many connections the limit of open files leaves room for, after raising it as far as allowed.
+/// Raises the open file limit as far as allowed and returns the number of connections that fit.
 fn watchers_allowed() -> usize {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
@@ -140,7 +140,7 @@ async fn watch(
     }
 }
 
-/// One question on an open connection: the index of the answer and the version that it shows.
+/// Sends one query on an open connection. Returns the index and the version in the response.
 async fn query_once(stream: &mut TcpStream, service: usize, after: Option<u64>) -> (u64, u64) {
     let blocking = after.map(|index| format!("?index={index}&wait=600s")).unwrap_or_default();
     let request = format!("GET /v1/health/service/watched-{service}{blocking} HTTP/1.1\r\nHost: localhost\r\n\r\n");
@@ -159,7 +159,7 @@ async fn query_once(stream: &mut TcpStream, service: usize, after: Option<u64>) 
     }
 }
 
-/// Holds what a watcher saw against what happened.
+/// Compares a watcher's observations with the actual history.
 fn check(seen: &WatcherHistory, history: &History) {
     for &(index, version) in &seen.answers {
         let newest = history.range(..=index).next_back().map(|(_, version)| *version);

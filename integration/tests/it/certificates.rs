@@ -14,18 +14,18 @@ use tribune_integration::{
 /// How long curl may take for one request.
 const SECONDS: &str = "20";
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AccessResult {
     /// No request was let through at all.
     Refused,
-    /// It was answered that the caller may not.
+    /// The request was denied.
     Forbidden,
-    /// It was answered.
+    /// The request succeeded.
     Allowed,
 }
 
-/// Asks with curl, a client that nobody here wrote.
+/// Sends a request with curl, as an independent client.
 fn request_with_curl(
     curl: &Path,
     to: SocketAddr,

@@ -31,7 +31,7 @@ const CLIENTS: usize = 6;
 const SECONDS: u64 = 15;
 /// Objects that clients use at one time.
 const OBJECTS: u64 = 4;
-/// After this clients go on to fresh objects, so that no history grows too long to be judged.
+/// After this time clients switch to fresh objects, so that no history grows too long to check.
 const EPOCH: Duration = Duration::from_secs(4);
 /// A request that takes longer has an unknown outcome. Shorter than a fault, so that many have.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ const PAUSE_MS_MAX: u64 = 12;
 /// Share of histories that may be too complex to judge.
 const UNDECIDED_MAX: f64 = 0.1;
 
-/// What a client was told.
+/// The outcome reported to a client.
 enum CallOutcome<C> {
     /// This, for certain.
     Known(C),
@@ -74,7 +74,7 @@ struct ChaosCluster {
     count: usize,
 }
 
-/// What the clients of one run have in common.
+/// State shared by the clients of one run.
 struct ChaosRun {
     number: usize,
     servers: Vec<SocketAddr>,
@@ -101,7 +101,7 @@ impl ChaosCluster {
         Self { cluster: TestCluster::start_with(settings).unwrap(), network, disks, count: 0 }
     }
 
-    /// Lets clients work while faults happen; what they were told must be linearizable.
+    /// Runs clients under fault injection and checks that their history is linearizable.
     fn check_linearizable<M, C>(&mut self, new_client: impl Fn(usize) -> C + Sync)
     where
         M: Model,
@@ -115,7 +115,7 @@ impl ChaosCluster {
         }
     }
 
-    /// The same with these reads: what happened, or what was wrong.
+    /// Like `check_linearizable`, with the given reads. Returns the history or the violation.
     fn check_with_reads<M, C>(
         &mut self,
         reads: &'static [&'static str],
@@ -236,7 +236,7 @@ fn format_history<C: Debug + Clone>(history: &[Event<C>]) -> String {
 }
 
 impl ChaosEndpoint {
-    /// Asks; `None` when there was no good answer.
+    /// Sends a read. Returns `None` without a successful response.
     fn read(&self, target: &str) -> Option<Response> {
         let how = self.reads.choose(&mut rand::rng())?;
         let request = Request::new("GET", &format!("{target}{how}"));
@@ -244,7 +244,7 @@ impl ChaosEndpoint {
         matches!(answer.status, 200 | 404).then_some(answer)
     }
 
-    /// Writes: what a good answer says, whether it may have been done without one, or that it cannot have been.
+    /// Sends a write. The outcome is its successful response, unknown, or definitely not applied.
     fn write(&self, method: &str, target: &str, body: &str) -> WriteOutcome {
         match Request::new(method, target).body(body).send_within(self.server, REQUEST_LIMIT) {
             Ok(answer) if answer.status == 200 => WriteOutcome::Answered(answer.text().trim() == "true"),

@@ -15,12 +15,12 @@ use tribune_integration::{
 
 use crate::LIMIT;
 
-/// Longer than servers wait for a leader to come back before they refuse a write (7 s).
+/// Longer than servers wait for a leader before they reject a write (7 s).
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
-/// How often a write is refused until the reason is that there is no leader. A client agent that waited for the answer
-/// of a server that stood still says that instead.
+/// Maximum number of rejected writes until the error reports that there is no leader. A client agent that was waiting
+/// for a stalled server reports that instead.
 const REFUSALS: usize = 3;
-/// How often a server leaves during an election until that is done in time.
+/// Maximum number of attempts to have a server leave in time during an election.
 const ATTEMPTS: usize = 5;
 
 #[test]
@@ -125,7 +125,7 @@ fn a_client_agent_answers_from_its_last_good_state_when_all_servers_are_gone() {
     .unwrap();
 }
 
-/// It once said by turns that the other node was well and that there was none.
+/// Regression: the reported status alternated between a healthy node and a missing one.
 #[test]
 fn an_alias_check_of_a_client_agent_tells_how_another_node_is() {
     let cluster = TestCluster::start(1, 1).unwrap();
@@ -226,7 +226,7 @@ fn agents_leave_and_come_back() {
     .unwrap();
 }
 
-/// The leader falls silent or dies when it is asked to let the other one go: the next one has to be asked again.
+/// The leader stalls or dies when it receives the removal request, so the request must be resent to the next leader.
 #[test]
 fn a_server_that_leaves_during_an_election_takes_its_vote_with_it() {
     if Program::under_test().is_consul() {
@@ -249,7 +249,7 @@ fn leaves_without(lose: ClusterAction, regain: ClusterAction) {
         lose(&mut cluster, leader).unwrap();
         cluster.node(leaving).put("/v1/agent/leave", &json!(null)).unwrap();
         cluster.node_mut(leaving).wait_end().unwrap();
-        let left = cluster.node(leaving).log().contains("removed this server from the raft configuration");
+        let left = cluster.node(leaving).log().contains("removed this server from the Raft configuration");
         println!("{}", cluster.node(leaving).log_tail());
         regain(&mut cluster, leader).unwrap();
         cluster.restart(leaving).unwrap();
@@ -340,8 +340,8 @@ fn write_somewhere(servers: &[SocketAddr], number: u64) {
     .unwrap();
 }
 
-/// A stale read of what is there all the time. A server must give it unless it is its turn: turns are counted when they
-/// begin and when they end.
+/// Performs a stale read of data that always exists. A server must serve it except during its own turn; turns are
+/// counted at their start and their end.
 fn read(server: usize, address: SocketAddr, turn: &AtomicU64) {
     let before = turn.load(Ordering::Acquire);
     let answer = Request::new("GET", "/v1/kv/rolling/0?stale&raw").send_within(address, LIMIT);

@@ -21,7 +21,7 @@ const ROUNDS: usize = 30;
 /// The longest a server may work before it is killed; the shortest is nothing.
 const LIFE_MS_MAX: u64 = 400;
 
-/// What one writer knows of each of its instances.
+/// One writer's knowledge of each of its instances.
 #[derive(Debug, Default, Clone, Copy)]
 struct KnownVersions {
     /// The newest version that was acknowledged: at least this must be there.
@@ -71,7 +71,7 @@ fn write_until_killed(node: &mut TestNode, versions_by_writer: &mut [WriterVersi
     });
 }
 
-/// One registration; only an answer `true` counts as acknowledged.
+/// Performs one registration. Only the response `true` counts as acknowledged.
 fn write(address: SocketAddr, writer: usize, versions: &mut WriterVersions, instance: usize) {
     let version = versions[instance].attempted + 1;
     versions[instance].attempted = version;
@@ -87,7 +87,7 @@ fn write(address: SocketAddr, writer: usize, versions: &mut WriterVersions, inst
     }
 }
 
-/// Compares what the restarted server has with what a writer knows; returns the registrations found.
+/// Compares the restarted server's state with a writer's records. Returns the registrations found.
 fn verify(node: &TestNode, writer: usize, versions: &mut WriterVersions) -> usize {
     let answer = node.get(&format!("/v1/health/service/crash-{writer}?consistent")).unwrap().json().unwrap();
     let found = answer.as_array().unwrap();

@@ -156,8 +156,8 @@ fn a_wiped_follower_is_refilled_and_elects_no_stale_server() {
     });
 }
 
-/// Writes all keys while one of three servers is down, kills the follower, and calls `lose_data` with the leader and the
-/// follower. Then the leader is killed too, and comes back after the other two.
+/// Writes all keys while one of three servers is down, kills the follower, and calls `lose_data` with the leader and
+/// the follower. Then the leader is killed too, and comes back after the other two.
 fn lose_data_on_the_only_follower(lose_data: impl FnOnce(&mut TestCluster, usize, usize)) {
     if Program::under_test() != Program::Tribune {
         return skip("another program has other files");
@@ -189,7 +189,7 @@ fn lose_data_on_the_only_follower(lose_data: impl FnOnce(&mut TestCluster, usize
     .unwrap();
 }
 
-/// Returns `None` if the server cannot answer.
+/// Returns `None` if the server cannot serve the read.
 fn count_keys(cluster: &TestCluster, server: usize, consistency: &str) -> Option<usize> {
     let response = cluster.get(server, &format!("/v1/kv/key/?keys&{consistency}")).ok()?;
     match response.status {

@@ -11,7 +11,7 @@ use tribune_integration::{CertificateAuthority, CertificateFiles, Host, Network,
 
 use crate::LIMIT;
 
-/// What every agent has; `DC`, `ROLE` and `JOIN` are filled in as the operator does on each host.
+/// Configuration of every agent. `DC`, `ROLE` and `JOIN` are filled in per host, as an operator would.
 const AGENT: &str = r#"
 datacenter = "DC"
 data_dir   = "data"
@@ -31,7 +31,7 @@ client_addr = "127.0.0.1 {{ GetPrivateIP }}"
 retry_join  = ["JOIN"]
 "#;
 
-/// What the servers have beside it.
+/// Additional configuration of the servers.
 const SERVER: &str = r#"
 server           = true
 bootstrap_expect = EXPECT
@@ -50,20 +50,20 @@ struct Machine {
     agent: Child,
 }
 
-/// What is different on each host.
+/// The per-host settings.
 struct Role<'a> {
     name: &'a str,
     datacenter: &'a str,
     /// `server` or `client`, as in the name of its certificate.
     role: &'a str,
-    /// How many servers its datacenter has.
+    /// Number of servers in the host's datacenter.
     expect: usize,
     join: String,
     join_wan: String,
 }
 
 impl Machine {
-    /// `agent -config-dir=consul.d`, in a folder that holds the certificates too.
+    /// Runs `agent -config-dir=consul.d` in a directory that also holds the certificates.
     fn start(host: &Host, certificates: &CertificateFiles, role: &Role<'_>) -> Result<Self> {
         let folder = TempDir::with_prefix("tribune-deployment-")?;
         for file in [&certificates.authority, &certificates.certificate, &certificates.key] {
@@ -87,14 +87,14 @@ impl Machine {
         Ok(Self { host: host.clone(), folder, agent })
     }
 
-    /// What a command prints on this host, or an error with what it complained about.
+    /// Runs a command on this host and returns its output, or an error with its message.
     fn run(&self, arguments: &[&str]) -> Result<String> {
         let said = command(&self.host, self.folder.path())?.args(arguments).output()?;
         ensure!(said.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&said.stderr));
         Ok(String::from_utf8(said.stdout)?)
     }
 
-    /// Waits until so many lines of what a command prints have a word.
+    /// Waits until `count` lines of a command's output contain `word`.
     fn wait_lines(&mut self, count: usize, word: &str, arguments: &[&str]) {
         let mut last = Ok(String::new());
         let waited = eventually(&format!("{arguments:?} has {count} lines with {word}"), LIMIT, || {

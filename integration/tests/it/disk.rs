@@ -109,8 +109,8 @@ fn a_log_that_cannot_grow_fails_writes_and_keeps_what_was_acknowledged() {
     assert_all_there(&node, acknowledged);
 }
 
-/// Registers until a registration is not acknowledged: how many were, and what the last was answered
-/// (status 0 when there was no answer at all).
+/// Registers until a registration is not acknowledged. Returns the number acknowledged and the last response (status 0
+/// if there was none).
 fn register_until_refused(node: &TestNode) -> (usize, u16, String) {
     for number in 0..REGISTRATIONS_MAX {
         match register(node, number) {

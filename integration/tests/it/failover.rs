@@ -12,13 +12,11 @@ use tribune_integration::{Program, Request, SetOnDrop, TestCluster, eventually, 
 
 use crate::LIMIT;
 
-/// How often the leader is killed.
+/// Number of times the leader is killed.
 const KILLS: u64 = 3;
-/// How long one blocking question of a watcher waits. So long that what ends it is a change: one that wakes nobody
-/// is noticed.
+/// Wait time of a watcher's blocking query. Long enough that only a change ends it, so a missed wakeup is detected.
 const WAIT: Duration = LIMIT;
-/// A server that has not answered a watcher after this is given up for another one. Servers add a little to the
-/// wait that they were asked for.
+/// Timeout after which a watcher switches servers. Servers add a little to the requested wait.
 const WATCH_LIMIT: Duration = LIMIT.saturating_mul(2);
 /// How long one write may take before another server is tried.
 const WRITE_LIMIT: Duration = Duration::from_secs(15);
@@ -85,16 +83,16 @@ fn a_paused_leader_is_replaced_and_follows_when_it_comes_back() {
         .unwrap();
 }
 
-/// What one watcher saw of a question: index and version of each answer.
+/// One watcher's observations of a query: the index and version of each response.
 type WatcherHistory = Vec<(u64, u64)>;
 
-/// What watchers and the writer share.
+/// State shared by the watchers and the writer.
 struct Progress {
     /// The newest version that was acknowledged.
     acknowledged: AtomicU64,
     /// The last one there will be, once that is known.
     last: AtomicU64,
-    /// The version that each watcher saw last.
+    /// Whether the writes have ended, because everything was observed or the test failed.
     seen: [AtomicU64; WATCHERS],
     /// Whether nothing will be changed any more: all is seen, or the test has failed.
     over: AtomicBool,
@@ -165,8 +163,8 @@ fn watchers_follow_a_restore_and_the_death_of_the_leader_after_it() {
     });
 }
 
-/// Lets watchers follow service and key while something happens to the datacenter, which gives the last version: what
-/// each saw. No index may fall, and none may stand for two versions.
+/// Watches the service and the key during a disruption, which returns the last version. Returns each watcher's
+/// observations. No index may decrease or correspond to two versions.
 fn run_with_watchers(
     cluster: &mut TestCluster,
     action: impl FnOnce(&mut TestCluster, &Progress) -> u64,
@@ -264,7 +262,7 @@ fn watch(question: &str, agents: &[SocketAddr], number: usize, progress: &Progre
     seen
 }
 
-/// Index and version of a good answer.
+/// Returns the index and version of a successful response.
 fn read(question: &str, answer: &tribune_integration::Response) -> Option<(u64, u64)> {
     if answer.status != 200 {
         return None;

@@ -18,13 +18,13 @@ use tribune_integration::{
 
 use crate::LIMIT;
 
-/// A question to an unreachable datacenter is answered within a second; the rest is for a busy machine.
+/// A request for an unreachable datacenter fails within a second; the rest is slack for a busy machine.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(3);
 /// A healed link is used again within five seconds; the rest is for a busy machine.
 const HEALED_LIMIT: Duration = Duration::from_secs(25);
 /// A local question takes milliseconds; one that waits for another datacenter would take longer than this.
 const LOCAL_LIMIT: Duration = Duration::from_secs(1);
-/// How often each local question is asked.
+/// Number of attempts for each local request.
 const ATTEMPTS: usize = 3;
 /// Consul waits for its own timeouts.
 const PEER_LIMIT: Duration = Duration::from_secs(90);
@@ -32,12 +32,12 @@ const PEER_LIMIT: Duration = Duration::from_secs(90);
 const EQUAL_REQUESTS: usize = 1000;
 const REQUESTS_AT_ONCE: usize = 100;
 
-/// What Tribune promises; Consul promises nothing but comes to it in the end.
+/// Returns the time limit that Tribune guarantees. Consul guarantees none but gets there eventually.
 fn promised(limit: Duration) -> Duration {
     if Program::under_test().is_consul() { PEER_LIMIT } else { limit }
 }
 
-/// Registers a service in every datacenter whose metadata say where it is.
+/// Registers a service in every datacenter, with metadata that names the datacenter.
 fn register_whereabouts(federation: &Federation) {
     for (number, cluster) in federation.dcs().iter().enumerate() {
         let meta = json!({"home": cluster.datacenter()});
@@ -50,7 +50,7 @@ fn register_whereabouts(federation: &Federation) {
     }
 }
 
-/// Asks an agent where `whereabouts` is in a datacenter. A good answer must be from there.
+/// Queries an agent for `whereabouts` in a datacenter. A successful response must come from that datacenter.
 fn query_whereabouts(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> (Option<Response>, Duration) {
     let started = Instant::now();
     let target = format!("/v1/health/service/whereabouts?dc={}{more}", to.datacenter());
@@ -67,8 +67,8 @@ fn answered(from: &TestCluster, agent: usize, to: &TestCluster, more: &str) -> b
     query_whereabouts(from, agent, to, more).0.is_some_and(|answer| answer.status == 200)
 }
 
-/// Whether something is done and quick, at least once: a machine that stands still spoils one attempt, what is looked
-/// for each.
+/// Returns whether an operation succeeds quickly at least once. A stalled machine spoils one attempt, but a bug spoils
+/// all.
 fn is_quick(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
     (0..ATTEMPTS).any(|_| {
         let started = Instant::now();
@@ -76,8 +76,8 @@ fn is_quick(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
     })
 }
 
-/// Asks every agent of a datacenter about itself: answered at once. Only a server that needs nobody else for it must do
-/// so each time; a machine that stands still may cost the others their leader.
+/// Asserts that every agent responds immediately to requests for its own datacenter. Only a server that depends on no
+/// other must do so every time, because a stalled machine may cost the others their leader.
 fn assert_undisturbed(cluster: &TestCluster) {
     for agent in cluster.servers().chain(cluster.clients()).filter(|agent| cluster.node(*agent).running()) {
         for path in ["/v1/health/service/whereabouts", "/v1/catalog/nodes?stale", "/v1/kv/absent"] {
@@ -95,13 +95,13 @@ fn assert_undisturbed(cluster: &TestCluster) {
     }
 }
 
-/// Whether every running agent of a datacenter gets answers from another one.
+/// Returns whether every running agent of a datacenter can query another datacenter.
 fn reaches(from: &TestCluster, to: &TestCluster) -> bool {
     let mut agents = from.servers().chain(from.clients()).filter(|agent| from.node(*agent).running());
     agents.all(|agent| answered(from, agent, to, ""))
 }
 
-/// Waits until every datacenter reaches every other one, and itself; says how long that took.
+/// Waits until every datacenter reaches itself and all others. Returns the elapsed time.
 fn wait_healed(federation: &Federation) -> Duration {
     let started = Instant::now();
     eventually("the datacenters reach each other again", promised(HEALED_LIMIT), || {
@@ -111,7 +111,7 @@ fn wait_healed(federation: &Federation) -> Duration {
     started.elapsed()
 }
 
-/// An event that names a datacenter is sent to the agents there and to nobody else.
+/// Asserts that an event for a datacenter reaches only the agents there.
 fn assert_events_go_there(from: &TestCluster, agent: usize, to: &TestCluster) {
     let (name, there) = (format!("from-{}", from.name(agent)), to.datacenter());
     let fire = format!("/v1/event/fire/{name}?dc={there}");

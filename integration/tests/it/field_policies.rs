@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use serde_json::Value;
 use tribune_integration::{NodeSettings, Request, Response, TestNode};
 
-/// Blocks of a comment, the rules, and the requests of somebody who has them, with the status that each must get and,
-/// behind `->`, what must stand in the answer. `{ID}` is the ID that was made last.
+/// Blocks of a comment, the rules, and requests sent with those rules, each with its expected status and, after `->`,
+/// text that the response must contain. `{ID}` is the most recently created ID.
 const POLICIES: &str = r##"
 # An agent: its own node, and the services that it compares its own with.
 node "scenario" { policy = "write" } service_prefix "" { policy = "read" }
@@ -105,16 +105,16 @@ fn policies_in_the_field_are_enough_and_no_more() {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-/// Somebody whose token has one policy.
+/// A caller whose token has one policy.
 struct PolicyUser<'a> {
     node: &'a TestNode,
     secret: String,
-    /// What `{ID}` stands for.
+    /// The value of `{ID}`.
     last_id: String,
 }
 
 impl PolicyUser<'_> {
-    /// Sends the request of a line; the error is an answer that the line does not expect.
+    /// Sends the request of a line. Returns an unexpected response as the error.
     fn check(&mut self, line: &str) -> Result<(), String> {
         let line = line.replace("{ID}", &self.last_id);
         let (request, expected) = line.split_once(" -> ").unwrap_or((&line, ""));
@@ -139,7 +139,7 @@ impl PolicyUser<'_> {
     }
 }
 
-/// The ID of what a request has made, if it has made something that has one.
+/// Returns the ID of the object that a request created, if any.
 fn made_id(answer: &Response) -> Option<String> {
     let made: Value = answer.json().ok()?;
     made["AccessorID"].as_str().or(made["ID"].as_str()).map(str::to_owned)

@@ -88,7 +88,7 @@ fn opened(address: SocketAddr, beginning: &[u8]) -> TcpStream {
     stream
 }
 
-/// What a refused connection is told without having asked; nothing for one that waits for its request.
+/// Reads the unsolicited response on a rejected connection. Returns `None` if the server is waiting for a request.
 fn read_refusal(stream: &mut TcpStream) -> Option<Response> {
     stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut received = Vec::new();

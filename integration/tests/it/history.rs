@@ -10,7 +10,7 @@ use crate::LIMIT;
 /// Keys that are written between two misfortunes.
 const KEYS: usize = 20;
 
-/// Somebody who has read up to a cursor, and goes on wherever a server answers.
+/// A reader that resumes from its cursor on any server that responds.
 struct Reader {
     cursor: String,
     seen: Vec<String>,

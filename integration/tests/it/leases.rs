@@ -17,7 +17,7 @@ const DELAY: Duration = Duration::from_secs(2);
 /// How long one request may take; one that waits for a new leader takes a while.
 const REQUEST_LIMIT: Duration = Duration::from_secs(8);
 
-/// Sends to a server that runs, and gives a good answer.
+/// Sends a request to a running server and returns a successful response.
 fn ask(cluster: &TestCluster, method: &str, target: &str, body: &Value) -> Option<Value> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let request = Request::new(method, target).body(body);
@@ -38,7 +38,7 @@ fn acquire(cluster: &TestCluster, key: &str, session: &str) -> Option<bool> {
     ask(cluster, "PUT", &format!("/v1/kv/{key}?acquire={session}"), &json!(null))?.as_bool()
 }
 
-/// Who holds a key, when that can be told.
+/// Returns the holder of a key, if it can be determined.
 fn holder(cluster: &TestCluster, key: &str) -> Option<Option<String>> {
     let entry = ask(cluster, "GET", &format!("/v1/kv/{key}?consistent"), &json!(null))?;
     Some(entry[0]["Session"].as_str().map(str::to_owned))

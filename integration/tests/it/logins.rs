@@ -2,10 +2,10 @@
 
 use crate::acl_api::compare;
 
-/// A key that nobody has the other half of any more, as JSON writes it.
+/// A JSON-escaped public key whose private key was discarded.
 pub(crate) const KEY: &str = r"-----BEGIN PUBLIC KEY-----\nMIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEAxOmodaSGrpeQjoCfJufj\npvcI6KSQABnvH4h7Di/rrVl9iNN/Cmeobh08gAolj3VSE7vl4pkqnwSX1C4N5iSO\nC/QGZseTUz+LsZmOZgIfoooGr9o5LmDzeDUnCo29u/zD38j/PcPPKlwF7wnkbNGR\nEOVzy3nsAmujTY0C92oaI4eA5JZQGkL6z685IfsGvE8BzRjL3VRvKM8wwHrwqNIv\niXUiAoItsjuz8RWhlsh1XhmWE0LSkOfcKt7t3Fp/kK40wBzflee6ZyfgKeDvx56x\nPSnenTIw1/uG4rkYFooz9PBtGjXFac7S+4n5pEiMWPMK+WAS3sVbW64fPJf5eKfC\ncQIDAQAB\n-----END PUBLIC KEY-----\n";
 
-/// What its owner once said: Ann of `eng` may come until the year 2095.
+/// A JWT signed with that key, for Ann of `eng`, valid until 2095.
 pub(crate) const PROOF: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.eyJpc3MiOiJodHRwczovL2lzc3VlciIsImF1ZCI6InRyaWJ1bmUiLCJpYXQiOjE2MDAwMDAwMDAsImV4cCI6Mzk3NTAwMDAwMCwibmFtZSI6IkFubiIsImdyb3VwcyI6WyJlbmciXSwibW9yZSI6eyJpZCI6N319.u-Y2LTUon0Ur5tmq0xKf4Tzs1Q9hCxm6k05L1-gJnyYu4QssE8cIyCql_y1S4nwQFsOXD7WSVD4QCfWe6jLIyDo1V3r-9Tfs76ElcBnaRz2xVwra16qDmKBAo1dNA7ppzTMWQj0LZPGnKATGU7lkg_v7aiNt_5FHEY3C6eAQaKJjjcBDd7Xr55NTgrEeM9y_f7CZK6iPrKk_xpkICeGes-eIWJb1fXOJthjpOdnF215Fwwu8YkYobKxVq4J7VGocAaS0bM5wGbDkZvQYGgHL94Zse86EW3mJgAlXcO3HaCBt0ITF7ZReLM4IHau1ni4Q_bVrA1ROjo56fz76jwNy_w";
 
 const REQUESTS: &str = r#"

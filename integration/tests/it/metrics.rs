@@ -12,7 +12,7 @@ use tribune_integration::{ClusterSettings, DnsProbe, Program, Request, TestClust
 
 use super::LIMIT;
 
-/// What every agent is asked. `{session}` and `{query}` stand for the ids of the last ones that were created.
+/// The requests sent to every agent. `{session}` and `{query}` stand for the most recently created IDs.
 const REQUESTS: &str = r#"
 PUT /v1/agent/service/register {"Name":"web","Port":80,"Check":{"TTL":"60s"}}
 PUT /v1/agent/check/pass/service:web
@@ -70,7 +70,7 @@ struct Metric {
 
 /// A line of the list.
 struct ListedMetric {
-    /// Which agents offer it.
+    /// The agents that export the metric.
     place: String,
     name: String,
     metric: Metric,
@@ -120,7 +120,7 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
     .unwrap();
 }
 
-/// Makes all requests to one agent, and asks its DNS server.
+/// Sends all requests to one agent and queries its DNS server.
 fn make_requests(cluster: &TestCluster, agent: usize) {
     let (mut session, mut query) = (String::new(), String::new());
     for line in REQUESTS.lines().filter(|line| !line.is_empty()) {
@@ -202,7 +202,7 @@ fn read_list() -> Vec<ListedMetric> {
     lines.map(read).collect()
 }
 
-/// What of the list is not offered with its type and at least its labels.
+/// Returns the listed metrics that are not exported with their type and at least their labels.
 fn missing_metrics(
     listed: &[ListedMetric],
     servers: &BTreeMap<String, Metric>,

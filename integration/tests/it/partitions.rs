@@ -11,13 +11,13 @@ use tribune_integration::{ClusterSettings, Network, Program, Request, TestCluste
 
 use crate::LIMIT;
 
-/// Longer than servers wait for a leader to come back before they refuse (7 s).
+/// Longer than servers wait for a leader before they reject a request (7 s).
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 /// Writes that a healthy majority must take in a row.
 const WRITES: u32 = 20;
-/// How long a server is cut off: many election timeouts, in which it would like to be elected.
+/// How long a server is partitioned: many election timeouts, during which it tries to get elected.
 const AWAY: Duration = Duration::from_secs(15);
-/// How often a leader is given the chance to stay.
+/// Maximum number of attempts for a leader to keep its leadership.
 const ROUNDS: usize = 5;
 const FLAPS: u32 = 10;
 const FLAP: Duration = Duration::from_secs(1);
@@ -59,8 +59,8 @@ fn named(cluster: &TestCluster, server: usize) -> Option<usize> {
     cluster.servers().find(|leader| answer.contains(&cluster.peer_address(*leader)))
 }
 
-/// Whether a leader lives through something without an election, at least once: a machine that stands still for seconds
-/// costs it the leadership now and then, what the tests look for does each time.
+/// Returns whether a leader survives a fault without an election at least once. A stalled machine occasionally causes
+/// an election, but a bug always does.
 fn stays(cluster: &TestCluster, mut through: impl FnMut(usize, &[usize])) -> bool {
     (0..ROUNDS).any(|_| {
         let (leader, followers) = cluster.roles().unwrap();
@@ -70,7 +70,7 @@ fn stays(cluster: &TestCluster, mut through: impl FnMut(usize, &[usize])) -> boo
     })
 }
 
-/// Writes at a server for as long as another one is cut off; gives the last key.
+/// Writes to a server while another is partitioned. Returns the last key.
 fn write_meanwhile(cluster: &TestCluster, server: usize) -> String {
     let started = Instant::now();
     let mut key = String::new();

@@ -19,7 +19,7 @@ use crate::LIMIT;
 
 /// A server that is away for longer may rightly be given up: gossip takes about four seconds for that.
 const ABSENCE_MAX: Duration = Duration::from_secs(3);
-/// How often a server is restarted until it was quick.
+/// Maximum number of restarts until one is fast enough.
 const RESTARTS: usize = 20;
 
 /// Services of the server that is restarted: one from its configuration, one registered by an application.
@@ -52,8 +52,8 @@ fn a_restarted_server_keeps_its_services_in_dns_all_the_time() {
     }
 }
 
-/// Ends the first server and starts it again; gives how long it was away. If that was short, its services must have
-/// been in the DNS of the others all the time.
+/// Restarts the first server and returns its downtime. If that was short, the other servers must have kept its services
+/// in DNS throughout.
 fn restart_watched(cluster: &mut TestCluster, signal: Signal, probes: &[DnsProbe]) -> Duration {
     let over = AtomicBool::new(false);
     let (absence, seen) = thread::scope(|scope| {
@@ -77,7 +77,7 @@ fn restart_watched(cluster: &mut TestCluster, signal: Signal, probes: &[DnsProbe
     absence
 }
 
-/// Asks until it is over: how often, and for what there was no instance.
+/// Queries until `over` is set. Returns the number of queries and the names that had no instance.
 fn watch(probe: &DnsProbe, over: &AtomicBool) -> (usize, Vec<&'static str>) {
     let (mut asked, mut gone) = (0, Vec::new());
     while !over.load(Ordering::Relaxed) {
@@ -209,8 +209,8 @@ fn comes_back_without_data(extra: &[Value]) {
     cluster.write("after", "yes").unwrap();
 }
 
-/// Asks for the service that every datacenter has until it is over: how often that was denied. Refusals are counted as
-/// they come.
+/// Queries the service that every datacenter has until `over` is set. Returns how often its existence was denied.
+/// Refusals are counted as they occur.
 fn ask_for_servers(probe: &DnsProbe, over: &AtomicBool, refusals: &AtomicUsize) -> usize {
     let mut denials = 0;
     while !over.load(Ordering::Relaxed) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tribune_integration::Scenario;
 
-/// Which of our crates each crate may use; what is not listed may use none.
+/// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
 const EDGES: [(&str, &[&str]); 14] = [
     ("api", &["core"]),
     ("net", &["core", "trust"]),
@@ -23,14 +23,14 @@ const EDGES: [(&str, &[&str]); 14] = [
     ("agent", &["core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "remote", "client", "ui"]),
     ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
-/// Names that say nothing about what lives there.
+/// Module names that do not describe their contents.
 const NAMELESS: [&str; 9] = ["mod", "common", "util", "utils", "helper", "helpers", "manager", "misc", "prelude"];
 /// Longer files hold a second noun; tests at the end of a file do not count.
 const LINES_MAX: usize = 600;
 /// Names that several types may have, because they are always written with their module.
 const SHARED_TYPE_NAMES: [&str; 2] = ["Config", "Error"];
-/// Endpoints that must have a scenario folder: every one of the agent, catalog, health, status, key, session and
-/// transaction families that clients and operators use.
+/// Endpoints that must have a scenario directory: all agent, catalog, health, status, KV, session and transaction
+/// endpoints that clients and operators use.
 const ENDPOINTS: [&str; 48] = [
     "agent-self",
     "agent-members",
@@ -81,7 +81,7 @@ const ENDPOINTS: [&str; 48] = [
     "session-renew",
     "txn",
 ];
-/// Scenario folders that are not about one HTTP endpoint.
+/// Scenario directories that are not about one HTTP endpoint.
 const SHARED: [&str; 3] = ["transport", "permissions", "dns"];
 
 #[test]
@@ -96,8 +96,8 @@ fn crates_use_only_what_is_below_them() {
     }
 }
 
-/// A handler that reads the state itself decides a write with it, and that must not depend on the leader's lease. Reads get
-/// their state from `DatacenterRead`, at the consistency that the client asked for.
+/// A handler that reads the state directly uses it to decide a write, which must not depend on the leader's lease.
+/// Reads get their state from `DatacenterRead`, at the requested consistency.
 #[test]
 fn no_handler_decides_on_a_lease() {
     let handlers = sources().into_iter().filter(|file| file.to_string_lossy().contains("tribune-http/src"));

@@ -119,8 +119,9 @@ impl AclDuties {
         }
     }
 
-    /// Removes the plaintext secrets that a secondary datacenter has from an older version. This does not need the primary to be
-    /// reachable. A datacenter that has been a primary may only be misconfigured, so it waits until it has replicated once.
+    /// Removes the plaintext secrets that a secondary datacenter has from an older version. This does not need the
+    /// primary to be reachable. A datacenter that has been a primary may only be misconfigured, so it waits until it
+    /// has replicated once.
     async fn hash_global_secrets(&self, term: u64) {
         if !self.config.copies_primary {
             return;

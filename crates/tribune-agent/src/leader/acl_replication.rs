@@ -197,8 +197,8 @@ impl AclReplicator {
         Ok((index, tokio::task::spawn_blocking(move || AclDigests::new(state.acl())).await?))
     }
 
-    /// Writes a change with hashed secrets. While some servers cannot store those, it writes as much as they can, and returns
-    /// their names if something was left out.
+    /// Writes a change with hashed secrets. While some servers cannot store those, it writes as much as they can, and
+    /// returns their names if something was left out.
     async fn write_change(&self, term: u64, change: AclChange) -> anyhow::Result<Option<String>> {
         let AclChange::Copy { put: received, mut removed } = change else { bail!("unexpected change: {change:?}") };
         let put = received.iter().map(|object| object.with_hashed_secret().into_owned()).collect();
@@ -250,8 +250,8 @@ impl AclReplicator {
     }
 }
 
-/// Returns a received object in a form that servers of older versions can store, if there is one. A token that is already
-/// stored in plaintext keeps that secret, so that changes of its permissions still apply.
+/// Returns a received object in a form that servers of older versions can store, if there is one. A token that is
+/// already stored in plaintext keeps that secret, so that changes of its permissions still apply.
 fn for_older_servers(object: &AclObject, here: &AclTable) -> Option<AclObject> {
     if object.feature_level() < FeatureLevel::HASHED_SECRETS {
         return Some(object.clone());

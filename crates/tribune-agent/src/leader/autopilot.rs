@@ -92,7 +92,7 @@ impl AutopilotLoop {
         if let Some(step) = round.step
             && let Err(error) = self.take_step(&step).await
         {
-            warn!(?step, %error, "failed to change the raft configuration; re-evaluating in the next round");
+            warn!(?step, %error, "failed to change the Raft configuration; re-evaluating in the next round");
         }
     }
 

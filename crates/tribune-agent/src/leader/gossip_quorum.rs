@@ -11,8 +11,9 @@ use tribune_core::membership::{Liveness, Member, UnknownNodes};
 /// exchanges, after which a pool knows every reachable member.
 const QUORUM_TIME_MIN: Duration = Duration::from_secs(60);
 
-/// The same threshold before a node counts as replaced by a member with its name. Gossip admits such a member only
-/// after probing the holder of the name, so this only has to cover a server that has just started and is still joining.
+/// How long a quorum of the voters must have been members before a node counts as replaced by a member with its name.
+/// Gossip admits such a member only after probing the holder of the name, so this only has to cover a server that has
+/// just started and is still joining.
 const REPLACEMENT_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// One leader's observations of the voters during its term.

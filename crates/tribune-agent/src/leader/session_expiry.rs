@@ -205,7 +205,8 @@ impl SessionLeases {
     /// Restarts the lease of a session. A quorum has confirmed since the request arrived that this server leads, so any
     /// successor starts its own lease later than that.
     ///
-    /// A session that has expired is reported as gone only once that is committed: if this leader fails first, it lives on.
+    /// A session that has expired is reported as gone only once that is committed: it survives if this leader fails
+    /// first.
     async fn renew_session(&self, id: &SessionId) -> Result<SessionRenewal, String> {
         let deadline = Instant::now() + LEASES_WAIT_MAX;
         loop {

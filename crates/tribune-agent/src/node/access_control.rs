@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Minimum duration of a round.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long one wait for a change of the ACLs lasts.
+/// Timeout of one wait for an ACL change.
 const ACL_WAIT: Duration = Duration::from_secs(10);
 
 /// Interval at which DNS re-authorizes its prepared answers, because access allowed only by the default policy is

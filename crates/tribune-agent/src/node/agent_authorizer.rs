@@ -95,7 +95,7 @@ mod tests {
     use super::*;
     use crate::agent_tokens::AgentTokenSet;
 
-    /// Servers that know nobody.
+    /// Servers that recognize no token.
     struct Strangers;
 
     #[async_trait]

@@ -1,9 +1,9 @@
 //! Keeps the CA for the HTTPS certificates of client agents (`auto_encrypt`) the same on all servers.
 //!
 //! The key is not in the Raft log or in snapshots. Each server stores it in a file and copies it from the other servers
-//! over mutual TLS. A server uses a CA only when a majority of the voters has it, and the leader generates one only when a
-//! majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was copied, its
-//! successor generates another, and the newer one wins.
+//! over mutual TLS. A server uses a CA only when a majority of the voters has it, and the leader generates one only
+//! when a majority has none, so a CA that is in use survives leader changes. If a leader fails before its new CA was
+//! copied, its successor generates another, and the newer one wins.
 
 use std::path::PathBuf;
 use std::time::Duration;

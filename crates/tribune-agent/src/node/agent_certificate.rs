@@ -43,7 +43,8 @@ const KEPT_MAX: Duration = Duration::from_secs(20);
 /// Timeout for a request to one server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no other.
+/// How long the HTTPS port waits for its own certificate before it uses the one for servers. Older servers issue no
+/// other.
 const HTTPS_FALLBACK_AFTER: Duration = Duration::from_secs(5);
 
 /// Obtains and renews the certificates in this agent's credentials.

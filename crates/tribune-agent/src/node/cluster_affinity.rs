@@ -123,13 +123,13 @@ mod tests {
         text.split(", ").filter(|text| !text.is_empty()).map(member).collect()
     }
 
-    /// The names of those whom an agent asks.
+    /// Returns the names of the servers that an agent uses.
     fn asked(affinity: &ClusterAffinity, servers: &str, now: Instant) -> String {
         let servers = members(servers);
         affinity.own_servers(servers.iter().collect(), now).iter().map(|server| server.name.as_str()).collect()
     }
 
-    /// Shows an agent these servers one after the other, and whom it asks each time, at once and a minute later.
+    /// Presents each server list to an agent in turn, and checks which servers it uses immediately and a minute later.
     fn check(steps: &[(&str, &str)]) {
         let (affinity, mut now) = (ClusterAffinity::default(), Instant::now());
         for (servers, expected) in steps {

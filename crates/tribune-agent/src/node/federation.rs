@@ -28,7 +28,7 @@ use super::start::StartContext;
 use super::{gossip_pools, wan_service};
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
 
-/// Where gossip packets and push-pull exchanges of the pool arrive.
+/// Request paths for the pool's gossip packets and push-pull exchanges.
 pub(crate) const GOSSIP_PACKET_PATH: &str = "/gossip/packet";
 pub(crate) const GOSSIP_EXCHANGE_PATH: &str = "/gossip/exchange";
 

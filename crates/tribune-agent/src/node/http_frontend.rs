@@ -66,7 +66,7 @@ pub(crate) struct HttpFrontend {
     listener: ListenerKind,
 }
 
-/// Which kind of listener a request came through.
+/// The kind of listener that received a request.
 #[derive(Debug, Clone, Copy)]
 enum ListenerKind {
     /// Plaintext clients, to which all rules apply.

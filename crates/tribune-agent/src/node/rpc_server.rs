@@ -6,9 +6,9 @@
 //! | `/rpc/identity` | servers and client agents | returns this server's ID |
 //! | `/rpc/found` | servers | requests this server's vote to bootstrap the datacenter |
 //! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
-//! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and of `node:write` | issues a certificate |
-//! | `/rpc/agent-access` | holders of a gossip key | checks whether a token may manage an agent that has no certificate yet |
-//! | `/rpc/keyring` | servers and client agents that have a gossip key | confirms a keyring operation, or returns newer keys |
+//! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and `node:write` | issues a certificate |
+//! | `/rpc/agent-access` | holders of a gossip key | checks whether a token may manage an agent with no certificate |
+//! | `/rpc/keyring` | servers and client agents with a gossip key | confirms a keyring change, or returns newer keys |
 //! | `/rpc/propose` | servers and client agents | proposes a command |
 //! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
@@ -144,7 +144,7 @@ impl RpcServer {
     /// Gossip keys are never sent in clear text.
     async fn answer_keyring_request(&self, request: Request) -> Result<Vec<u8>, RpcRefusal> {
         if !self.is_encrypted(&request) {
-            return Err((StatusCode::FORBIDDEN, "this call needs TLS; give all servers a certificate".to_owned()));
+            return Err((StatusCode::FORBIDDEN, "this call requires TLS; set a certificate on all servers".to_owned()));
         }
         let sealed = read_body(request, KEYRING_REQUEST_BYTES_MAX, BODY_TIMEOUT).await?;
         self.pool.answer_keyring_request(&sealed).map_err(|why| (StatusCode::FORBIDDEN, why))
@@ -217,7 +217,7 @@ async fn get_identity(State(server): State<Arc<RpcServer>>) -> Result<Vec<u8>, R
 /// Returns a private key, so it rejects a caller that counts as a server only because TLS is optional.
 async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
     if request.extensions().get::<PeerIdentity>().is_none() {
-        return Err((StatusCode::FORBIDDEN, "this call needs the certificate of a server".to_owned()));
+        return Err((StatusCode::FORBIDDEN, "this call requires a server certificate".to_owned()));
     }
     encode_message(&server.issuer()?.ca_store.stored())
 }

@@ -76,9 +76,9 @@ impl ServerAddresses {
                 match replica.admin().add_learner(current.clone()).await {
                     Ok(()) if server.id == own.id => own_entry_term = Some(cluster.term),
                     Ok(()) => {
-                        info!(server = %current.name, address = %current.address, "updated a server's raft address")
+                        info!(server = %current.name, address = %current.address, "updated a server's Raft address")
                     }
-                    Err(error) => debug!(server = %current.name, %error, "failed to update a server's raft address"),
+                    Err(error) => debug!(server = %current.name, %error, "failed to update a server's Raft address"),
                 }
                 // The membership may have changed meanwhile, and a server that was removed must not be added again.
                 break;

@@ -277,15 +277,15 @@ impl ServerAgent {
     pub(crate) async fn leave_consensus(&self) {
         let others = self.replica.cluster().servers.iter().any(|it| it.server.id != self.own_info.id);
         if !others {
-            return info!("this is the only server of its datacenter; keeping its raft membership and data");
+            return info!("this is the only server of its datacenter; keeping its Raft membership and data");
         }
         match tokio::time::timeout(LEAVE_TIMEOUT, Box::pin(self.remove_own_vote())).await {
-            Ok(Ok(())) => info!("removed this server from the raft configuration"),
+            Ok(Ok(())) => info!("removed this server from the Raft configuration"),
             Ok(Err(error)) => {
-                warn!(%error, "failed to remove this server from the raft configuration; it keeps its vote")
+                warn!(%error, "failed to remove this server from the Raft configuration; it keeps its vote")
             }
             Err(_) => {
-                warn!("timed out removing this server from the raft configuration; it keeps its vote")
+                warn!("timed out removing this server from the Raft configuration; it keeps its vote")
             }
         }
     }

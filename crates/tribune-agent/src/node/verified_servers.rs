@@ -120,8 +120,8 @@ impl VerifiedServers {
         }
     }
 
-    /// The servers to call, by their RPC address. One from before the restart is called only while gossip gives its name
-    /// to an unverified member: the agent may have been moved to another cluster.
+    /// The servers to call, by RPC address. A server from before the restart is called only while gossip lists an
+    /// unverified member with its name, because the agent may have been moved to another cluster.
     fn doubtful_servers(
         &self,
         members: &[GossipMember],

@@ -515,7 +515,7 @@ mod tests {
             fs::write(self.0.path().join(format!("{name}-key.pem")), &pem.key).unwrap();
         }
 
-        /// The text with `@` for the folder.
+        /// Returns the text with `@` standing for the directory.
         fn text(&self, text: &str) -> String {
             text.replace('@', self.0.path().to_str().unwrap())
         }

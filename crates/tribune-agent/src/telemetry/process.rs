@@ -47,8 +47,8 @@ impl ProcessUsage {
     }
 }
 
-/// Records the usage under the names that Consul's users graph. Alerts compare `sys_bytes` with the host's memory, so it
-/// is the memory in use and not the address space.
+/// Records the usage under the names that Consul's users graph. Alerts compare `sys_bytes` with the host's memory, so
+/// it is the memory in use and not the address space.
 pub(super) fn record_usage() {
     let usage = ProcessUsage::now();
     gauge!("runtime.alloc_bytes").set(usage.allocated_bytes as f64);

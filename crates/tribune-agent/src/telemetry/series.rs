@@ -29,7 +29,7 @@ pub(super) struct SeriesSummary {
     pub total: f64,
     /// Total number of writes to the series.
     pub total_count: u64,
-    /// How many intervals ago it was last written.
+    /// Number of intervals since the series was last written.
     pub idle: u64,
 }
 

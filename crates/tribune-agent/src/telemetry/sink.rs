@@ -47,7 +47,7 @@ pub struct MetricsSink {
 pub enum SinkProtocol {
     /// Lines over UDP, with label values appended to the names.
     Statsd,
-    /// The same lines over TCP.
+    /// statsd lines over TCP.
     Statsite,
     /// Lines over UDP, tagged with the given tags and the labels. Names omit the hostname, which DogStatsD adds.
     Dogstatsd(Vec<String>),
@@ -195,7 +195,7 @@ mod tests {
         metrics
     }
 
-    /// Sends one interval to a UDP socket and gives the lines that come, sorted, but for those of this process.
+    /// Sends one interval to a UDP socket and returns the received lines, sorted, except those about this process.
     async fn sent(protocol: SinkProtocol) -> Vec<String> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let settings = settings(protocol, socket.local_addr().unwrap());

@@ -9,7 +9,7 @@ use tribune_core::acl::DatacenterAdmission;
 pub struct AdmissionBody {
     /// Datacenter name.
     pub datacenter: String,
-    /// Accessor ID of its replication token; absent if it was admitted by name.
+    /// Accessor ID of the datacenter's replication token; absent if it was admitted by name.
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     pub accessor_id: Option<String>,
 }

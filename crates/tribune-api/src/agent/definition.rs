@@ -100,7 +100,7 @@ pub struct AgentCheckDefinition {
     pub name: String,
     /// Human-readable notes.
     pub notes: String,
-    /// The instance it belongs to, or empty.
+    /// ID of the instance that the check belongs to, or empty.
     pub service_id: String,
     /// The status until the first result; empty means critical.
     pub status: String,

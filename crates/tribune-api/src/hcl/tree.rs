@@ -39,7 +39,7 @@ impl fmt::Display for SourceLocation {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {text}")]
 pub struct Diagnostic {
-    /// The location it refers to.
+    /// The source location that the diagnostic refers to.
     pub place: SourceLocation,
     /// The problem and how to fix it.
     pub text: String,

@@ -23,9 +23,9 @@ pub struct AclReplicationBody {
     pub replication_type: String,
     /// The primary datacenter's index up to which policies have been replicated.
     pub replicated_index: u64,
-    /// The same for roles.
+    /// The primary datacenter's index up to which roles have been replicated.
     pub replicated_role_index: u64,
-    /// The same for tokens.
+    /// The primary datacenter's index up to which tokens have been replicated.
     pub replicated_token_index: u64,
     /// Time at which the replica was last known to be up to date, in RFC 3339 format.
     pub last_success: String,

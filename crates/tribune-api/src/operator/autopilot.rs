@@ -107,19 +107,19 @@ pub struct ServerHealthBody {
     pub serf_status: String,
     /// The Consul version whose API it advertises.
     pub version: String,
-    /// Whether it is the leader.
+    /// Whether the server is the leader.
     pub leader: bool,
     /// Time since the leader's last contact with it; `-1ns` when there was none.
     pub last_contact: String,
-    /// Raft term of its last log entry.
+    /// Raft term of the server's last log entry.
     pub last_term: u64,
-    /// Index of its last log entry.
+    /// Index of the server's last log entry.
     pub last_index: u64,
-    /// Whether it is healthy.
+    /// Whether the server is healthy.
     pub healthy: bool,
-    /// Whether it is a voter.
+    /// Whether the server is a voter.
     pub voter: bool,
-    /// Time at which its health last changed.
+    /// Time at which the server's health last changed.
     pub stable_since: String,
 }
 
@@ -197,23 +197,23 @@ pub struct AutopilotServer {
     pub address: String,
     /// `alive`, `failed`, `left` or `none`.
     pub node_status: String,
-    /// Its Tribune version.
+    /// The server's Tribune version.
     pub version: String,
     /// Time since the leader's last contact with it.
     pub last_contact: String,
-    /// Raft term of its last log entry.
+    /// Raft term of the server's last log entry.
     pub last_term: u64,
-    /// Index of its last log entry.
+    /// Index of the server's last log entry.
     pub last_index: u64,
-    /// Whether it is healthy.
+    /// Whether the server is healthy.
     pub healthy: bool,
-    /// Time at which its health last changed.
+    /// Time at which the server's health last changed.
     pub stable_since: String,
-    /// Whether it is a read replica.
+    /// Whether the server is a read replica.
     pub read_replica: bool,
     /// `leader`, `voter` or `non-voter`.
     pub status: String,
-    /// Its metadata.
+    /// The server's metadata.
     #[serde(deserialize_with = "or_default")]
     pub meta: BTreeMap<String, String>,
     /// `voter` or `read-replica`.

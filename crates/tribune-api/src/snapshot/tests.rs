@@ -49,7 +49,7 @@ fn packed(files: &Files) -> Vec<u8> {
     tar.into_inner().unwrap().finish().unwrap()
 }
 
-/// The files with their sums made right.
+/// Returns the files with correct checksums.
 fn summed(mut files: Files) -> Files {
     files.retain(|(name, _)| name != SUMS_FILE);
     let sums = files.iter().map(|(name, bytes)| {

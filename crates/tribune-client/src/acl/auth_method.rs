@@ -25,7 +25,7 @@ pub struct AuthMethodEntry {
     /// Free-form description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Whether its tokens are `local` or `global`; empty means `local`.
+    /// Whether the issued tokens are `local` or `global`; empty means `local`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub token_locality: String,
     /// Validation settings. Omitted from lists.

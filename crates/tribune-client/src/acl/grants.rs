@@ -42,7 +42,7 @@ pub struct AclLink {
 pub struct ServiceIdentityBody {
     /// The service.
     pub service_name: String,
-    /// Datacenters in which it applies. Empty means all.
+    /// Datacenters in which the identity applies. Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub datacenters: Vec<String>,
 }
@@ -66,7 +66,7 @@ pub struct TemplatedPolicyEntry {
     /// Values for the template's variables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub template_variables: Option<TemplatedPolicyVariables>,
-    /// Datacenters in which it applies. Empty means all.
+    /// Datacenters in which the templated policy applies. Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub datacenters: Vec<String>,
 }

@@ -18,7 +18,7 @@ pub struct PolicyEntry {
     /// The rules. Omitted from lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rules: Option<String>,
-    /// Datacenters in which it applies. `None` means all.
+    /// Datacenters in which the policy applies. `None` means all.
     pub datacenters: Option<Vec<String>>,
     /// Hash of the content.
     #[serde(skip_serializing_if = "String::is_empty")]

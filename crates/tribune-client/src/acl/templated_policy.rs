@@ -17,7 +17,7 @@ use crate::request::ApiRequest;
 pub struct PolicyTemplateBody {
     /// Template name, such as `builtin/service`.
     pub template_name: String,
-    /// JSON schema of its variables; empty if it has none.
+    /// JSON schema of the template's variables; empty if it has none.
     pub schema: String,
     /// The rules, with placeholders for the variables.
     pub template: String,

@@ -30,7 +30,7 @@ pub struct TokenEntry {
     /// The token's grants.
     #[serde(flatten)]
     pub grants: GrantsEntry,
-    /// Whether it exists in one datacenter only.
+    /// Whether the token is local to one datacenter.
     pub local: bool,
     /// The auth method that issued the token, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]

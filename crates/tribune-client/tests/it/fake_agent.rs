@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tribune_client::{AgentAddress, Client, Config, circuit_breaker, retry};
 
-/// What to do with one request.
+/// The scripted reaction to one request.
 pub(crate) enum Reply {
     /// 200 with an index and a body.
     Json(u64, String),
@@ -46,7 +46,7 @@ impl FakeAgent {
         Self { address, seen, task }
     }
 
-    /// How many requests have come.
+    /// Returns the number of requests received.
     pub(crate) fn request_count(&self) -> usize {
         self.seen.load(Ordering::SeqCst)
     }
@@ -81,7 +81,7 @@ async fn respond(reply: Reply) -> Response {
     }
 }
 
-/// An address where connections are refused, and where nobody else can listen as long as the socket is held.
+/// Returns an address that refuses connections and stays reserved while the socket is held.
 pub(crate) fn refusing_address() -> (AgentAddress, TcpSocket) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

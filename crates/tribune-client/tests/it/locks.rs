@@ -6,7 +6,7 @@ use tribune_client::lock::{DistributedLock, LOCK_FLAGS, LockSettings};
 
 use crate::fake_agent::{FakeAgent, Reply};
 
-/// An agent that answers the reads of a lock's key with these holders in turn; `None` is an outage.
+/// Starts an agent that reports these lock holders in turn; `None` is an outage.
 async fn agent_reporting(holders: &'static [Option<&'static str>]) -> FakeAgent {
     let reads = AtomicUsize::new(0);
     FakeAgent::start(move |_, uri| {

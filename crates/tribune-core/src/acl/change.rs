@@ -42,8 +42,8 @@ pub enum AclChange {
         /// The admission of the secondary.
         admission: DatacenterAdmission,
     },
-    /// Replaces the secrets of all global tokens by their hashes. Each server then erases the log entries and snapshots that
-    /// precede this change.
+    /// Replaces the secrets of all global tokens by their hashes. Each server then erases the log entries and snapshots
+    /// that precede this change.
     HashGlobalSecrets,
 }
 

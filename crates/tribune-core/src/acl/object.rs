@@ -265,7 +265,8 @@ impl AclObject {
         }
     }
 
-    /// Returns whether it holds the plaintext secret of a global token. The anonymous token has no secret to protect.
+    /// Returns whether the object holds the plaintext secret of a global token. The anonymous token has no secret to
+    /// protect.
     pub fn has_global_secret(&self) -> bool {
         let Self::Token(token) = self else { return false };
         !token.is_local && token.secret.plaintext().is_some_and(|secret| *secret != TokenSecret::ANONYMOUS)

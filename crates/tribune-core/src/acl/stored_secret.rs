@@ -1,7 +1,8 @@
-//! How a token's secret is stored: in plaintext in the datacenter that created the token, as a hash in all others.
+//! Stored token secrets: plaintext in the datacenter that created the token, a hash in all others.
 //!
 //! A hash has its own type and is encoded as a map, while a secret is always a string. So no request can present or
-//! create a hash as a secret, and a version that predates hashes fails to decode one instead of accepting it as a token.
+//! create a hash as a secret, and a version that predates hashes fails to decode one instead of accepting it as a
+//! token.
 
 use std::fmt;
 
@@ -17,7 +18,7 @@ use crate::secret::MASK;
 pub enum StoredSecret {
     /// The secret itself.
     Plain(TokenSecret),
-    /// Only its hash.
+    /// Only the hash of the secret.
     Hashed(SecretHash),
 }
 

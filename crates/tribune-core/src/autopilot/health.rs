@@ -17,9 +17,9 @@ const HEARTBEATS_MISSED: u32 = 3;
 /// The health of the servers of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AutopilotReport {
-    /// Whether all of them are healthy.
+    /// Whether all servers are healthy.
     pub healthy: bool,
-    /// How many more voters may fail without losing the quorum.
+    /// Number of additional voters that may fail without loss of quorum.
     pub failure_tolerance: usize,
     /// The leader's id.
     pub leader: SmolStr,
@@ -30,31 +30,31 @@ pub struct AutopilotReport {
 /// The health of one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerHealth {
-    /// Its stable id.
+    /// The server's stable ID.
     pub id: SmolStr,
-    /// Its node name. Empty if no gossip member has its ID.
+    /// The server's node name. Empty if no gossip member has its ID.
     pub name: SmolStr,
     /// The server's address.
     pub address: SmolStr,
     /// The Consul version that it advertises.
     pub version: SmolStr,
-    /// Its Tribune version.
+    /// The server's Tribune version.
     pub release: SmolStr,
-    /// Its gossip status, or `None` if no member has its ID.
+    /// The server's gossip status, or `None` if no member has its ID.
     pub liveness: Option<Liveness>,
-    /// Whether it is the leader.
+    /// Whether the server is the leader.
     pub leader: bool,
-    /// Whether it is a voter.
+    /// Whether the server is a voter.
     pub voter: bool,
-    /// Whether it is a read replica, which never votes.
+    /// Whether the server is a read replica, which never votes.
     pub read_replica: bool,
-    /// Time since its last response to the leader.
+    /// Time since the server last responded to the leader.
     pub last_contact: Option<Duration>,
-    /// The term of its last log entry.
+    /// The term of the server's last log entry.
     pub last_term: u64,
-    /// The index of its last log entry.
+    /// The index of the server's last log entry.
     pub last_index: Index,
-    /// Whether it is healthy.
+    /// Whether the server is healthy.
     pub healthy: bool,
     /// When `healthy` last changed.
     pub stable_since: Timestamp,

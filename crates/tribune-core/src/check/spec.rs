@@ -27,13 +27,13 @@ const REMOVAL_MIN: Duration = Duration::from_secs(60);
 /// The definition of a check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CheckSpec {
-    /// Unique on its node.
+    /// The check ID, unique on the node.
     pub id: CheckId,
     /// The human-readable name.
     pub name: SmolStr,
     /// Free-form notes.
     pub notes: Arc<str>,
-    /// The instance it belongs to; `None` for a check of the node.
+    /// The instance that the check belongs to; `None` for a node check.
     pub service_id: Option<InstanceId>,
     /// The status until the first result.
     pub status: HealthStatus,
@@ -119,19 +119,19 @@ pub enum CheckKind {
 /// An invalid check definition. The messages match Consul's where it has an equivalent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCheck {
-    /// It has both an interval and a TTL.
+    /// The check has both an interval and a TTL.
     #[error("Interval and TTL cannot both be specified")]
     IntervalAndTtl,
-    /// It is probed but has no interval.
+    /// The check is probed but has no interval.
     #[error("Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks")]
     MissingInterval,
-    /// It is an alias and something else as well.
+    /// An alias check also has a probe target and an interval.
     #[error("Interval cannot be set for Alias checks")]
     IntervalOnAlias,
-    /// It is an alias with a TTL.
+    /// An alias check has a TTL.
     #[error("TTL must be not be set for Alias checks")]
     TtlOnAlias,
-    /// It has neither a probe target nor a TTL.
+    /// The check has neither a probe target nor a TTL.
     #[error("TTL must be > 0 for TTL checks")]
     MissingTtl,
     /// `slow_critical` is below `slow_warning`.
@@ -165,7 +165,7 @@ impl CheckKind {
         }
     }
 
-    /// Whether it is probed at an interval; the status of others is reported.
+    /// Returns whether checks of this kind are probed at an interval. The status of other kinds is reported.
     pub fn is_probed(self) -> bool {
         !matches!(self, Self::Ttl | Self::Alias | Self::Maintenance | Self::Invalid)
     }

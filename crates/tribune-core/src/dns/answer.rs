@@ -28,7 +28,7 @@ pub struct DnsRequest<'q> {
     pub checking_disabled: bool,
     /// The raw question section. Empty if it could not be parsed.
     pub question: &'q [u8],
-    /// The transport that it arrived on.
+    /// The transport on which the request arrived.
     pub transport: DnsTransport,
     /// The client's EDNS record.
     pub edns: Option<Edns<'q>>,
@@ -231,7 +231,7 @@ impl DnsAnswer<'_> {
         }
     }
 
-    /// How many of the chosen records fit into `room`, or `None` when not even the fixed ones do.
+    /// Returns the number of chosen records that fit into `room`, or `None` if even the fixed ones do not.
     fn count_fitting(&self, room: usize, naming: NameCompression) -> Option<usize> {
         let name = self.question_name_bytes();
         let fixed = self.draft.answer.iter().chain(&self.draft.authority);

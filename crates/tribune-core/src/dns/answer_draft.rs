@@ -99,7 +99,7 @@ impl DraftDependencies {
         }
     }
 
-    /// Whether a draft made from an older state is still valid in `state`.
+    /// Returns whether a draft built from an older state is still valid in `state`.
     pub fn holds_in(&self, state: &State) -> bool {
         match self {
             Self::Topics(topics) => topics.iter().all(|(topic, index)| state.index_of(topic) == *index),

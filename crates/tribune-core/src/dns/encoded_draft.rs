@@ -182,7 +182,7 @@ impl EncodedRecord {
         self.rest.starts_with(&RecordType::CNAME.0.to_be_bytes())
     }
 
-    /// Its length in a message whose question has a name of `question_bytes`.
+    /// Returns the record's length in a message whose question name is `question_bytes` long.
     pub(super) fn encoded_len(&self, naming: NameCompression, question_bytes: usize) -> usize {
         let owner = match (&self.owner, naming) {
             (EncodedOwner::Question, NameCompression::Full) => question_bytes,

@@ -40,7 +40,7 @@ pub(super) struct DnsLookup<'a> {
     pub(super) domain: &'a DomainName,
     pub(super) zone: &'a Zone,
     pub(super) view: View<'a>,
-    /// How many aliases were followed so far.
+    /// Number of aliases followed so far.
     pub(super) depth: usize,
     /// `None` if the view is of a slice, which lacks the targets of aliases.
     pub(super) budget: Option<&'a AliasBudget>,

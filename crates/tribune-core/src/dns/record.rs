@@ -40,7 +40,7 @@ pub struct DnsRecord {
     pub owner: RecordOwner,
     /// Time to live in seconds.
     pub ttl: u32,
-    /// Its data.
+    /// The record data (RDATA).
     pub data: RecordData,
 }
 

@@ -15,7 +15,7 @@ pub enum DnsSubject {
     Apex,
     /// The healthy instances of a service.
     Service {
-        /// Its name, in the letter case of the question.
+        /// The name being looked up, in the letter case of the question.
         name: SmolStr,
         /// Only instances that carry this tag.
         tag: Option<SmolStr>,

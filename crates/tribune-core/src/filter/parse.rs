@@ -24,10 +24,10 @@ pub const DEPTH_MAX: usize = 64;
 /// A syntax error in a filter expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterSyntaxError {
-    /// It is longer than [`TEXT_BYTES_MAX`].
+    /// The expression is longer than [`TEXT_BYTES_MAX`].
     #[error("the expression is longer than {TEXT_BYTES_MAX} bytes")]
     TooLong,
-    /// It is nested more deeply than [`DEPTH_MAX`].
+    /// The expression is nested more deeply than [`DEPTH_MAX`].
     #[error("1:{}: parentheses and negations are nested more than {DEPTH_MAX} deep", .at + 1)]
     TooDeep {
         /// The byte offset.

@@ -53,7 +53,7 @@ impl MassFailure {
     }
 }
 
-/// Which services have a healthy instance on a node that is not failing.
+/// The services that have a healthy instance on a node that is not failing.
 struct SurvivingServices<'a> {
     view: View<'a>,
     gone: BTreeSet<FoldedName>,

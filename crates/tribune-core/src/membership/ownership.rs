@@ -35,7 +35,8 @@ fn is_at_same_place(one: &Node, two: &Node) -> bool {
 }
 
 impl Member {
-    /// Reduces the member to what may be written without its node's token. Returns whether it contradicts the catalog.
+    /// Restricts the member to the fields that may be written without its node's token. Returns whether it contradicts
+    /// the catalog.
     pub fn restrict_to_catalog(&mut self, unknown_nodes: UnknownNodes, view: View<'_>) -> bool {
         let Some(known) = view.node(self.node.name.as_str()) else {
             let last_address = view.state().registered_address(&self.node.name.folded());

@@ -21,7 +21,7 @@ const SELF_AMONG: usize = 10;
 pub struct NearNode {
     /// The node.
     pub node: FoldedName,
-    /// Its coordinate, if known.
+    /// The node's network coordinate, if known.
     pub coordinate: Option<Coordinate>,
 }
 

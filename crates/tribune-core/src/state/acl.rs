@@ -38,7 +38,8 @@ pub struct AclTable {
     expiring: PersistentSet<(Timestamp, AclId)>,
     /// The bootstrap index, or 0 if not bootstrapped.
     pub(super) bootstrapped: Index,
-    /// When the secrets of global tokens were replaced by hashes; 0 if a plaintext one may have been stored since.
+    /// Index at which the secrets of global tokens were replaced by hashes; 0 if a plaintext one may have been stored
+    /// since.
     pub(super) secrets_hashed: Index,
     /// The index of the last ACL change.
     pub(super) index: Index,
@@ -91,7 +92,7 @@ impl AclTable {
         self.objects.get(key).map(Arc::as_ref)
     }
 
-    /// A policy by its id.
+    /// Returns the policy with this ID.
     pub fn policy(&self, id: &AclId) -> Option<&AclPolicy> {
         match &self.object(&AclKey::Policy(id.clone()))?.value {
             AclObject::Policy(policy) => Some(policy),
@@ -99,12 +100,12 @@ impl AclTable {
         }
     }
 
-    /// A policy by its name, in any letter case.
+    /// Returns the policy with this name, ignoring case.
     pub fn policy_named(&self, name: &str) -> Option<&AclPolicy> {
         self.policy(self.names.get(&(NamedKind::Policy, FoldedName::new(name)))?)
     }
 
-    /// A role by its id.
+    /// Returns the role with this ID.
     pub fn role(&self, id: &AclId) -> Option<&AclRole> {
         match &self.object(&AclKey::Role(id.clone()))?.value {
             AclObject::Role(role) => Some(role),
@@ -112,12 +113,12 @@ impl AclTable {
         }
     }
 
-    /// A role by its name, in any letter case.
+    /// Returns the role with this name, ignoring case.
     pub fn role_named(&self, name: &str) -> Option<&AclRole> {
         self.role(self.names.get(&(NamedKind::Role, FoldedName::new(name)))?)
     }
 
-    /// A token by its accessor, expired or not.
+    /// Returns the token with this accessor ID, even if it has expired.
     pub fn token(&self, accessor: &AclId) -> Option<&AclToken> {
         match &self.object(&AclKey::Token(accessor.clone()))?.value {
             AclObject::Token(token) => Some(token),
@@ -125,7 +126,7 @@ impl AclTable {
         }
     }
 
-    /// A token by its secret, expired or not.
+    /// Returns the token with this secret, even if it has expired.
     pub fn token_by_secret(&self, secret: &TokenSecret) -> Option<&AclToken> {
         self.token(self.secrets.get(&SecretHash::of(secret))?)
     }
@@ -159,7 +160,7 @@ impl AclTable {
         self.expiring.iter().take_while(move |(expires, _)| *expires <= now).map(|(_, accessor)| accessor)
     }
 
-    /// When the next token expires.
+    /// Returns the time at which the next token expires.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         self.expiring.iter().next().map(|(expires, _)| *expires)
     }

@@ -20,7 +20,7 @@ const DEPARTED_NODES_MAX: usize = 8192;
 pub struct DepartedNode {
     /// The address that the agent had registered.
     pub address: SmolStr,
-    /// When the node was removed.
+    /// Index at which the node was removed.
     pub removed: Index,
 }
 

@@ -7,7 +7,7 @@ use crate::authority::Authority;
 use crate::ids::{FoldedName, Index, ServiceName};
 use crate::model::HealthStatus;
 
-/// How many instances of a service are passing, warning and critical.
+/// The numbers of passing, warning and critical instances of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceCounts {
     /// With all checks passing.

@@ -24,7 +24,7 @@ use prefix_trie::PrefixTrie;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct KvTable {
     pub(super) entries: PersistentMap<KvKey, Arc<Versioned<KvEntry>>>,
-    /// When removed keys were removed. The floor applies to prefixes too.
+    /// Deletion indexes of removed keys. The floor applies to prefixes too.
     pub(super) tombstones: Tombstones<KvKey>,
     /// The newest index below each prefix, of keys and tombstones.
     prefix_indexes: PrefixTrie,

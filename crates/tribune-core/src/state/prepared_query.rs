@@ -21,7 +21,7 @@ pub(super) struct PreparedQueryTable {
     templates: PersistentMap<FoldedName, FoldedName>,
     /// Queries by their bound session.
     by_session: PersistentSet<(SessionId, FoldedName)>,
-    /// When any of them last changed.
+    /// Index of the last change to any prepared query.
     pub(super) index: Index,
 }
 

@@ -25,17 +25,17 @@ pub(super) struct SessionTable {
     pub(super) by_id: PersistentMap<SessionId, Arc<Versioned<Session>>>,
     /// Nodes that have sessions.
     pub(super) by_node: PersistentMap<FoldedName, NodeSessions>,
-    /// Which sessions depend on which check of which node.
+    /// Index of sessions by the node and check that they depend on.
     bindings: PersistentSet<(FoldedName, FoldedName, SessionId)>,
-    /// Which keys each session holds.
+    /// The keys that each session holds.
     held_keys: PersistentSet<(SessionId, KvKey)>,
     /// The leases that the leader times: session TTLs and lock delays.
     pub(super) leases: PersistentMap<Lease, LeaseSpan>,
     /// The term of the leader that runs the lease timers.
     pub(super) lease_term: u64,
-    /// When the list of sessions last changed.
+    /// Index of the last change to the list of sessions.
     pub(super) index: Index,
-    /// When the leases last changed.
+    /// Index of the last change to the leases.
     pub(super) leases_index: Index,
     pub(super) tombstones: Tombstones,
     pub(super) node_tombstones: Tombstones,

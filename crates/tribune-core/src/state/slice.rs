@@ -41,9 +41,9 @@ impl View<'_> {
         records
     }
 
-    /// The slice for a prepared query that is executed for `origin`: the instances that it returns, with the node and the
-    /// coordinates that their order depends on. The query may run with a token of its own, so the caller must not get
-    /// any other instance.
+    /// The slice for a prepared query that is executed for `origin`: the instances that it returns, with the node and
+    /// the coordinates that their order depends on. The query may run with a token of its own, so the caller must not
+    /// get any other instance.
     pub fn prepared_query_slice(self, query: &ServiceQuery, origin: &QueryOrigin) -> Vec<SnapshotRecord> {
         let mut records = vec![self.state().header_record()];
         let instances: Vec<_> = matching_instances(self, query).collect();

@@ -50,7 +50,7 @@ pub enum SnapshotRecord {
     Coordinate(NodeCoordinate),
     /// A prepared query.
     Query(Box<Versioned<PreparedQueryDefinition>>),
-    /// When a topic last changed.
+    /// Index of the last change to a topic.
     Topic(Topic, Index),
     /// The header for keys and sessions. Omitted if there have never been any.
     Leasing {
@@ -75,7 +75,7 @@ pub enum SnapshotRecord {
     AclBootstrapped(Index),
     /// An unreachable remote datacenter.
     CutLink(DatacenterName),
-    /// When the secrets of global tokens were replaced by hashes.
+    /// Index at which the secrets of global tokens were replaced by hashes.
     AclSecretsHashed(Index),
     /// The last address of an agent whose node was removed.
     DepartedNode(FoldedName, DepartedNode),

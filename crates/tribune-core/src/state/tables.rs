@@ -20,7 +20,7 @@ pub(super) type PersistentSet<T> = imbl::OrdSet<T>;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct NodeRow {
     pub(super) node: Versioned<Node>,
-    /// When anything about this node last changed.
+    /// Index of the last change to anything on this node.
     pub(super) index: Index,
     pub(super) instances: PersistentMap<FoldedName, Arc<InstanceRow>>,
     /// All checks, those of instances included.
@@ -83,11 +83,11 @@ impl InstanceRow {
 /// All instances of one service; there is at least one while it is in the table.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ServiceRow {
-    /// When anything about its instances, their nodes or their checks last changed.
+    /// Index of the last change to the service's instances, their nodes or their checks.
     pub(super) index: Index,
     /// By node and instance id.
     pub(super) instances: PersistentMap<(FoldedName, FoldedName), Arc<InstanceRow>>,
-    /// How many instances carry each tag.
+    /// Number of instances with each tag.
     tag_counts: PersistentMap<SmolStr, u32>,
 }
 
@@ -182,7 +182,7 @@ impl PartialEq for ServiceListing {
 mod tests {
     use super::*;
 
-    /// There are millions of them, and an allocator gives memory in steps of 32 bytes.
+    /// There are millions of these rows, and the allocator rounds sizes up to multiples of 32 bytes.
     #[test]
     fn a_check_and_an_instance_take_no_more_than_a_step_of_the_allocator() {
         let shared_bytes = |row: usize| row + 2 * size_of::<usize>();

@@ -59,7 +59,7 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// Whether it is about a part of the catalog.
+    /// Returns whether the topic covers a part of the catalog.
     pub fn is_of_catalog(&self) -> bool {
         matches!(self, Self::Catalog | Self::Nodes | Self::Services | Self::Checks | Self::Node(_) | Self::Service(_))
     }

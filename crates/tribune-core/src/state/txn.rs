@@ -255,7 +255,7 @@ impl StateChange<'_> {
         found.is_visible_to(self.reader).then_some(found)
     }
 
-    /// When a record of the catalog last changed, and the record as a result.
+    /// Returns the modify index of a catalog record, and the record as a transaction result.
     fn stored_item(&self, item: &CatalogItem) -> Option<(Index, TxnResult)> {
         match item {
             CatalogItem::Node(name) => {

@@ -1,4 +1,5 @@
-//! Reading a state. All reads go through a [`View`], which shows only what its authority may read.
+//! Read access to the state. All reads go through a [`View`], which exposes only the records that its authority may
+//! read.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub struct ServiceView<'a> {
 /// An instance with its node and its checks.
 #[derive(Debug, Clone, Copy)]
 pub struct InstanceView<'a> {
-    /// The node it runs on.
+    /// The node that the instance runs on.
     pub node: &'a Versioned<Node>,
     /// The instance itself.
     pub service: &'a Versioned<ServiceInstance>,
@@ -50,11 +51,11 @@ pub struct InstanceView<'a> {
 /// A check with the node it is on and the instance it belongs to, if any.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckView<'a> {
-    /// The node it is on.
+    /// The check's node.
     pub node: &'a Versioned<Node>,
     /// The check itself.
     pub check: &'a Versioned<Check>,
-    /// The instance it belongs to.
+    /// The instance that the check belongs to.
     pub service: Option<&'a ServiceInstance>,
 }
 
@@ -203,14 +204,14 @@ impl<'a> NodeView<'a> {
         instances.filter(move |instance| view.may_read_service(&instance.service.value.name))
     }
 
-    /// One instance on it.
+    /// Returns the node's instance with this ID.
     pub fn instance(&self, id: &str) -> Option<InstanceView<'a>> {
         let instance = self.entry.instances.get(FoldedName::new(id).as_str())?;
         let view = InstanceView::new(self.entry, instance);
         self.view.may_read_service(&view.service.value.name).then_some(view)
     }
 
-    /// All checks on it, those of its instances included, ordered by check id.
+    /// Returns all checks on the node, including those of its instances, ordered by check ID.
     pub fn checks(&self) -> impl Iterator<Item = CheckView<'a>> + use<'a> {
         let (view, entry) = (self.view, self.entry);
         entry.checks.values().filter_map(move |check| {
@@ -220,7 +221,7 @@ impl<'a> NodeView<'a> {
         })
     }
 
-    /// One check on it.
+    /// Returns the node's check with this ID.
     pub fn check(&self, id: &str) -> Option<CheckView<'a>> {
         let check = CheckView::new(self.entry, self.entry.checks.get(FoldedName::new(id).as_str())?);
         let service = check.service.map(|service| &service.name);
@@ -239,7 +240,7 @@ impl<'a> ServiceView<'a> {
         self.entry.tags()
     }
 
-    /// How many instances it has, healthy or not.
+    /// Returns the number of instances, healthy or not.
     pub fn instance_count(&self) -> usize {
         self.entry.instances.len()
     }
@@ -250,13 +251,13 @@ impl<'a> InstanceView<'a> {
         Self { node: &entry.node, service: &instance.service, entry, checks: &instance.checks }
     }
 
-    /// The checks of its node, then its own; each group ordered by check id.
+    /// Returns the node's checks, then the instance's own; each group is ordered by check ID.
     pub fn checks(&self) -> impl Iterator<Item = CheckView<'a>> + use<'a> {
         let entry = self.entry;
         self.node_checks().chain(self.own_checks()).map(move |check| CheckView::new(entry, check))
     }
 
-    /// The checks of its node that belong to no instance.
+    /// Returns the node's checks that belong to no instance.
     pub fn node_checks(&self) -> impl Iterator<Item = &'a Versioned<Check>> + use<'a> {
         self.entry.own_checks.values().map(Arc::as_ref)
     }
@@ -272,7 +273,7 @@ impl<'a> InstanceView<'a> {
         all.map(|check| check.value.status).max().unwrap_or(HealthStatus::Passing)
     }
 
-    /// Its own address, else its node's.
+    /// Returns the instance's address, or the node's if the instance has none.
     pub fn address(&self) -> &'a str {
         let own = self.service.value.address.as_str();
         if own.is_empty() { self.node.value.address.as_str() } else { own }

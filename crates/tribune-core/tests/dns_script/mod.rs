@@ -6,7 +6,8 @@
 //! [template=regexp] service=s [ttl=seconds] [near=node] [tags=a,!b] [passing] [elsewhere=dc,…] [nearest=n]`, `place
 //! node=n at=seconds`, `found dc name type [query=q]` (the answer from what the slice of `dc`, which is this state,
 //! holds for the question), `ask name type [edns=bytes] [subnet] [tcp] [salt=n] [sizes]`, and `supply host [=alias…]
-//! address…` before an `ask` whose answer leads outside. Answers are printed from their wire form, as a client reads them.
+//! address…` before an `ask` whose answer leads outside. Answers are printed from their wire form, as a client reads
+//! them.
 
 mod wire;
 
@@ -129,7 +130,7 @@ impl DnsScript {
         }
     }
 
-    /// What is answered from a slice of another datacenter, for which the state here is taken.
+    /// Answers from a slice of another datacenter, which the local state stands in for.
     fn found(&self, words: &str) -> String {
         let mut parts = words.split(' ');
         let datacenter = DatacenterName::new(parts.next().expect(WELL_FORMED)).expect(WELL_FORMED);

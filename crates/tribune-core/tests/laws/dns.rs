@@ -134,8 +134,7 @@ fn zones() -> impl Strategy<Value = Zone> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// An answer fits what the client can take, its counts are true, and it never pretends that there is nothing
-    /// where there is something.
+    /// An answer fits the client's size limit, its counts are correct, and it never denies records that exist.
     #[test]
     fn every_answer_fits_its_client(state in states(), question in questions(), zone in zones(), client in clients()) {
         let authority = Authority::unrestricted();
@@ -176,7 +175,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// The slice that a question is said to need is enough to answer it, unless an alias leads to something else.
+    /// The slice requested for a question is enough to answer it, unless an alias leads elsewhere.
     #[test]
     fn what_is_needed_is_enough(state in states(), question in questions(), zone in zones()) {
         let authority = Authority::unrestricted();
@@ -193,7 +192,7 @@ proptest! {
     }
 }
 
-/// How many questions and records fill the message to its last byte.
+/// Returns the number of questions and records if they fill the message exactly.
 fn records_in(message: &[u8]) -> Option<usize> {
     let (mut at, mut count) = (12, 0);
     while at < message.len() {

@@ -6,7 +6,7 @@ use tribune_core::{Authority, Change, FoldedName, HealthStatus, KvKey, KvValue, 
 
 type CheckOwner = Option<FoldedName>;
 
-/// What the changes so far amount to.
+/// The state reconstructed from the changes so far.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Follower {
     nodes: BTreeMap<FoldedName, String>,
@@ -17,7 +17,7 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// The same, seen in the state itself.
+    /// Builds the equivalent directly from the state.
     pub(crate) fn of(state: &State) -> Self {
         let authority = Authority::unrestricted();
         let view = state.view(&authority);
@@ -40,7 +40,7 @@ impl Follower {
         seen
     }
 
-    /// Follows one change, which must fit to what was before.
+    /// Applies one change, which must be consistent with the earlier ones.
     pub(crate) fn follow(&mut self, change: &Change) {
         match change {
             Change::Node { node, what, address } => {

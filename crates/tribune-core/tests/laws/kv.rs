@@ -169,7 +169,7 @@ fn log() -> impl Strategy<Value = Vec<Command>> {
     vec(command(), 1..60)
 }
 
-/// The full answer to every topic of keys and sessions that could be asked for here, as text.
+/// Returns the full result of every KV and session topic in this test, as text.
 fn answers(state: &State) -> BTreeMap<Topic, String> {
     let authority = Authority::unrestricted();
     let view = state.view(&authority);
@@ -195,7 +195,7 @@ fn answers(state: &State) -> BTreeMap<Topic, String> {
     answers
 }
 
-/// What must hold whatever happened.
+/// Checks the invariants that hold after any commands.
 fn check_invariants(state: &State) {
     let authority = Authority::unrestricted();
     let view = state.view(&authority);
@@ -222,7 +222,7 @@ fn is_transaction(command: &Command) -> bool {
     matches!(command, Command::Transaction(_))
 }
 
-/// Whether a change of one topic changes the answer to another.
+/// Returns whether a change to one topic affects the result of another.
 fn covers(changed: &Topic, asked: &Topic) -> bool {
     match (changed, asked) {
         (Topic::Key(key), Topic::Prefix(prefix)) => key.as_str().starts_with(prefix.as_str()),

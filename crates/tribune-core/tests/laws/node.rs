@@ -74,7 +74,7 @@ proptest! {
         }
     }
 
-    /// Doing what the comparison says leaves nothing to do, and never touches what the leader owns.
+    /// Reconciliation is idempotent and never touches records that the leader owns.
     #[test]
     fn reconciling_twice_does_nothing(mine in list(), remote in list(), held in any::<bool>()) {
         let mut state = State::default();

@@ -82,7 +82,7 @@ fn log() -> impl Strategy<Value = Vec<Command>> {
     vec(prop_oneof![4 => registration(), 1 => deregistration()], 1..60)
 }
 
-/// The full answer to every topic that could be asked for here, as text.
+/// Returns the full result of every topic in this test, as text.
 fn answers(state: &State) -> BTreeMap<Topic, String> {
     let authority = Authority::unrestricted();
     let view = state.view(&authority);
@@ -152,7 +152,7 @@ proptest! {
         replay::snapshot_and_rest(&log, cut)?;
     }
 
-    /// Whoever holds a slice sees of its topic what is seen in the whole, through the wire and back.
+    /// After a serialization round trip, a slice gives the same result for its topic as the whole state.
     #[test]
     fn a_slice_answers_its_topic_as_the_whole_does(log in log()) {
         let mut whole = State::default();
@@ -171,7 +171,7 @@ proptest! {
         }
     }
 
-    /// Numbers that follow the changes are the numbers counted anew.
+    /// Incrementally maintained counts equal a recount.
     #[test]
     fn tallies_add_up(log in log(), cut in 0..60u64) {
         let authority = Authority::unrestricted();

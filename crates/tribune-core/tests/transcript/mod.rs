@@ -5,15 +5,15 @@ use std::path::Path;
 
 use tribune_core::{HealthStatus, State};
 
-/// What a step that cannot be read is not.
+/// The `expect` message for a step that cannot be parsed.
 pub(crate) const WELL_FORMED: &str = "a well-formed transcript";
 
-/// Something that answers one step after the other.
+/// An interpreter of transcript steps.
 pub(crate) trait Script {
     fn step(&mut self, words: &str) -> String;
 }
 
-/// Runs every file of `testdata/<folder>` with a fresh script and compares what it says.
+/// Runs every file of `testdata/<folder>` with a fresh script and compares the output.
 pub(crate) fn run<S: Script>(folder: &str, fresh: impl Fn() -> S) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(folder);
     let mut files: Vec<_> =
@@ -36,7 +36,7 @@ pub(crate) fn run<S: Script>(folder: &str, fresh: impl Fn() -> S) {
     assert!(differing.is_empty(), "transcripts differ; UPDATE=1 accepts\n{}", differing.join("\n"));
 }
 
-/// The transcript with its results replaced by what the script says now. Comments and blank lines stay.
+/// Returns the transcript with its results replaced by the script's output. Preserves comments and blank lines.
 fn replay(text: &str, script: &mut impl Script) -> String {
     let mut out = String::new();
     for line in text.lines() {
@@ -77,7 +77,7 @@ pub(crate) fn status(word: &str) -> HealthStatus {
     }
 }
 
-/// Takes the state through its records and back, and says whether it is the same.
+/// Round-trips the state through its records and reports whether it is unchanged.
 pub(crate) fn restore(state: &mut State) -> String {
     let restored = State::from_records(state.records()).expect(WELL_FORMED);
     let same = restored == *state;

@@ -87,7 +87,7 @@ proptest! {
         }
     }
 
-    /// What is read in place is what hickory reads.
+    /// The in-place parser agrees with hickory.
     #[test]
     fn both_readers_agree(packet in packets()) {
         let Some(header) = packet.first_chunk() else { return Ok(()) };
@@ -119,7 +119,7 @@ fn foreign(name: &str) -> Vec<u8> {
     packet
 }
 
-/// With a token that nobody knows: there may be such a name, so it is no error of the name.
+/// With an unknown token the name may still exist, so the answer is not NXDOMAIN.
 #[test]
 fn whoever_may_not_look_at_the_catalog_knows_nothing_of_it() {
     let config = LiveDnsConfig::new(config());
@@ -140,7 +140,7 @@ fn whoever_may_not_look_at_the_catalog_knows_nothing_of_it() {
     }
 }
 
-/// Knows no datacenter and never says so.
+/// A source whose lookups never complete.
 struct Silent;
 
 #[async_trait::async_trait]
@@ -185,10 +185,10 @@ async fn whoever_has_most_questions_waiting_gives_way_and_ours_are_apart() {
     assert!(waits(flood.pop().unwrap()) && waits(other) && waits(elsewhere));
 }
 
-/// Servers that know one instance of `web`, and whether that has been asked for already.
+/// Servers that know one instance of `web` and record whether it was requested.
 struct Servers {
     state: Arc<State>,
-    /// Whether all of it is given and not only what is asked for.
+    /// Whether the whole state is returned instead of only the requested part.
     is_whole: bool,
     cached: bool,
     are_there: bool,
@@ -251,8 +251,8 @@ fn away() -> CallError {
     CallError::NotSent("nobody is there".to_owned())
 }
 
-/// In every datacenter there are the same queries: `here` finds `web` where it is asked for, `there` in dc3, and `lost`
-/// cannot be executed.
+/// Every datacenter has the same queries: `here` finds `web` in the queried datacenter, `there` finds it in dc3, and
+/// `lost` cannot be executed.
 #[async_trait::async_trait]
 impl RemoteLookup for Servers {
     fn cached(
@@ -301,7 +301,7 @@ impl Servers {
     }
 }
 
-/// The code of the answer and its addresses, and whether somebody had to be asked.
+/// Returns the response code, the addresses, and whether a remote lookup was needed.
 async fn resolve(handler: &DnsHandler, name: &str) -> (u8, Vec<String>, bool) {
     let packet = foreign(name);
     let (context, mut out) = (handler.context(), Vec::new());

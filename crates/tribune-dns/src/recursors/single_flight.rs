@@ -79,7 +79,7 @@ pub(super) struct RecursorFlight {
     packet_hash: u64,
     client_question_hash: u64,
     deadline: Instant,
-    /// How often this packet has failed recently.
+    /// Number of recent failures of this packet.
     pub(super) failures: usize,
     is_shared: AtomicBool,
     answer: OnceCell<Option<Vec<u8>>>,

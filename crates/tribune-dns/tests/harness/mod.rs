@@ -149,7 +149,7 @@ impl Client {
         buffer
     }
 
-    /// The length of the next packet. A process that was stopped for a moment goes on waiting.
+    /// Returns the length of the next packet. Keeps waiting if the process was briefly stopped.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> std::io::Result<usize> {
         loop {
             match self.socket.recv(buffer) {

@@ -1,9 +1,9 @@
 //! Disputes: claims that contradict the known state of a member and take effect only after that member has been probed.
 //!
 //! ```text
-//!  another address ─┐                               ┌─ no answer ─▶ the claim is applied
+//!  another address ─┐                               ┌─ no reply ──▶ the claim is applied
 //!  another role ────┼─▶ probe at the known address ─┤
-//!  it is gone ──────┘                               └─ answer ────▶ the claim is dropped, its own facts are taken
+//!  it is gone ──────┘                               └─ reply ─────▶ the claim is dropped, its own facts are taken
 //! ```
 //!
 //! Anyone with the gossip key can name any member with a higher generation or version, so these numbers only order

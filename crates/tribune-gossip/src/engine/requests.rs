@@ -23,7 +23,7 @@ const NEWER_FACTS_BYTES_MAX: usize = 6 << 20;
 /// A push-pull request awaiting a response.
 pub(super) struct PendingPushPull {
     pub(super) request: Box<PushPullRequest>,
-    /// It was encrypted with a key that is no longer the primary one.
+    /// Whether the request was encrypted with a key that is no longer the primary one.
     pub(super) old_key: bool,
     pub(super) reply: oneshot::Sender<GossipResponse>,
 }
@@ -196,7 +196,7 @@ impl GossipEngine {
         drop(broadcasts);
         let answer = self.push_pull_answer(&request, old_key, now);
         if joins && let Some(more) = self.throttles.joined.admit((), now) {
-            info!(member = %request.facts.name, address = %request.from.address, more, "agent joined through this one");
+            info!(member = %request.facts.name, address = %request.from.address, more, "accepted join request");
         }
         let _ = reply.send(GossipResponse::Sync(Box::new(answer)));
     }

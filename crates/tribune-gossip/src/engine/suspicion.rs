@@ -6,8 +6,8 @@
 //!                       └─ suspicion timeout ──▶ probed once more ──no ack──▶ failed
 //! ```
 //!
-//! The probe names the suspected incarnation: the member refutes it and answers, and only then is the higher
-//! incarnation broadcast from here. An isolated node waits longer before it declares anybody failed.
+//! The probe names the suspected incarnation: the member refutes it and responds, and only then is the higher
+//! incarnation broadcast from here. An isolated node waits longer before it declares any member failed.
 
 use std::sync::Arc;
 
@@ -109,8 +109,8 @@ impl GossipEngine {
             Ok(answered) if answered.key == peer.key => {
                 self.lifeguard.isolation.record_contact(now);
                 self.lifeguard.suspects.remove(&peer.key);
-                // Only a false suspicion counts against this node's health. If dead members did too, losing many at once
-                // would slow down the detection of each.
+                // Only a false suspicion counts against this node's health. If dead members did too, losing many at
+                // once would slow down the detection of each.
                 self.lifeguard.awareness.increase_score();
                 // The member raised its incarnation above the suspected one before responding.
                 let state = Member::new(answered, incarnation.saturating_add(1), State::Alive);
@@ -136,7 +136,8 @@ impl GossipEngine {
         self.foca.iter_members().filter(|member| member.state() == State::Suspect).map(|member| *member.id())
     }
 
-    /// Does nothing while changes of members are unpublished: a suspect that has failed must be in one of the two lists.
+    /// Does nothing while changes of members are unpublished: a suspect that has failed must be in one of the two
+    /// lists.
     pub(super) fn publish_suspicions(&self) {
         if self.dirty {
             return;

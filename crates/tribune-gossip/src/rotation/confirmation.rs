@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  server ── operation, over gossip ──────────────────────▶ member
-//!  server ◀─ "did you send me this?", over TLS ──────────── member    carries it out only after a yes
+//!  server ◀─ "did you send me this?", over TLS ──────────── member    applies it only once confirmed
 //! ```
 //!
 //! Every host has the gossip key, so a gossip message alone never changes or reveals a keyring. A member that missed a

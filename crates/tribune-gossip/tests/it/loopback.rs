@@ -349,7 +349,7 @@ async fn forged_packets_change_nothing() {
     stop([a, b]).await;
 }
 
-/// Connections from several clients that say nothing, more than are served at a time.
+/// Several clients open more silent connections than can be served concurrently.
 async fn silent_connections(to: SocketAddr) -> Vec<TcpStream> {
     let mut silent = Vec::new();
     for host in (2..12).flat_map(|host| [host; 32]) {

@@ -31,13 +31,13 @@ struct State {
     /// Nothing goes from the first to the second.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     traffic: Traffic,
-    /// What the hosts encrypt with that are started from now on.
+    /// The keyring of hosts started from now on.
     keyring: Option<Keyring>,
     /// Copies of the packets, when they are wanted.
     recorded: Option<Vec<Bytes>>,
 }
 
-/// What went over the network.
+/// The recorded network traffic.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traffic {
     pub(crate) packets: u64,
@@ -136,7 +136,7 @@ impl SimulatedNetwork {
         hosts
     }
 
-    /// A host dies: it says nothing more and answers nothing.
+    /// Kills a host, which then neither sends nor responds.
     pub(crate) fn kill(&self, host: &mut Host) {
         self.0.lock().pools.remove(&host.address);
         drop(host.running.take());
@@ -161,7 +161,7 @@ impl SimulatedNetwork {
         }
     }
 
-    /// Where a packet arrives, and when, if it does.
+    /// Returns the destination and delay of a packet, or `None` if it is lost.
     fn route(&self, from: SocketAddr, to: SocketAddr, lossy: bool) -> Option<(GossipPool, Duration)> {
         let mut state = self.0.lock();
         let loss = state.loss;

@@ -26,7 +26,7 @@ async fn stop(hosts: Vec<Host>) {
     }
 }
 
-/// Which hosts declared which others failed, looked at ten times a second.
+/// Returns the pairs in which one host declared another failed, sampled ten times per second.
 async fn false_failures(hosts: &[Host], time: Duration) -> BTreeSet<(String, String)> {
     let mut seen = BTreeSet::new();
     let end = Instant::now() + time;
@@ -271,7 +271,7 @@ async fn failed_members_are_forgotten_in_time_and_left_ones_earlier() {
     stop(hosts).await;
 }
 
-/// What the members of a pool are, as one host sees it.
+/// Returns one host's member list.
 fn view(host: &Host) -> Vec<(String, MemberStatus)> {
     host.pool.members().iter().map(|member| (member.name.clone(), member.status)).collect()
 }

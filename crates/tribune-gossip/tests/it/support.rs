@@ -16,7 +16,7 @@ pub(crate) const KEY_32: &str = "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=";
 /// The longest that anything on loopback may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A pool on loopback and what keeps it running.
+/// A pool on loopback with its background tasks.
 pub(crate) struct Node {
     pub(crate) pool: GossipPool,
     pub(crate) running: GossipTasks,
@@ -118,7 +118,7 @@ pub(crate) async fn eventually_within(timeout: Duration, what: &str, condition: 
     }
 }
 
-/// Waits until something that has to be asked for is so.
+/// Polls an asynchronous condition until it holds.
 pub(crate) async fn eventually_asked<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await {

@@ -133,7 +133,7 @@ mod tests {
         quoted.map(|(route, _)| route.to_owned()).filter(|route| route.starts_with("/v1/")).collect()
     }
 
-    /// A registration of a metric costs a hundred times what writing to it does.
+    /// Registering a metric costs a hundred times as much as writing to it.
     #[test]
     fn the_metrics_of_a_route_are_looked_up_once() {
         let metrics = ForwardedRequestMetrics::default();

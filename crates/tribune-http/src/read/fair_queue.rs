@@ -83,7 +83,7 @@ impl<K: Ord, T: QueuedWork> FairQueue<K, T> {
 mod tests {
     use super::*;
 
-    /// Nobody wants what ends in a dash.
+    /// Work that ends in a dash counts as abandoned.
     impl QueuedWork for &'static str {
         fn is_wanted(&self) -> bool {
             !self.ends_with('-')

@@ -340,7 +340,7 @@ mod tests {
         FilteredJson { plain, is_filtered: false }
     }
 
-    /// The answer and whether it was there; `None` when there is a newer one.
+    /// Returns the response and whether it was cached; `None` if there is a newer one.
     async fn ask(
         answers: &ResponseCache,
         index: u64,

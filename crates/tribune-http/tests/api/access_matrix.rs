@@ -18,22 +18,22 @@ use crate::node::{Answer, TestNode};
 const ROOT: &str = "00000000-aaaa-4000-8000-000000000000";
 const SESSION: &str = "11111111-2222-4333-8444-555555555555";
 
-/// What somebody gets who lacks a right.
+/// The response to a caller that lacks a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Without {
     /// An error that names the right.
     Refused,
-    /// An answer in which this text is missing.
+    /// A response that omits this text.
     Hidden(&'static str),
-    /// The same as everybody, but for tokens that do not exist.
+    /// The same response for all callers, except for unknown tokens.
     Same,
-    /// The same as everybody, whatever token they show.
+    /// The same response for all callers, regardless of the token.
     Open,
 }
 
 use Without::{Hidden, Open, Refused, Same};
 
-/// A request: method and path, its body, the rights that open it together, and what it brings without them.
+/// A request: method and path, body, all required permissions, and the response without them.
 type Row = (&'static str, &'static str, &'static str, Without);
 
 const AGENT: &[Row] = &[
@@ -241,7 +241,7 @@ const ACCESS: &[Row] = &[
     ("POST /v1/acl/templated-policy/preview/builtin/dns", "{}", "acl: r", Refused),
 ];
 
-/// What is about the token itself, or makes one, is tested with the tokens (`acl.rs`).
+/// Routes that read the caller's token or create one. They are tested in `acl.rs`.
 const ABOUT_THE_TOKEN: [(&str, &str); 4] = [
     ("PUT", "/v1/acl/bootstrap"),
     ("POST", "/v1/acl/login"),
@@ -249,7 +249,7 @@ const ABOUT_THE_TOKEN: [(&str, &str); 4] = [
     ("GET", "/v1/acl/token/self"),
 ];
 
-/// What belongs to the node that is asked.
+/// Registrations on the agent under test.
 const LOCAL_SERVICE: &str = r#"{"ID":"web-1","Name":"web","Check":{"CheckID":"web-check","TTL":"1h"}}"#;
 const FAR_SERVICE: &str = r#"{"Node":"far","Address":"10.0.0.8",
     "Service":{"ID":"db-1","Service":"db","Connect":{"Native":true}},
@@ -315,7 +315,7 @@ impl Matrix {
         self.node.ask(builder, Bytes::from(body.to_owned())).await
     }
 
-    /// Everything that the rows are about, whatever the last one has removed.
+    /// Recreates the objects that the rows refer to, in case the previous row removed any.
     async fn restore_subjects(&self) {
         let put = async |uri: &str, body: &str| {
             let answer = self.ask(&format!("PUT {uri}"), body, Some(ROOT)).await;
@@ -349,7 +349,7 @@ impl Matrix {
         named["ID"].as_str().unwrap().to_owned()
     }
 
-    /// Asks with this token, and notes when the answer is not as it should be.
+    /// Sends the request with this token and records any unexpected response.
     async fn check(&mut self, row: Row, who: &str, token: Option<&str>, is_open: bool) {
         let (request, body, _, without) = row;
         let answer = self.ask(request, body, token).await;
@@ -367,7 +367,7 @@ impl Matrix {
         }
     }
 
-    /// All kinds of callers, the one who may do it last.
+    /// Checks every kind of caller, the authorized one last.
     async fn check_row(&mut self, row: Row) {
         let (request, body, rights, without) = row;
         self.restore_subjects().await;

@@ -13,7 +13,7 @@ const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 const UNKNOWN: &str = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
 
-/// A node and somebody who asks it.
+/// A node and a client of it.
 pub(crate) struct Caller<'a> {
     pub(crate) node: &'a TestNode,
     pub(crate) token: String,
@@ -34,7 +34,7 @@ impl Caller<'_> {
         self.ask("PUT", path, body).await
     }
 
-    /// Somebody with a new token.
+    /// Returns a caller with a new token.
     pub(crate) async fn with_rules(&self, name: &str, rules: &str) -> Caller<'_> {
         self.put("acl/policy", json!({"Name": name, "Rules": rules})).await.json();
         let token = self.put("acl/token", json!({"Policies": [{"Name": name}]})).await.json();
@@ -42,7 +42,7 @@ impl Caller<'_> {
     }
 }
 
-/// A node that has what a leader makes before anybody asks for it.
+/// Starts a node with the ACL objects that a leader creates on its own.
 pub(crate) async fn start() -> TestNode {
     start_with(DefaultPolicy::Deny).await
 }
@@ -51,7 +51,7 @@ async fn start_with(default: DefaultPolicy) -> TestNode {
     prepare(TestNode::with_default_policy("dc1", default).await).await
 }
 
-/// Makes what a leader makes.
+/// Creates the ACL objects that a leader would create.
 pub(crate) async fn prepare(node: TestNode) -> TestNode {
     let mut roles = node.replica.watch_leadership();
     let term = loop {
@@ -73,7 +73,7 @@ pub(crate) async fn bootstrap(node: &TestNode) -> Caller<'_> {
     Caller { node, token: token["SecretID"].as_str().unwrap().to_owned() }
 }
 
-/// The text of an answer with what differs each time replaced: ids, hashes, times and indexes.
+/// Returns the response text with IDs, hashes, times and indexes masked.
 pub(crate) fn shape(answer: &Answer) -> String {
     assert_eq!(answer.status, 200, "{}", answer.text());
     let replace = |text: &str, key: &str, end: char| {

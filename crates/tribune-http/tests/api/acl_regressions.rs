@@ -17,7 +17,7 @@ use tribune_core::{Authority, Command, ReadConsistency, Timestamp};
 use crate::acl::{Caller, bootstrap, start};
 use crate::node::{Answer, TestNode};
 
-/// What only managers may see: the service `topsecret` under the harmless id `web`, with a check.
+/// Registers the service `topsecret`, visible only to managers, under the harmless ID `web`, with a check.
 async fn put_hidden_service(manager: &Caller<'_>) {
     let body = json!({
         "Node": "far", "Address": "10.0.0.8", "Service": {"ID": "web", "Service": "topsecret", "Port": 4711},
@@ -58,7 +58,7 @@ pub(crate) async fn put_manager(node: &TestNode, is_local: bool) -> Caller<'_> {
     Caller { node, token: secret }
 }
 
-/// Status, headers and body without what differs each time.
+/// Returns status, headers and body with the variable parts masked.
 fn everything(answer: &Answer, asked: &str) -> String {
     let differing = ["x-consul-lastcontact", "content-length"];
     let headers = answer.headers.iter().filter(|(name, _)| !differing.contains(&name.as_str()));
@@ -67,7 +67,7 @@ fn everything(answer: &Answer, asked: &str) -> String {
     format!("{} {headers:?} {}", answer.status, answer.text()).replace(asked, "*")
 }
 
-/// Asks for something hidden and for something absent, whose answers have to be the same.
+/// Asserts that requests for a hidden object and for an absent one get the same response.
 async fn assert_alike(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2], names: [&str; 2]) {
     let mut answers = Vec::new();
     for name in names {
@@ -77,7 +77,7 @@ async fn assert_alike(caller: &Caller<'_>, method: &str, [path, body]: [&str; 2]
     assert_eq!(answers[0], answers[1], "{method} {path} {body}");
 }
 
-/// CVE-2019-8336: what stands in the place of a secret that somebody may not see never becomes one.
+/// CVE-2019-8336: the placeholder for a redacted secret never works as a secret.
 #[tokio::test]
 async fn a_redacted_secret_opens_nothing() {
     let node = start().await;
@@ -91,7 +91,7 @@ async fn a_redacted_secret_opens_nothing() {
     assert_eq!(nobody.get("kv/a").await.said(), (403, "ACL not found"));
 }
 
-/// CVE-2019-12291: who may write below `a/` removes neither what begins with `a` nor everything.
+/// CVE-2019-12291: write access under `a/` does not allow deleting the prefix `a` or the whole store.
 #[tokio::test]
 async fn a_tree_is_removed_by_who_may_write_all_of_it() {
     let node = start().await;
@@ -123,7 +123,7 @@ async fn operators_who_only_read_see_no_private_key() {
     }
 }
 
-/// CVE-2021-38698, and reuse of ids: who may write `web` takes nothing from `db` by naming its id, in any way there is.
+/// CVE-2021-38698 and ID reuse: write access to `web` never allows changing `db` by naming its ID.
 #[tokio::test]
 async fn nobody_takes_the_place_of_a_service_they_may_not_write() {
     let node = start().await;
@@ -198,7 +198,7 @@ async fn the_web_interface_shows_no_more_than_the_catalog() {
     }
 }
 
-/// CVE-2025-11374 and 11375: a body that is too long is refused, with and without a token, and nothing of it is kept.
+/// CVE-2025-11374 and 11375: an oversized body is rejected, with or without a token, and is not buffered.
 #[tokio::test]
 async fn bodies_are_bounded_for_everybody() {
     let node = start().await;
@@ -212,7 +212,8 @@ async fn bodies_are_bounded_for_everybody() {
     assert_eq!(manager.get("kv/a").await.status, 404);
 }
 
-/// Whoever uploads something reads no answer before it is sent. Bodies of requests that reach no handler are read, too.
+/// A client that is uploading reads no response until it has finished, so bodies of requests that reach no handler are
+/// drained too.
 #[tokio::test]
 async fn an_answer_comes_after_the_whole_body() {
     let node = start().await;
@@ -251,7 +252,7 @@ async fn a_key_is_judged_by_the_name_it_is_stored_under() {
     assert_eq!(manager.get("kv/b?raw").await.said(), (200, "hidden"));
 }
 
-/// CVE-2026-2808: nobody has a server read its own files by naming them as keys or authorities.
+/// CVE-2026-2808: naming local files as keys or CAs does not make a server read them.
 #[tokio::test]
 async fn an_auth_method_reads_no_local_file() {
     let node = start().await;
@@ -277,7 +278,7 @@ async fn an_auth_method_reads_no_local_file() {
     }
 }
 
-/// Filters, sorting and faults in them see only what the caller may see.
+/// Filters, sorting and their errors operate only on data that the caller may read.
 #[tokio::test]
 async fn a_filter_tells_nothing_of_what_is_hidden() {
     let node = start().await;
@@ -301,7 +302,8 @@ async fn a_filter_tells_nothing_of_what_is_hidden() {
     }
 }
 
-/// An instance is judged by the name of its service. Consul 1.8.7 shows it to who may read a service named like its id.
+/// An instance is authorized by its service name. Consul 1.8.7 shows it to callers that may read a service named like
+/// its ID.
 #[tokio::test]
 async fn an_instance_is_hidden_by_its_name_not_its_id() {
     let node = start().await;
@@ -318,7 +320,7 @@ async fn an_instance_is_hidden_by_its_name_not_its_id() {
     }
 }
 
-/// Who waits gets what they may see when the wait is over, not what they might have seen at its start.
+/// A blocking query is authorized with the caller's permissions at the end of the wait, not at its start.
 #[tokio::test]
 async fn a_token_that_ends_while_it_waits_is_told_nothing() {
     let node = start().await;
@@ -355,7 +357,8 @@ async fn a_wait_without_news_ends_with_the_token() {
     assert_eq!((removed.status, answer.said()), (200, (403, "ACL not found")));
 }
 
-/// Callers with equal rights share answers and their indexes. Somebody whose rights become theirs while they wait joins in.
+/// Callers with equal permissions share responses and indexes, including a caller whose permissions become equal during
+/// the wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
     let node = start().await;
@@ -376,7 +379,7 @@ async fn rights_that_change_while_somebody_waits_change_what_they_wait_for() {
     assert!(answer.index() > index, "a client ignores a response with the index that it knows");
 }
 
-/// What is hidden looks like what is not there, in answers, errors, headers and indexes.
+/// Hidden objects are indistinguishable from absent ones in responses, errors, headers and indexes.
 #[tokio::test]
 async fn what_is_hidden_looks_absent() {
     let node = start().await;
@@ -435,7 +438,7 @@ async fn what_is_hidden_looks_absent() {
     }
 }
 
-/// Sessions depend on what their owner may see, and on the life of the node without further rights.
+/// A session may depend on checks that its owner may read, and on node liveness without further permissions.
 #[tokio::test]
 async fn sessions_depend_on_what_their_owner_may_see() {
     let node = start().await;
@@ -473,7 +476,7 @@ async fn a_local_manager_sees_no_shared_secret() {
     assert_eq!((manager.get("snapshot").await.status, local.get("snapshot").await.status), (200, 403));
 }
 
-/// An alias shows the state and output of what it follows, so it follows only what its owner may see.
+/// An alias exposes the status and output of its target, so it follows only targets that its owner may read.
 #[tokio::test]
 async fn nobody_follows_a_service_they_may_not_see() {
     let node = start().await;
@@ -490,8 +493,7 @@ async fn nobody_follows_a_service_they_may_not_see() {
     assert_eq!(owner.put("agent/service/register", with_service).await.status, 403);
 }
 
-/// The header says that something was left out, to nobody but who shows a token, and whatever there is of a name that they
-/// may not read.
+/// The header reports filtering only to callers with a token, regardless of whether an unreadable name exists.
 #[tokio::test]
 async fn filtered_lists_say_so_to_those_with_a_token() {
     let node = start().await;
@@ -513,7 +515,7 @@ async fn filtered_lists_say_so_to_those_with_a_token() {
     assert_eq!(is_filtered(&reader, "health/service/none").await.as_deref(), Some("true"));
 }
 
-/// Rules count for names as they are stored, whatever letters a request has.
+/// Rules apply to names as stored, regardless of their case in the request.
 #[tokio::test]
 async fn other_letters_open_nothing() {
     let node = start().await;
@@ -557,8 +559,8 @@ impl Write for Log {
     }
 }
 
-/// After every route was asked, by who may do everything and by who may do nothing, no secret stands in the log or in any
-/// answer that is not about the token.
+/// After every route is called with full and with no permissions, no secret appears in the log or in any response that
+/// is not about the token.
 #[tokio::test]
 async fn secrets_leave_no_trace() {
     let log = Log::default();

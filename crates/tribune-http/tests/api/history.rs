@@ -20,7 +20,7 @@ async fn set_check(node: &TestNode, status: &str) {
     node.done("/v1/catalog/register", &body).await;
 }
 
-/// Kind and what of each change of an answer.
+/// Returns the kind and action of each change in a response.
 fn told(answer: &Value) -> Vec<String> {
     let changes = answer["Changes"].as_array().unwrap();
     let text = |change: &Value| {

@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use crate::acl::{Caller, bootstrap, shape, start};
 use crate::node::{Answer, TestNode};
 
-/// What stands before the point of a public key on P-256.
+/// The DER prefix before the point of a P-256 public key.
 const P256_KEY_HEADER: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
     0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// Somebody who signs tokens.
+/// A token signer.
 struct Issuer(EcdsaKeyPair);
 
 impl Issuer {

@@ -42,7 +42,7 @@ pub(crate) struct TestNode {
     _agent: LocalAgentTasks,
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -50,7 +50,7 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-/// A leader that renews whatever it is asked for.
+/// A leader that renews every session.
 struct Renewals;
 
 #[async_trait]
@@ -61,7 +61,7 @@ impl LeaderService for Renewals {
     }
 }
 
-/// A process that has nothing to tell but its name.
+/// A process stub that reports only its name.
 struct Process;
 
 #[async_trait]
@@ -138,17 +138,17 @@ impl TestNode {
         Self::build(entry, change, |_| Arc::new(NoAccessControl)).await
     }
 
-    /// One that denies whatever no rule allows.
+    /// Starts a node with ACLs that denies by default.
     pub(crate) async fn with_access_control() -> Self {
         Self::with_default_policy("dc1", DefaultPolicy::Deny).await
     }
 
-    /// The same in a datacenter that copies its access control from `dc1`, unless it is that.
+    /// Starts a node with ACLs in a datacenter that replicates them from `dc1`, unless it is `dc1`.
     pub(crate) async fn with_default_policy(datacenter: &str, default: DefaultPolicy) -> Self {
         Self::with_rules(datacenter, default, |_| {}).await
     }
 
-    /// The same with other settings.
+    /// Like `with_default_policy`, with other settings.
     pub(crate) async fn with_rules(
         datacenter: &str,
         default: DefaultPolicy,

@@ -20,17 +20,17 @@ use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperatio
 
 use crate::node::TestNode;
 
-/// Two servers, `s1` that is asked and leads unless told otherwise, and `s2`; and what was asked of them.
+/// Two fake servers that record their calls: `s1`, which receives the requests and leads by default, and `s2`.
 #[derive(Default)]
 pub(crate) struct Others {
     pub(crate) follows: AtomicBool,
     pub(crate) ill: AtomicBool,
     pub(crate) done: Mutex<Vec<String>>,
-    /// What other datacenters answer, by name, and how far they are.
+    /// The name, distance and response of each remote datacenter.
     pub(crate) datacenters: Mutex<Vec<(String, Duration, &'static str)>>,
-    /// Which of them are known to have nothing of which service.
+    /// The datacenters known to lack a service, with that service.
     pub(crate) lacking: Mutex<Vec<(String, String)>>,
-    /// What the disk says of another first token.
+    /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
 }
 
@@ -39,7 +39,7 @@ impl Others {
         self.done.lock().unwrap().push(what);
     }
 
-    /// What was asked since the last look.
+    /// Returns the calls recorded since the last check.
     pub(crate) fn noted(&self) -> Vec<String> {
         std::mem::take(&mut *self.done.lock().unwrap())
     }

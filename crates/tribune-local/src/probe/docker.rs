@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::probe::ProbeCredentials;
 
-    /// Answers requests in turn with these documents, and gives what was asked.
+    /// Responds with these documents in turn, and returns the requests.
     async fn answer(listener: UnixListener, answers: [(&str, &str); 3]) -> Vec<String> {
         let mut asked = Vec::new();
         for (status, body) in answers {

@@ -20,7 +20,7 @@ pub(super) async fn probe(definition: &CheckDefinition, time: Duration) -> Probe
 }
 
 async fn send_datagram(address: &str) -> std::io::Result<()> {
-    let missing = || std::io::Error::new(std::io::ErrorKind::NotFound, "the host name resolved to no addresses");
+    let missing = || std::io::Error::new(std::io::ErrorKind::NotFound, "the hostname resolved to no addresses");
     let target = lookup_host(address).await?.next().ok_or_else(missing)?;
     let local: SocketAddr = match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -1,7 +1,8 @@
 //! `local.commit`: the number of the last commit of `local.redb`, kept outside that file.
 //!
-//! redb cannot tell a damaged last commit from an interrupted one, and silently falls back to the commit before. The witness
-//! is written after a commit is durable and before it is acknowledged, so a database that is behind it has lost data.
+//! redb cannot tell a damaged last commit from an interrupted one, and silently falls back to the commit before. The
+//! witness is written after a commit is durable and before it is acknowledged, so a database that is behind it has lost
+//! data.
 //!
 //! Updates are not synced, because that would double the cost of a registration. They survive `kill -9`. After a power
 //! failure the witness may be a few commits behind, and then vouches only for the earlier ones.

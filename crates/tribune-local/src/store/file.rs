@@ -121,8 +121,8 @@ fn create_database(path: &Path) -> Result<(), Box<dyn Error>> {
     Ok(std::fs::File::open(directory)?.sync_all()?)
 }
 
-/// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file as it
-/// opens it, and a damaged file must stay as it is.
+/// Returns the registrations and the number of the last commit. Works on a copy in memory, because redb repairs a file
+/// as it opens it, and a damaged file must stay as it is.
 fn read_copy(content: &[u8]) -> Result<(SavedRegistrations, u64), Box<dyn Error>> {
     // redb would treat an empty file as a new database.
     if content.is_empty() {

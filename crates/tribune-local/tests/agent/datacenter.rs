@@ -20,12 +20,12 @@ pub(crate) struct Datacenter {
     newest: watch::Sender<Arc<State>>,
     pub(crate) leaderless: AtomicBool,
     pub(crate) writes: AtomicU64,
-    /// How often the whole was looked at.
+    /// Number of full reads.
     pub(crate) reads: AtomicU64,
     pub(crate) nodes: AtomicUsize,
     /// Tokens that may write nothing.
     pub(crate) denied: Mutex<BTreeSet<&'static str>>,
-    /// What was asked for, and with which tokens.
+    /// The proposed commands with their tokens.
     pub(crate) proposals: Mutex<Vec<String>>,
     /// The tokens that the catalog was read with, apart from reads of the agent itself.
     pub(crate) readers: Mutex<BTreeSet<String>>,
@@ -130,7 +130,7 @@ impl Catalog for Datacenter {
     }
 }
 
-/// What is written with which token, as `token: +service +check -gone`.
+/// Describes a command and its token as `token: +service +check -gone`.
 fn describe(command: &AgentCommand, secret: &str) -> String {
     let mut text = format!("{secret}:");
     match command {

@@ -46,7 +46,7 @@ fn ttl(id: &str, seconds: u64) -> CheckSpec {
     check(id, CheckDefinition { ttl, ..CheckDefinition::default() })
 }
 
-/// Waits until a check of the agent is as wished for, and gives its output.
+/// Waits until a check of the agent reaches the expected state, and returns its output.
 async fn eventually(agent: &LocalAgent, id: &str, is_expected: impl Fn(HealthStatus, &str) -> bool) -> String {
     let until = Instant::now() + Duration::from_secs(300);
     loop {

@@ -38,7 +38,7 @@ async fn agent() -> (LocalAgent, LocalAgentTasks) {
     start(Config { checks, ..memory() }, &Datacenter::new()).await
 }
 
-/// Registers a check and gives what its first probe said.
+/// Registers a check and returns the result of its first probe.
 async fn probe_once(agent: &LocalAgent, spec: CheckSpec) -> (HealthStatus, String) {
     let id = spec.id.clone();
     agent.register_check(spec).await.unwrap();
@@ -235,7 +235,7 @@ fn trusted(ca: &CertificateDer<'static>) -> TrustedAuthorities {
     TrustedAuthorities { configured: vec![ca.clone()], ..TrustedAuthorities::default() }
 }
 
-/// Answers `fine` over TLS; with a CA only to those who show a certificate of it.
+/// Responds with `fine` over TLS. With a CA, requires a client certificate issued by it.
 async fn serve_tls(own: Arc<CertifiedKey>, client_ca: Option<CertificateDer<'static>>) -> (SocketAddr, JoinSet<()>) {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let versions = rustls::ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();

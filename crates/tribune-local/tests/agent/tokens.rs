@@ -47,7 +47,7 @@ fn bearer(agent: &LocalAgent, token: &str) -> LocalAgent {
     agent.with_token(Some(TokenSecret::new(token)))
 }
 
-/// What was proposed since the last call.
+/// Returns the proposals since the last call.
 fn proposals(catalog: &Datacenter) -> Vec<String> {
     std::mem::take(&mut *catalog.proposals.lock().unwrap())
 }
@@ -127,7 +127,7 @@ async fn the_agent_token_reports_failures_but_no_recovery_and_nothing_new() {
     running.stop().await;
 }
 
-/// Whoever registers an alias would otherwise see by it what only the agent may see.
+/// Otherwise an alias would expose data that only the agent may read to the caller that registered it.
 #[tokio::test(start_paused = true)]
 async fn an_alias_reads_other_nodes_with_the_token_it_came_with() {
     let catalog = Datacenter::new();

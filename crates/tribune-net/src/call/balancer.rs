@@ -163,7 +163,7 @@ impl Balancer {
         let delivered = self.try_send(candidates, request, contact_timeout).await;
         match delivered {
             Err(CallError::NotSent(_)) if self.transport.health.lock().any_not_federated(candidates) => {
-                Err(CallError::Refused("the remote servers do not know our datacenter".to_owned()))
+                Err(CallError::Refused("the remote servers do not know this datacenter".to_owned()))
             }
             delivered => delivered,
         }
@@ -377,7 +377,7 @@ impl TrackedTransport {
             let result = match sent {
                 // The server may have just started. Its peers may know this datacenter, or will propagate it.
                 Ok(response) if is_not_federated(&response) => {
-                    Err(CallError::Refused("the server does not know our datacenter".to_owned()))
+                    Err(CallError::Refused("the server does not know this datacenter".to_owned()))
                 }
                 Ok(response) => {
                     if is_leaderless(&response) || has_no_leader_hint(&response) {

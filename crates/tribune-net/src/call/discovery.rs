@@ -24,11 +24,11 @@ impl fmt::Display for NodeEndpoint {
 /// A node that accepts requests for its datacenter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveredEndpoint {
-    /// Its name, for logs.
+    /// The node name, for logs.
     pub name: String,
-    /// Its address and datacenter.
+    /// The node's address and datacenter.
     pub endpoint: NodeEndpoint,
-    /// Its round-trip time, if that was measured.
+    /// The round-trip time to the node, if measured.
     pub round_trip: Option<Duration>,
 }
 

@@ -46,13 +46,13 @@ const SCORES_MAX: usize = 4096;
 /// The recent health of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointStatus {
-    /// Its name.
+    /// The node name.
     pub name: String,
-    /// Its address and datacenter.
+    /// The node's address and datacenter.
     pub endpoint: NodeEndpoint,
     /// Whether it receives requests: it responded recently or has not been tried.
     pub is_available: bool,
-    /// Its smoothed response time, or the value from discovery before the first response.
+    /// The node's smoothed response time, or the value from discovery before the first response.
     pub round_trip: Option<Duration>,
     /// The time of its last response.
     pub last_answer: Option<Instant>,
@@ -65,7 +65,7 @@ pub(crate) enum EndpointFailure {
     Unreachable,
     /// A ping timed out.
     Silent,
-    /// It is reachable but does not know the local datacenter.
+    /// The node is reachable but does not know the local datacenter.
     NotFederated,
     /// The response to a request sent at this time was lost or incomplete.
     AnswerLost(Instant),
@@ -343,7 +343,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// How often each of the candidates comes first.
+    /// Counts how often each candidate is ranked first.
     fn firsts(peers: &mut EndpointHealth, candidates: &[DiscoveredEndpoint], now: Instant) -> Vec<usize> {
         let mut counts = vec![0; candidates.len()];
         for salt in 0..1000 {

@@ -323,7 +323,7 @@ mod tests {
 
     use super::*;
 
-    /// A stream whose other end refuses our certificate and closes after so many writes, just before the next one.
+    /// A stream whose peer rejects our certificate and closes after a given number of writes.
     struct Slammed {
         writes: usize,
         is_closed: bool,

@@ -23,7 +23,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub struct CertificateAndKey {
     /// The certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: String,
 }
 

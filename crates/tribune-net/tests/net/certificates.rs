@@ -12,9 +12,9 @@ use crate::pki::{self, DAY, Odd, ca_params, confined_to, dc, issued, root};
 
 const NO: &str = "refused";
 
-/// What becomes of the holder of a certificate: as a client of a gateway (`ConnectionServer`), of the port between nodes of dc1
-/// (`Node`) and of a port that takes any certificate of the CA (`Required`); and as a server that is expected to be
-/// one of dc1, or just anyone of the CA.
+/// The expected outcome for a certificate: as a client of a gateway (`ConnectionServer`), of dc1's node-to-node port
+/// (`Node`) and of a port that accepts any certificate of the CA (`Required`); and as a server that is expected to
+/// belong to dc1, or only to be signed by the CA.
 struct Case {
     name: &'static str,
     own: CertificateAndKey,
@@ -213,7 +213,7 @@ fn with<T>(mut it: T, change: impl FnOnce(&mut T)) -> T {
     it
 }
 
-/// The same certificate with one bit of its signature turned.
+/// Returns the certificate with one bit of its signature flipped.
 fn forged(genuine: CertificateAndKey) -> CertificateAndKey {
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject;
@@ -356,7 +356,7 @@ fn a_listener_without_the_means_is_refused_at_once() {
     });
 }
 
-/// Made by `openssl x509 -req` without a file of extensions, as in many guides. Its key is known to everybody.
+/// Created by `openssl x509 -req` without an extensions file, as in many guides. Its private key is not secret.
 const VERSION_1: [&str; 2] = [
     "-----BEGIN CERTIFICATE-----
 MIIBGDCBvwIUSbm2QkJR4ep5qhrPNksD0dKYho4wCgYIKoZIzj0EAwIwDjEMMAoG

@@ -90,7 +90,7 @@ async fn certificates_of_hosts_count_for_the_members_that_they_name() {
     assert!(ask(&NodeClient::tls(of("db1.example.com", true), true), &between.endpoint("dc1"), "/").await.is_err());
 }
 
-/// Many companies have one CA for all their hosts, and members say themselves what they are.
+/// Many companies use one CA for all their hosts, and members declare their own roles.
 #[tokio::test]
 async fn nobody_becomes_a_server_by_the_name_of_a_host_where_servers_have_certificates_of_theirs() {
     let company = root(ca_params("company"));
@@ -233,7 +233,7 @@ async fn a_refusal_is_forgotten_when_the_connection_is_there() {
     eventually("the refusal is forgotten", || refusals.current().is_empty()).await;
 }
 
-/// `openssl req -x509` marks what it makes as the certificate of a CA, and many copy the one to all hosts.
+/// `openssl req -x509` marks its output as a CA certificate, and many operators copy that one to all hosts.
 #[tokio::test]
 async fn all_nodes_may_share_one_certificate_that_is_its_own_ca() {
     let of_host =

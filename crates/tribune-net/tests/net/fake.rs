@@ -35,13 +35,13 @@ impl Fake {
         Self::scripted(&[]).await
     }
 
-    /// Takes connections, and says its first words when it is told to.
+    /// Accepts connections but sends nothing until instructed to.
     pub(crate) async fn silent() -> Self {
         Self::with_scripts(false, &[]).await
     }
 
-    /// Answers the first request of its first connections with these bytes, one after the other, and closes them;
-    /// later connections are in order.
+    /// Responds to the first request of each initial connection with the next script and closes it. Later connections
+    /// work normally.
     pub(crate) async fn scripted(scripts: &[&[u8]]) -> Self {
         Self::with_scripts(true, scripts).await
     }
@@ -108,7 +108,7 @@ impl Drop for Fake {
     }
 }
 
-/// Speaks HTTP/2 up to the first request, says these bytes, and reads until the other side has had enough.
+/// Speaks HTTP/2 up to the first request, sends these bytes, and reads until the peer closes.
 async fn recite(mut stream: TcpStream, bytes: &[u8]) -> std::io::Result<()> {
     const PREFACE_BYTES: usize = 24;
     const HEADERS: u8 = 1;

@@ -17,7 +17,7 @@ use tribune_net::{
 use crate::node::{Node, PATIENCE, acceptor, ask};
 use crate::pki::{self, dc};
 
-/// A handshake message of a client, with nothing that says it knows anything newer than `version`.
+/// Returns a client hello that offers nothing newer than `version`.
 fn client_hello(version: [u8; 2]) -> Vec<u8> {
     let mut body = Vec::from(version);
     body.extend([7; 32]);
@@ -26,7 +26,7 @@ fn client_hello(version: [u8; 2]) -> Vec<u8> {
     handshake(1, &body)
 }
 
-/// The answer of a server that speaks no version but this.
+/// Returns the hello of a server that supports only this version.
 fn server_hello(version: [u8; 2]) -> Vec<u8> {
     let mut body = Vec::from(version);
     body.extend([7; 32]);
@@ -46,7 +46,7 @@ fn handshake(kind: u8, body: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Sends these bytes and gives everything that comes back until the other side closes.
+/// Sends these bytes and returns everything received until the peer closes.
 async fn say(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.write_all(bytes).await.unwrap();
@@ -55,7 +55,7 @@ async fn say(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Whether an answer is an alert of TLS that ends the handshake, and nothing else.
+/// Returns whether a response consists only of a fatal TLS alert.
 fn is_alert(answer: &[u8]) -> bool {
     matches!(answer, [21, 3, _, 0, 2, 2, _])
 }
@@ -70,7 +70,7 @@ async fn impatient(tls: &TlsCredentials, connections_max: usize) -> Node {
     Node::start(acceptor.with_tls(tls.clone(), ClientAuth::Server(None)).unwrap())
 }
 
-/// Whoever is in order is served as soon as it is quick enough for an impatient node.
+/// A valid client is served as soon as it is fast enough for a node with short timeouts.
 async fn welcomes(node: &Node, ca: &CertificateAndKey) {
     let good = NodeClient::tls(pki::server(ca, "dc2"), true);
     let deadline = Instant::now() + PATIENCE;
@@ -218,7 +218,7 @@ async fn ordinary_clients_are_served_over_tls_and_counted() {
     }
 }
 
-/// Listens, says these bytes to everyone who connects, and closes, or keeps silent for good.
+/// Listens, sends these bytes on every connection and closes it, or stays silent forever.
 async fn fake(says: Option<Vec<u8>>) -> (NodeEndpoint, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -20,7 +20,7 @@ async fn call(dialer: &NodeClient, to: &NodeEndpoint, path: &str) -> Result<Byte
     dialer.post_sequential(to, path, Bytes::from_static(b"asked"), Instant::now() + PATIENCE).await
 }
 
-/// A peer that answers with these texts, one connection after the other, and closes each after its last one.
+/// Starts a peer that sends these responses, one list per connection, and closes each connection after its last one.
 async fn scripted(connections: &[&[&str]]) -> (NodeEndpoint, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = NodeEndpoint { address: listener.local_addr().unwrap(), datacenter: dc("dc1") };

@@ -41,7 +41,7 @@ impl Node {
         Self::start(acceptor.with_tls(tls.clone(), ClientAuth::Server(None)).unwrap())
     }
 
-    /// A node on an address where no other test listens: when it has gone, nobody takes its port.
+    /// Starts a node on an address that no other test uses, so that its port is not reused after it stops.
     pub(crate) async fn apart() -> Self {
         Self::plain_at(SocketAddr::from(([127, 0, 0, 2], 0))).await
     }
@@ -81,7 +81,8 @@ pub(crate) async fn acceptor() -> Acceptor {
     Acceptor::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), AcceptorLimits::for_nodes())
 }
 
-/// `/who` says who asks, `/echo` gives the body back, `/wait/<ms>` takes its time, `/big/<bytes>` is so long.
+/// `/who` returns the caller's identity, `/echo` the body, `/wait/<ms>` a delayed response, `/big/<bytes>` a body of
+/// that size.
 pub(crate) async fn answer(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
     let who = request.extensions().get::<PeerIdentity>().cloned();
     let path = request.uri().path().to_owned();

@@ -16,12 +16,12 @@ pub(crate) fn dc(name: &str) -> DatacenterName {
     DatacenterName::new(name).unwrap()
 }
 
-/// The CA of a federation, as the program makes it.
+/// Creates a federation's CA as the binary does.
 pub(crate) fn ca() -> CertificateAndKey {
     ca::create_ca(&CaRequest::default()).unwrap()
 }
 
-/// A certificate as the program makes it.
+/// Issues a certificate as the binary does.
 pub(crate) fn issued(ca: &CertificateAndKey, holder: CertificateHolder, datacenter: &str) -> CertificateAndKey {
     ca::issue_certificate(ca, &CertificateRequest::new(holder, dc(datacenter), "consul")).unwrap()
 }
@@ -43,7 +43,7 @@ pub(crate) fn from_pem(authorities: &str, own: Option<&CertificateAndKey>) -> Re
     with_files(authorities, own, |files| TlsCredentials::load(files, "consul"))
 }
 
-/// The same for a node that has others already.
+/// Replaces the credentials of a node.
 pub(crate) fn replace(tls: &TlsCredentials, authorities: &str, own: &CertificateAndKey) {
     with_files(authorities, Some(own), |files| tls.reload(files)).unwrap();
 }
@@ -63,13 +63,13 @@ fn with_files<T>(authorities: &str, own: Option<&CertificateAndKey>, load: impl 
     })
 }
 
-/// A certificate that the program would not make.
+/// A certificate that the binary would not issue.
 pub(crate) struct Odd {
     pub(crate) params: CertificateParams,
 }
 
 impl Odd {
-    /// One that would do, with these DNS names.
+    /// Returns a valid certificate with these DNS names.
     pub(crate) fn named(names: &[&str]) -> Self {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
@@ -112,7 +112,7 @@ pub(crate) fn ca_params(name: &str) -> CertificateParams {
     params
 }
 
-/// The same parameters, valid from so long after now until then.
+/// Sets the validity period, relative to now.
 pub(crate) fn with_time(mut params: CertificateParams, from: Duration, until: Duration) -> CertificateParams {
     params.not_before = (SystemTime::now() + from).into();
     params.not_after = (SystemTime::now() + until).into();

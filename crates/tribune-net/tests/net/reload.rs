@@ -91,7 +91,7 @@ fn put(folder: &Path, name: &str, text: &str) {
     fs::write(folder.join(name), text).unwrap();
 }
 
-/// The same dialer without the connections that are open already.
+/// Returns a copy of the dialer without its open connections.
 fn anew(dialer: &NodeClient) -> NodeClient {
     dialer.clone().with_config(NodeClientConfig::default())
 }

@@ -15,13 +15,13 @@ use tribune_net::{
 use crate::node::{Node, PATIENCE, answer, ask, eventually, request};
 use crate::pki::{self, ca, dc};
 
-/// The transport of a gateway that nobody else answers: what goes to dc2 can only go through a tunnel.
+/// Returns a gateway transport that can reach dc2 only through a tunnel.
 fn transport() -> TwoWayTransport {
     let quick = tribune_net::NodeClientConfig { connect_timeout: Duration::from_secs(1), ..Default::default() };
     TwoWayTransport::new(NodeClient::plain().with_config(quick))
 }
 
-/// Asks dc2, where nobody takes connections.
+/// Sends a request to dc2, which accepts no connections.
 async fn ask_back(transport: &TwoWayTransport, path: &str) -> Result<Response<RemoteBody>, CallError> {
     let closed = NodeEndpoint { address: SocketAddr::from(([127, 0, 0, 3], 1)), datacenter: dc("dc2") };
     transport.send(&closed, request(path), Instant::now() + PATIENCE).await

@@ -1,8 +1,8 @@
 //! The log's tables in redb.
 //!
-//! `entries` maps an index to an entry. `marks` holds the vote, the last committed and the last purged log id, the log's
-//! status, the stamp of the last commit, and the version of the tables' format. All values are encoded by [`crate::codec`].
-//! The newest entries and the newest vote may be only in the [`super::journal`].
+//! `entries` maps an index to an entry. `marks` holds the vote, the last committed and the last purged log id, the
+//! log's status, the stamp of the last commit, and the version of the tables' format. All values are encoded by
+//! [`crate::codec`]. The newest entries and the newest vote may be only in the [`super::journal`].
 
 mod open;
 mod rewrite;
@@ -44,7 +44,8 @@ const STAMP: &str = "stamp";
 /// The version of the tables' format.
 const TABLES_FORM: u32 = 1;
 
-/// The format of the tables. A version that cannot read the journal fails to decode this, and so does not start without it.
+/// The format of the tables. A version that cannot read the journal fails to decode this, and so does not start without
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum TablesForm {
@@ -100,7 +101,7 @@ impl From<redb::Error> for LogDatabaseError {
             }
             redb::Error::Io(error) => Self::Io(error),
             redb::Error::UpgradeRequired(form) => {
-                Self::Version(format!("the database has format {form}, which this version does not know"))
+                Self::Version(format!("the database has format {form}, which this version does not support"))
             }
             other => Self::Damaged(other.to_string()),
         }

@@ -11,8 +11,8 @@ use tribune_core::Command;
 
 use crate::types::{Entry, LogId, LogProposal};
 
-/// A command is identified by its allocation, which the proposer shares with the log. The weak reference keeps the address
-/// from being reused. The size is bounded by the part of the log that is held in memory.
+/// A command is identified by its allocation, which the proposer shares with the log. The weak reference keeps the
+/// address from being reused. The size is bounded by the part of the log that is held in memory.
 #[derive(Debug, Default)]
 pub(super) struct DiscardedCommands(HashMap<usize, (Weak<Command>, LogId)>);
 

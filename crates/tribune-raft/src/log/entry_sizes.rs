@@ -20,7 +20,7 @@ impl EntrySizes {
         if self.ends.is_empty() {
             self.first = index;
         }
-        debug_assert_eq!(index, self.end_index(), "the log has no gap");
+        debug_assert_eq!(index, self.end_index(), "the log must have no gaps");
         self.ends.push_back(self.bytes_before(index) + bytes as u64);
     }
 

@@ -4,11 +4,11 @@
 //!   Inspecting ──accept()──▶ Opening ──wait_for_space(true)──▶ Running
 //! ```
 //!
-//! * While a file is inspected, writes stay in memory. redb repairs a file as it opens it, which would destroy the evidence
-//!   if the file is then rejected as damaged.
-//! * While the server runs, a write to a full disk waits for space. redb rejects everything after its first I/O error, so
-//!   returning the error would stop Raft until a restart. A failed fsync is never retried, because the kernel may have
-//!   dropped the data.
+//! * While a file is inspected, writes stay in memory. redb repairs a file as it opens it, which would destroy the
+//!   evidence if the file is then rejected as damaged.
+//! * While the server runs, a write to a full disk waits for space. redb rejects everything after its first I/O error,
+//!   so returning the error would stop Raft until a restart. A failed fsync is never retried, because the kernel may
+//!   have dropped the data.
 
 use std::io;
 use std::sync::Arc;
@@ -82,12 +82,12 @@ impl GuardedFile {
         };
         let mut outcome = write();
         let Some(error) = outcome.as_ref().err().filter(|error| is_retried(error)) else { return outcome };
-        tracing::error!(%error, "failed to write the raft log; waiting until disk space is freed");
+        tracing::error!(%error, "failed to write the Raft log; waiting until disk space is freed");
         while outcome.as_ref().is_err_and(is_retried) {
             std::thread::sleep(FULL_DISK_RETRY_INTERVAL);
             outcome = write();
         }
-        outcome.inspect(|()| tracing::info!("disk space was freed; resumed writing the raft log"))
+        outcome.inspect(|()| tracing::info!("disk space was freed; resumed writing the Raft log"))
     }
 }
 

@@ -1,16 +1,18 @@
 //! The write-ahead journal: the newest entries and votes, in a preallocated file that is written front to back.
 //!
 //! A commit of the tables writes eight scattered pages. An append to this file is one contiguous write, which takes a
-//! quarter of the time and needs no free disk space. When the journal is full, one commit moves its content to the tables:
+//! quarter of the time and needs no free disk space. When the journal is full, one commit moves its content to the
+//! tables:
 //!
 //! ```text
 //!   entries, votes ─▶ journal ─▶ journal ─▶ … ─▶ full: journal and batch ─▶ tables ─▶ header
 //!   truncations, purges ─────────────────────────────▶ journal and batch ─▶ tables ─▶ header
 //! ```
 //!
-//! Every commit of the tables starts a new generation, and records of earlier generations are ignored. The commit counts
-//! only once the journal's header names the new generation too. redb silently falls back to the previous commit when the
-//! last one is damaged; the header is how a start detects that. [`sector`] explains how damage to the journal is detected.
+//! Every commit of the tables starts a new generation, and records of earlier generations are ignored. The commit
+//! counts only once the journal's header names the new generation too. redb silently falls back to the previous commit
+//! when the last one is damaged; the header is how a start detects that. [`sector`] explains how damage to the journal
+//! is detected.
 
 pub(super) mod legacy;
 mod sector;

@@ -49,8 +49,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct LogRecovery {
     state: Mutex<RecoveryState>,
     stage: watch::Sender<LogRecoveryStage>,
-    /// One lease period after the start. Until then, a leader may still rely on a promise that this server made before its
-    /// restart.
+    /// One lease period after the start. Until then, a leader may still rely on a promise that this server made before
+    /// its restart.
     old_lease_end: Instant,
     /// Whether the server had a vote or a log at its start.
     has_restarted: bool,
@@ -107,14 +107,14 @@ pub(super) async fn run_log_recovery(inner: Weak<ReplicaInner>, mut stage: watch
     };
     let recoveries = async {
         while stage.wait_for(|stage| *stage != LogRecoveryStage::Complete).await.is_ok() {
-            tracing::info!("this server has no complete raft log; it does not vote until a leader has sent it");
+            tracing::info!("this server has no complete Raft log; it does not vote until a leader has sent it");
             let mut terms = BTreeMap::new();
             loop {
                 let Some(replica) = inner.upgrade().map(Replica).filter(|replica| !replica.has_stopped()) else {
                     return;
                 };
                 if replica.try_finish_recovery(&mut terms).await {
-                    break tracing::info!("the raft log is complete; this server can vote");
+                    break tracing::info!("the Raft log is complete; this server can vote");
                 }
                 drop(replica);
                 // Retry on either a stage change or the timeout.
@@ -131,8 +131,8 @@ impl Replica {
         self.0.recovery.stage.subscribe()
     }
 
-    /// Marks the log as lost if it has never held anything. Must be called before a request of an established cluster is
-    /// processed.
+    /// Marks the log as lost if it has never held anything. Must be called before a request of an established cluster
+    /// is processed.
     pub(super) async fn mark_blank_log_lost(&self) -> Result<(), io::Error> {
         let is_blank =
             |state: &RecoveryState| state.status == LogStatus::Complete && !state.is_founder && self.0.log.is_blank();
@@ -142,7 +142,7 @@ impl Replica {
     /// Marks the log as lost because it lacks an entry that this server has acknowledged.
     pub(super) async fn mark_reverted_log_lost(&self) -> Result<(), io::Error> {
         if self.change_log_status(LogStatus::Lost, |state| state.status == LogStatus::Complete).await? {
-            tracing::error!("the raft log lacks acknowledged entries; was the data directory restored from a copy?");
+            tracing::error!("the Raft log lacks acknowledged entries; was the data directory restored from a copy?");
         }
         Ok(())
     }
@@ -189,7 +189,8 @@ impl Replica {
 
     /// Sets the status if `condition` holds, and returns whether it did once the status is durable.
     ///
-    /// The new status is in force at once. That is safe, because the log's writer stores it before any later vote or entry.
+    /// The new status takes effect immediately. That is safe because the log writer stores it before any later vote or
+    /// entry.
     async fn change_log_status(
         &self,
         status: LogStatus,
@@ -268,7 +269,7 @@ impl Replica {
         self.0.client.report_throttled(&self.0.config.server.id, || {
             tracing::warn!(
                 awaited,
-                "received the raft log, but cannot vote until other servers confirm that it is current; start them, or \
+                "received the Raft log, but cannot vote until other servers confirm that it is current; start them, or \
                  run `tribune operator raft recover` if they are lost"
             );
         });

@@ -1,8 +1,8 @@
 //! The leader's side of log recovery: sends the log to a voter that has lost its own.
 //!
 //! This bypasses openraft's replication, which would count each response toward the quorum and the lease. A recovering
-//! server must count for neither, because it may have forgotten that it helped to elect a later leader. The other side is
-//! [`super::log_recovery`].
+//! server must count for neither, because it may have forgotten that it helped to elect a later leader. The other side
+//! is [`super::log_recovery`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Erases plaintext token secrets from this server's files after the state has replaced them by hashes.
 //!
 //! ```text
-//!   secrets hashed at index N ─▶ snapshot ─▶ purge the log up to N ─▶ remove older snapshots ─▶ rewrite the log's files
+//!   secrets hashed at index N ─▶ snapshot ─▶ purge the log up to N ─▶ remove older snapshots ─▶ rewrite log files
 //! ```
 //!
-//! Every server does this on its own, including one that learns of N from a snapshot. The last step records N, so an erasure
-//! that a crash interrupts is repeated.
+//! Every server does this on its own, including one that learns of N from a snapshot. The last step records N, so an
+//! erasure that a crash interrupts is repeated.
 
 use std::io;
 use std::sync::Weak;

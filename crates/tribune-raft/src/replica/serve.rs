@@ -215,7 +215,7 @@ impl Replica {
     fn may_vote(&self, candidate: &VoteCall) -> bool {
         if !self.0.recovery.is_complete() {
             self.0.client.report_throttled(&self.0.config.server.id, || {
-                tracing::warn!("rejected a vote request because this server has no complete raft log");
+                tracing::warn!("rejected a vote request because this server has no complete Raft log");
             });
             return false;
         }

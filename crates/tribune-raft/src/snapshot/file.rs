@@ -497,7 +497,7 @@ mod tests {
 
     const LONG: u64 = 3 * SYNC_BYTES + 1;
 
-    /// How much of a long snapshot is left for the system to free when it is removed while it is used so.
+    /// Returns how much of a large snapshot is left for the OS to free when it is removed during `use_it`.
     fn left_after_removal<T>(use_it: impl FnOnce(&Path, &Path) -> T) -> u64 {
         let directory = tempfile::tempdir().unwrap();
         let path = snapshot_path(directory.path(), &SnapshotMeta::default());
@@ -521,7 +521,7 @@ mod tests {
         assert_eq!(left_after_removal(send), LONG);
     }
 
-    /// The null device takes all writes and refuses to sync, and so tells when that is tried.
+    /// The null device accepts all writes but fails fsync, which reveals when fsync is called.
     #[test]
     fn a_snapshot_is_synced_while_it_is_written() {
         let (directory, is_abandoned) = (tempfile::tempdir().unwrap(), &AtomicBool::new(false));

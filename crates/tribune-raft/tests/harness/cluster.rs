@@ -130,7 +130,7 @@ impl Cluster {
         }
     }
 
-    /// Whether this server leads and all those have answered it lately.
+    /// Returns whether this server leads and all of `members` have responded to it recently.
     async fn is_heard(&self, leader: usize, members: &[usize]) -> bool {
         let replica = self.get(leader);
         if !replica.cluster().is_leader {

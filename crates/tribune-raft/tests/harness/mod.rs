@@ -33,7 +33,7 @@ pub(crate) fn instance_id(service: &str) -> InstanceId {
     InstanceId::new(format!("{service}-1")).unwrap()
 }
 
-/// Whether this state has what [`register`] adds for `web`.
+/// Returns whether the state contains the instance of `web` that [`register`] adds.
 pub(crate) fn holds(state: &State, number: u32) -> bool {
     state.has_instance(&node(number).name, &instance_id("web"))
 }

@@ -198,8 +198,8 @@ async fn for_a_consistent_read_the_leader_of_three_asks_one_other_and_the_rest_i
     cluster.end().await;
 }
 
-/// A default read on the old leader must see what was acknowledged under the new one, also right after leading was
-/// handed over, when the old lease would still run.
+/// A default read on the old leader must see writes acknowledged by the new one, even right after a leadership
+/// transfer, while the old lease would still be valid.
 #[tokio::test(start_paused = true)]
 async fn no_default_read_is_older_than_an_acknowledged_write_while_leading_is_handed_over() {
     let cluster = Cluster::bootstrap(3).await;
@@ -453,7 +453,7 @@ async fn large_values_reach_the_others_over_a_narrow_link() {
     cluster.end().await;
 }
 
-/// What a server has missed may be more than one call carries.
+/// The entries that a server has missed may exceed the size of one RPC.
 #[tokio::test(start_paused = true)]
 async fn a_server_that_lacks_many_large_values_gets_them() {
     let mut cluster = Cluster::bootstrap(3).await;
@@ -476,7 +476,7 @@ async fn a_server_that_lacks_many_large_values_gets_them() {
     cluster.end().await;
 }
 
-/// Refuses long calls, as a server does whose disk is nearly full.
+/// Rejects large RPCs, like a server whose disk is nearly full.
 #[derive(Debug)]
 struct TightTransport(Arc<dyn RaftTransport>);
 

@@ -47,7 +47,7 @@ impl TestDirectory {
         }
     }
 
-    /// Expects a start that is refused and names the file.
+    /// Expects startup to fail with an error that names the file.
     async fn refuses_naming(&self, file: &Path) {
         let error = self.refusal().await;
         assert!(error.to_string().contains(&*file.display().to_string()), "{} is not named: {error}", file.display());
@@ -55,7 +55,7 @@ impl TestDirectory {
     }
 }
 
-/// The directory as the system has it now, while a replica runs: what is left when that is killed.
+/// Copies the directory of a running replica, as a kill would leave it.
 fn copy_as_left(directory: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {

@@ -23,7 +23,7 @@ const INTERVAL: u64 = 4;
 const COMPARISON_TIME: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is logged and counted on this thread.
+/// The log lines and counters captured on this thread.
 #[derive(Clone, Default)]
 struct CapturedAlarms {
     log: Arc<Mutex<Vec<u8>>>,
@@ -116,7 +116,7 @@ impl Datacenter {
         replica
     }
 
-    /// Ends a server, and has another one with an empty disk join in its place, as the alarm says.
+    /// Stops a server and replaces it with one that has an empty disk, as the alarm advises.
     async fn replace(&mut self, position: usize) {
         let (old, new) = (info(self.numbers[position]), self.disks.len());
         self.replicas[position].kill().await;
@@ -231,7 +231,7 @@ fn a_leader_whose_own_state_is_the_odd_one_does_not_accuse_the_others() {
     });
 }
 
-/// This server and no other is named: in the log, by the counter and by what the leader tells of the cluster.
+/// Checks that the log, the counter and the leader's cluster status name only this server.
 async fn check_named(datacenter: &Datacenter, alarms: &CapturedAlarms, odd: usize) {
     let name = info(odd).name.to_string();
     let deadline = Instant::now() + TIMEOUT;

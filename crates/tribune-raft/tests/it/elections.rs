@@ -26,11 +26,11 @@ const DELAY: Range<Duration> = Duration::from_micros(100)..Duration::from_millis
 const LEADER_POLL: Duration = Duration::from_millis(5);
 /// How long a leader must lead on after each fault, in longest silences.
 const SILENCES: u32 = 3;
-/// How often a network flaps.
+/// Number of network flaps.
 const FLAPS: u32 = 3;
 /// Of a hundred elections so many may be split between two candidates that stand within the time of one vote.
 const SPLIT_PERCENT_MAX: u64 = 10;
-/// So many more may be split by chance where there are few elections.
+/// Allowance for random split votes when there are few elections.
 const SPLIT_BY_CHANCE: u64 = 5;
 
 /// Servers of which one leads when a scenario begins.
@@ -41,7 +41,7 @@ struct ElectionCluster {
     heartbeat: Duration,
     /// The longest silence.
     silence_max: Duration,
-    /// How often a leader had to be replaced, and how many terms that took.
+    /// Number of leader replacements, and the number of terms they took.
     elections: u64,
     terms: u64,
 }
@@ -109,7 +109,7 @@ impl ElectionCluster {
         }
     }
 
-    /// A leader that reaches a majority leads on, and nobody begins another term.
+    /// Asserts that a leader that reaches a quorum stays leader and that no new term starts.
     async fn assert_leader_stays(&self, leader: usize) {
         let term = self.term();
         sleep(self.silence_max * SILENCES).await;
@@ -117,7 +117,7 @@ impl ElectionCluster {
         assert_eq!(self.replicas[leader].watch_leadership().current_role(), RaftRole::Leader { term });
     }
 
-    /// Somebody leads anew in time, and leads on. What keeps followers from noticing for a while comes on top.
+    /// Waits for a stable new leader. `unnoticed` extends the timeout by the time that followers need to notice.
     async fn wait_until_replaced(&mut self, unnoticed: Duration) -> usize {
         let (term, begun) = (self.term(), Instant::now());
         let leader = timeout(self.silence_max * 20, self.leader_after(term)).await.expect("somebody leads");
@@ -208,7 +208,7 @@ async fn a_leader_that_is_not_heard(servers: &mut ElectionCluster, leader: usize
     servers.wait_until_replaced(Duration::ZERO).await;
 }
 
-/// It gives signs of life until it has asked in vain for the longest silence.
+/// The leader keeps sending heartbeats until its requests have gone unanswered for the longest silence.
 async fn a_leader_that_hears_nobody(servers: &mut ElectionCluster, leader: usize) {
     servers.cut(&servers.others(leader), &[leader]);
     servers.wait_until_replaced(servers.silence_max).await;
@@ -234,7 +234,7 @@ async fn a_flapping_link(servers: &mut ElectionCluster, leader: usize) {
     assert_eq!(servers.term(), term, "a link that flaps unseats a leader");
 }
 
-/// Each time it is cut off another one leads, and goes on when it is back.
+/// Each time the leader is partitioned, another server takes over and stays leader after the partition heals.
 async fn a_flapping_leader(servers: &mut ElectionCluster, mut leader: usize) {
     for _ in 0..FLAPS {
         let others = servers.others(leader);
@@ -256,7 +256,7 @@ async fn a_server_that_was_away(servers: &mut ElectionCluster, leader: usize) {
     servers.assert_leader_stays(leader).await;
 }
 
-/// It was told to take over leading, and is in a term of its own when it is back.
+/// The candidate was the target of a leadership transfer and returns with a term of its own.
 async fn a_candidate_that_nobody_heard(servers: &mut ElectionCluster, leader: usize) {
     let away = servers.others(leader)[0];
     servers.cut(&[away], &servers.others(away));

@@ -112,7 +112,7 @@ async fn scenario_of_a_forgotten_vote() {
     cluster.end().await;
 }
 
-/// Once leading is being handed over, the old leader may not answer by its lease.
+/// Once a leadership transfer starts, the old leader must not serve lease reads.
 #[tokio::test(start_paused = true)]
 async fn scenario_of_a_handover() {
     if !plant_requested_fault() {
@@ -151,7 +151,7 @@ async fn scenario_of_a_handover() {
     cluster.end().await;
 }
 
-/// A leader that reaches nobody any more may not answer by its lease once another could lead.
+/// An isolated leader must not serve lease reads once another server could be leader.
 #[tokio::test(start_paused = true)]
 async fn scenario_of_a_leader_cut_off() {
     if !plant_requested_fault() {
@@ -191,7 +191,8 @@ async fn scenario_of_a_vote_too_many() {
     cluster.end().await;
 }
 
-/// Who once proposed that the leader of a term to come measures the time of sessions had none of them end again.
+/// Regression: a proposal that assigned session timing to the leader of a future term stopped all sessions from
+/// expiring.
 #[tokio::test(start_paused = true)]
 async fn scenario_of_a_leader_that_never_was() {
     if !plant_requested_fault() {

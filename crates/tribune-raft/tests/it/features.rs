@@ -11,7 +11,7 @@ async fn use_something_new(server: &Replica) -> Result<CommandOutcome, Error> {
     server.propose(&Authority::unrestricted(), NEW).await
 }
 
-/// Tells the leader how far its servers are.
+/// Reports the servers' feature level to the leader.
 pub(crate) async fn tell(cluster: &Cluster, common: CommonFeatureLevel) {
     let leader = cluster.get(cluster.leader().await);
     leader.set_common_features(leader.cluster().term, common);

@@ -85,7 +85,7 @@ async fn a_restarted_follower_helps_nobody_to_lead_within_the_lease() {
     cluster.end().await;
 }
 
-/// A leader that was paused accepts writes until it learns of its successor, who then removes them from its log.
+/// A paused leader accepts writes until it learns of its successor, which then removes them from its log.
 #[tokio::test(start_paused = true)]
 async fn a_write_that_the_next_leader_discards_is_sent_to_it() {
     let cluster = Cluster::bootstrap(3).await;
@@ -117,7 +117,8 @@ async fn a_discarded_write_that_is_committed_after_all_is_not_sent_again() {
     let term = replica.cluster().term;
     let write = try_propose(&replica, put_key("k", "once"));
     let elections = async {
-        // Only `second` can win. Its links are cut while the votes travel, so its first entry reaches only the old leader.
+        // Only `second` can win. Its links are cut while the votes travel, so its first entry reaches only the old
+        // leader.
         network.cut_link(&id(third), &id(fourth));
         network.set_delay(Duration::from_millis(20)..Duration::from_millis(20));
         until("the votes", || [third, fourth].iter().all(|voter| cluster.get(*voter).cluster().term > term)).await;

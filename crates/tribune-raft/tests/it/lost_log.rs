@@ -15,7 +15,7 @@ const WRITES: u32 = 100;
 /// Long enough for many elections, if any were possible.
 const MANY_ELECTIONS: Duration = Duration::from_secs(10);
 
-/// Long enough for a simulated disk to sync what is queued.
+/// Long enough for a simulated disk to sync its queued writes.
 const DISK_FLUSH: Duration = Duration::from_millis(20);
 
 async fn has_lost_log(admin: &ClusterAdmin, number: usize) -> bool {
@@ -260,7 +260,7 @@ async fn a_server_without_data_does_not_help_one_to_lead_that_lacks_what_was_ack
     cluster.end().await;
 }
 
-/// What it lacks would be taken for what does not exist.
+/// Otherwise clients would mistake missing data for nonexistent data.
 #[tokio::test(start_paused = true)]
 async fn a_server_without_data_answers_nothing_until_it_has_what_the_others_had() {
     let mut cluster =

@@ -66,7 +66,7 @@ async fn a_server_is_taken_in_given_a_vote_and_let_go() {
     cluster.end().await;
 }
 
-/// Whoever saw it vote would stop another server for maintenance, and leave no majority.
+/// An operator who saw it listed as a voter might stop another server for maintenance and lose quorum.
 #[tokio::test(start_paused = true)]
 async fn a_server_does_not_count_as_voter_before_its_vote_is_agreed_upon() {
     let mut cluster = Cluster::bootstrap(2).await;
@@ -182,8 +182,7 @@ async fn all_servers_are_replaced_under_writes() {
     cluster.end().await;
 }
 
-/// The new server needs what is in no log any more, and gets it as a snapshot, in pieces, while writes go on and
-/// some pieces are lost.
+/// The new server needs purged entries, so it receives a snapshot while writes continue and some chunks are lost.
 #[tokio::test(start_paused = true)]
 async fn an_empty_server_gets_a_snapshot_while_writes_go_on() {
     let mut cluster = Cluster::bootstrap_with(3, |config| Config {
@@ -235,7 +234,7 @@ fn service(name: &str) -> Topic {
     Topic::Service(FoldedName::new(name))
 }
 
-/// Questions of every kind, about what a restore brings back, changes, removes and leaves out.
+/// Returns topics of every kind, covering records that a restore brings back, changes, removes and leaves out.
 fn restored_topics() -> [Topic; 16] {
     [
         Topic::Catalog,
@@ -368,7 +367,7 @@ async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
     new.end().await;
 }
 
-/// A transport that keeps what the servers at its end refuse.
+/// A transport that records the rejections from remote servers.
 #[derive(Debug)]
 struct RecordingTransport {
     inner: Arc<dyn RaftTransport>,

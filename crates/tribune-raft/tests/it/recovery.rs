@@ -15,7 +15,7 @@ fn directory(folder: &Path, number: usize) -> PathBuf {
     folder.join(id(number))
 }
 
-/// Servers with directories in this folder. On a busy machine they elect nobody for nothing.
+/// Bootstraps servers with data directories under `folder`, configured to avoid spurious elections on a busy machine.
 async fn bootstrap(folder: &Path, count: usize) -> Cluster {
     let folder = folder.to_owned();
     let adjust = move |config: Config| Config {
@@ -27,8 +27,8 @@ async fn bootstrap(folder: &Path, count: usize) -> Cluster {
     Cluster::bootstrap_with(count, adjust).await
 }
 
-/// Whatever the records say of leases: the present leader goes on measuring their time, also when the log with the
-/// restore in it is read again, and readers of keys and sessions are told of the change.
+/// Regardless of the restored lease records, the current leader keeps tracking session TTLs, even after the log with
+/// the restore is replayed, and watchers of keys and sessions are notified.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_restore_sessions_still_end_when_their_time_has_run_out() {
     let from = |commands: &[Command]| {

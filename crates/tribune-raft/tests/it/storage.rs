@@ -14,7 +14,7 @@ const BUDGET: u64 = 1 << 20;
 /// Bytes of one value.
 const VALUE: usize = 100 << 10;
 
-/// What a directory takes of the disk.
+/// Returns the disk usage of a directory.
 fn taken(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries

@@ -25,14 +25,13 @@ use crate::simulation::{Servers, Simulation};
 const AGENTS: u32 = 3;
 /// Services that each of them may have.
 const SERVICES: u32 = 4;
-/// Longest time until a check that nobody renews turns critical.
+/// Maximum time until a check that is not renewed turns critical.
 const TTL: Duration = Duration::from_secs(3);
 /// Between two comparisons of the whole list. Usually it is a minute, and so many would make a seed long.
 const COMPARISON: Duration = Duration::from_secs(10);
-/// How long an agent may take to bring the catalog in line: a retry that waits for its longest time, then another
-/// comparison.
+/// Timeout for an agent to sync the catalog: a retry with maximum backoff, then another comparison.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Of a hundred calls to servers, how many are lost on the way there, and how many answers are, before the faults end.
+/// Percentage of requests, and of responses, that are lost until the faults end.
 const LOST: u32 = 8;
 
 /// The agents of a datacenter.
@@ -55,7 +54,7 @@ struct LossyCatalog {
 }
 
 impl LossyCatalog {
-    /// Some server, one that knows its leader if there is any, and whether its answer will arrive.
+    /// Picks a server, preferably one that knows its leader, and decides whether its response will arrive.
     fn reach(&self) -> Result<(Replica, bool), CallError> {
         let mut rng = self.rng.lock();
         let mut servers: Vec<Replica> = self.servers.lock().values().cloned().collect();
@@ -133,12 +132,12 @@ impl Agents {
         Self { agents, is_lossy }
     }
 
-    /// The programs of each agent, which register and say how they are until the chaos ends.
+    /// The applications on each agent, which register and report their health until the chaos ends.
     pub(crate) fn programs(&self) -> impl Iterator<Item = LocalAgent> {
         self.agents.iter().map(|agent| agent.local.clone())
     }
 
-    /// Promise: once the faults have ended, the catalog has what is on each agent's list and nothing else.
+    /// Invariant: once the faults have ended, the catalog contains exactly each agent's registrations.
     pub(crate) async fn check_listed(&self, simulation: &Simulation) {
         self.is_lossy.store(false, Ordering::Relaxed);
         let deadline = Instant::now() + TIMEOUT;
@@ -176,7 +175,7 @@ impl Agent {
     }
 }
 
-/// Registers services with an agent, takes them away and says how they are.
+/// Registers and deregisters services with an agent, and reports their health.
 pub(crate) async fn run_programs(simulation: Rc<Simulation>, agent: LocalAgent, mut rng: StdRng) {
     while !simulation.are_faults_over() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..500))).await;

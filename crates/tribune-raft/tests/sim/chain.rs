@@ -18,7 +18,7 @@ use crate::simulation::Simulation;
 
 const KEY: &str = "chain";
 
-/// What is known of the value.
+/// The oracle for the chained value.
 #[derive(Debug, Default)]
 pub(crate) struct ChainOracle {
     /// The longest value that was there for certain.
@@ -29,8 +29,8 @@ pub(crate) struct ChainOracle {
 }
 
 impl ChainOracle {
-    /// Promise: a write on a condition is made once, on what it was asked for, and never lost. So of two values that
-    /// were there one begins with the other, and none is shorter than what was known before it was asked for.
+    /// Invariant: a conditional write is applied once, to the expected value, and is never lost. So of any two observed
+    /// values one is a prefix of the other, and none is shorter than the value known before the request.
     fn check(&mut self, who: &str, known_before: usize, found: &[u32]) -> Result<(), Violation> {
         let common = found.len().min(self.known.len());
         if found.len() < known_before || found[..common] != self.known[..common] {

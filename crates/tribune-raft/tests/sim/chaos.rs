@@ -80,7 +80,7 @@ async fn restart_some(simulation: &Simulation, rng: &mut StdRng) {
     }
 }
 
-/// Asks any server for a change; it may be refused, which is fine.
+/// Requests a membership change from any server. A rejection is acceptable.
 async fn change_members(simulation: &Rc<Simulation>, rng: &mut StdRng) {
     let (asked, whom, step) = (any(rng), any(rng), rng.random_range(0..6));
     let Some(replica) = simulation.server(asked) else { return };

@@ -1,8 +1,8 @@
 //! Incidents: one server is unavailable, and another fault follows before it returns.
 //!
-//! Independent random faults almost never line up in this way, so each incident fixes the order of events and leaves the
-//! servers, the kind of outage and the timing to the seed. An incident starts from a healthy cluster, because no protocol
-//! survives the loss of every copy of a write.
+//! Independent random faults almost never line up in this way, so each incident fixes the order of events and leaves
+//! the servers, the kind of outage and the timing to the seed. An incident starts from a healthy cluster, because no
+//! protocol survives the loss of every copy of a write.
 
 use std::time::Duration;
 
@@ -85,7 +85,8 @@ async fn pause(rng: &mut StdRng, millis: std::ops::Range<u64>) {
     sleep(Duration::from_millis(rng.random_range(millis))).await;
 }
 
-/// The leader reaches only a bare majority. One of those followers restarts at once and is cut off from the leader too.
+/// The leader reaches only a bare quorum. One of those followers restarts immediately and is also partitioned from the
+/// leader.
 async fn restart_within_lease(simulation: &Simulation, rng: &mut StdRng, roles: &Roles) {
     let (restarted, others) = roles.followers.split_first().unwrap();
     let cut_off = &others[..roles.followers.len() / 2];
@@ -111,8 +112,8 @@ async fn suspend_leader(simulation: &Simulation, rng: &mut StdRng, roles: &Roles
     simulation.suspend(None);
 }
 
-/// A minority is down while a bare majority acknowledges writes. One server of that majority then loses data, and the rest
-/// of the majority fails before the minority returns.
+/// A minority is down while a bare majority acknowledges writes. One server of that majority then loses data, and the
+/// rest of the majority fails before the minority returns.
 async fn lose_data(simulation: &Simulation, rng: &mut StdRng, roles: Roles, fault: Incident) {
     let mut voters = roles.followers;
     // A leader in the minority does not learn that it was replaced.

@@ -20,22 +20,22 @@ use crate::simulation::Simulation;
 const KEY: &str = "lock";
 /// The node that all sessions belong to.
 const NODE: u32 = 9;
-/// How often a client asks for the lock in one turn.
+/// Number of attempts to acquire the lock per turn.
 const ATTEMPTS: u32 = 20;
 
-/// What is known of the lock.
+/// The oracle for the lock.
 #[derive(Debug, Default)]
 pub(crate) struct LockOracle {
-    /// Who holds it for certain: it was told so, and nobody has begun to end that.
+    /// The certain holder: its acquisition was acknowledged, and no release has started.
     holder: Option<SessionId>,
-    /// Sessions that somebody has begun to end.
+    /// Sessions whose destruction has started.
     ended: BTreeSet<SessionId>,
     sessions: u32,
     pub(crate) turns: u32,
 }
 
 impl LockOracle {
-    /// Promise: there is one holder at a time. Gives whether `session` is the one for certain.
+    /// Invariant: there is one holder at a time. Returns whether `session` is the certain holder.
     fn acquired(&mut self, session: &SessionId) -> Result<bool, Violation> {
         if self.ended.contains(session) {
             return Ok(false);
@@ -48,13 +48,13 @@ impl LockOracle {
         Ok(true)
     }
 
-    /// Must be called before anybody asks for the end of a session, or for its letting go of the lock.
+    /// Must be called before any request that destroys a session or releases its lock.
     fn ends(&mut self, session: &SessionId) {
         self.holder.take_if(|holder| holder == session);
         self.ended.insert(session.clone());
     }
 
-    /// Promise: who holds the lock before and after a read is the one that the read shows.
+    /// Invariant: a read shows the session that holds the lock both before and after it.
     fn check_read(&self, before: Option<&SessionId>, found: Option<&SessionId>) -> Result<(), Violation> {
         match before {
             Some(holder) if self.holder.as_ref() == before && found != before => {
@@ -142,7 +142,7 @@ async fn acquire(simulation: &Simulation, server: usize, replica: &Replica, sess
     false
 }
 
-/// Whose end failed holds the lock for ever: a session without a time to live is ended by somebody or never.
+/// A session without a TTL never expires, so one that failed to be destroyed would hold the lock forever.
 async fn end_leftover(simulation: &Simulation, replica: &Replica) {
     let Ok(state) = replica.read(ReadConsistency::Default).await else { return };
     let leftover = holder(&state).filter(|holder| simulation.lock.borrow().ended.contains(holder));
@@ -157,7 +157,7 @@ async fn end(simulation: &Simulation, replica: &Replica, session: &SessionId) {
     simulation.note(&format!("{session} is ended: {outcome:?}"));
 }
 
-/// Looks at the lock for a while, from anywhere, until that is enough or somebody ends the session.
+/// Reads the lock from any server for a while, or until the session is destroyed.
 async fn hold(simulation: &Simulation, session: &SessionId, rng: &mut StdRng) {
     for _ in 0..rng.random_range(1..6) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..100))).await;
@@ -172,7 +172,7 @@ async fn hold(simulation: &Simulation, session: &SessionId, rng: &mut StdRng) {
     }
 }
 
-/// Somebody who ends the sessions of holders until the chaos ends.
+/// Destroys the sessions of lock holders until the chaos ends.
 pub(crate) async fn end_held_sessions(simulation: Rc<Simulation>, mut rng: StdRng) {
     while !simulation.are_faults_over() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..1500))).await;

@@ -14,7 +14,7 @@ pub(crate) struct Oracle {
     known: BTreeSet<u32>,
     /// Writes that were certainly not done.
     refused: BTreeSet<u32>,
-    /// All that were tried.
+    /// Number of attempted writes.
     tried: u32,
     leaders: BTreeMap<u64, String>,
     hashes: BTreeMap<u64, (String, String)>,
@@ -23,7 +23,7 @@ pub(crate) struct Oracle {
     pub(crate) unknown: u32,
 }
 
-/// What is known when a read begins.
+/// The oracle's knowledge at the start of a read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Before {
     must: usize,
@@ -54,8 +54,8 @@ impl Oracle {
         Before { must: self.must.len(), index: self.index }
     }
 
-    /// Promise: a default or consistent read sees every write acknowledged or read before it began, and no lower
-    /// index; what was refused is nowhere.
+    /// Invariant: a default or consistent read sees every write acknowledged or read before it began, and no lower
+    /// index. Rejected writes never appear.
     pub(crate) fn check_read(&mut self, who: &str, before: Before, state: &State) -> Result<(), Violation> {
         for number in &self.must[..before.must] {
             if !holds(state, *number) {

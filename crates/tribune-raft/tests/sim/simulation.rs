@@ -27,9 +27,9 @@ use crate::oracle::{Oracle, Violation};
 use crate::watchers::{self, WatcherOracle};
 use crate::{chaos, harness, incidents, undo};
 
-/// How long everything goes wrong, in simulated time.
+/// Duration of the fault injection, in simulated time.
 const CHAOS: Duration = Duration::from_secs(10);
-/// How long the servers may take to go on afterwards.
+/// Timeout for the servers to recover afterward.
 const RECOVERY: Duration = Duration::from_secs(60);
 /// Clients that register and look whether all is there, that add to the chain, and that want the lock.
 const CLIENTS: u64 = 6;
@@ -69,7 +69,7 @@ pub(crate) fn info(number: usize) -> ServerInfo {
     ServerInfo { id: id(number), name, address: ([127, 0, 0, 1], 8300 + number as u16).into() }
 }
 
-/// Runs a seed and gives a hash of all that happened. If the seed runs incidents, `only_incident` restricts their kind, and
+/// Runs a seed and returns a hash of its trace. If the seed runs incidents, `only_incident` restricts their kind, and
 /// the seed ends with the last of them.
 pub(crate) fn run(seed: u64, only_incident: Option<Incident>) -> String {
     seed_randomness(seed);
@@ -120,7 +120,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     }
 }
 
-/// Everything goes wrong for a while; then the faults end, and all goes on.
+/// Injects faults for a while, then ends them and checks that the cluster recovers.
 async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, clients: JoinSet<()>, agents: &Agents) {
     let end = Instant::now() + CHAOS;
     if seed % 2 == 1 {
@@ -142,7 +142,7 @@ async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, cl
     watchers::check_told(simulation, &members(simulation, deadline).await, deadline).await;
 }
 
-/// All who do something until the chaos ends; of one kind only where that is asked for.
+/// Starts the clients, which run until the chaos ends. Can be restricted to one kind.
 fn start_clients(simulation: &Rc<Simulation>, agents: &Agents, seed: u64) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     let mut rng = StdRng::seed_from_u64(!seed);
@@ -230,7 +230,7 @@ impl Simulation {
         }
     }
 
-    /// Starts a server with what its disk holds.
+    /// Starts a server from its disk contents.
     pub(crate) async fn start(&self, number: usize) {
         self.try_start(number).await.expect("a server starts from its disk");
     }
@@ -305,7 +305,7 @@ impl Simulation {
         self.network.disconnect_server(&id(number));
     }
 
-    /// The server that a client turns to. One that knows no leader lets its clients wait; most look for another.
+    /// Picks the server for a client. A server without a leader makes clients wait, so most of them pick another.
     pub(crate) fn choose_server(&self, rng: &mut StdRng) -> Option<(usize, Replica)> {
         let running = self.running.lock();
         let at = rng.random_range(0..running.len().max(1));
@@ -320,7 +320,7 @@ impl Simulation {
         self.faults_ended.get()
     }
 
-    /// What a client is shown who looks for a server that answers.
+    /// Reads the state from any server that responds.
     pub(crate) async fn read(&self) -> Option<Arc<State>> {
         for number in 1..=SERVERS {
             let Some(replica) = self.server(number) else { continue };
@@ -433,7 +433,7 @@ async fn check_progress(simulation: &Rc<Simulation>) {
     }
 }
 
-/// The chain grows again, and whoever wants the lock gets it.
+/// Checks that the chain grows again and that every contender gets the lock.
 async fn check_turns(simulation: &Rc<Simulation>, deadline: Instant) {
     let mut rng = StdRng::seed_from_u64(0);
     let (mut grows, mut turns) = (false, false);

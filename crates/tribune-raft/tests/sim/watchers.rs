@@ -13,28 +13,27 @@ use crate::chain;
 use crate::oracle::Violation;
 use crate::simulation::Simulation;
 
-/// How long a watcher waits at most, as clients of the API do: longer than a seed lasts, so that one whom nobody wakes
-/// is not saved by it.
+/// Maximum wait of a watcher. Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
 const WAIT: Duration = Duration::from_secs(300);
 /// Longer than a server takes to stop.
 const STOPPING: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Between two looks at whether somebody sleeps on. Waking takes no time here.
+/// Interval between checks for missed wakeups. Waking takes no simulated time.
 const LOOK_PAUSE: Duration = Duration::from_millis(7);
-/// What the clients register.
+/// The service that the clients register.
 const SERVICE: &str = "web";
 
-/// What the watchers have seen.
+/// The oracle for the watchers' observations.
 #[derive(Debug, Default)]
 pub(crate) struct WatcherOracle {
     /// The last index of each since its server started.
     seen: BTreeMap<(usize, Topic), Index>,
-    /// The answers by their indexes, the same for all servers.
+    /// Results by index, which must be the same on all servers.
     answers: BTreeMap<(Topic, Index), usize>,
 }
 
 impl WatcherOracle {
-    /// Promise: an index never falls on a server, and is another one exactly when the answer is.
+    /// Invariant: an index never decreases on a server, and changes exactly when the result does.
     fn record_answer(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
         let (index, size) = (state.index_of(topic), size(state, topic));
         let before = self.seen.insert((server, topic.clone()), index).unwrap_or_default();
@@ -87,7 +86,7 @@ pub(crate) async fn watch(simulation: Rc<Simulation>, server: usize) {
     }
 }
 
-/// Begins with whatever the server has, which may know no leader yet.
+/// Starts from the server's current state, even if it knows no leader yet.
 async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic: Topic) {
     let mut state = replica.state();
     loop {
@@ -105,7 +104,7 @@ async fn follow(simulation: &Simulation, server: usize, replica: &Replica, topic
     }
 }
 
-/// Promise: who waits is woken at once. Looks at all of them all the time.
+/// Invariant: watchers are woken immediately. Checks all of them continuously.
 pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
     let mut late = BTreeSet::new();
     loop {
@@ -124,7 +123,7 @@ pub(crate) async fn check_wake_ups(simulation: Rc<Simulation>) {
     }
 }
 
-/// Promise: who waits on a server that takes part is told of the last change.
+/// Invariant: a watcher on a participating server is notified of the last change.
 pub(crate) async fn check_told(simulation: &Simulation, servers: &[usize], deadline: Instant) {
     for (server, topic) in servers.iter().flat_map(|server| topics().map(|topic| (*server, topic))) {
         let newest = || simulation.server(server).unwrap().state().index_of(&topic);

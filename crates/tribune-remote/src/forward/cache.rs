@@ -29,7 +29,7 @@ pub(crate) struct ForwardedResponse {
     pub(crate) body: Bytes,
     /// The index for the next blocking query.
     pub(crate) index: Option<u64>,
-    /// Its age on arrival. The sender may have served it from a cache because no server was reachable.
+    /// Age of the response on arrival. The sender may have served it from a cache because no server was reachable.
     pub(crate) age: Duration,
 }
 

@@ -60,7 +60,7 @@ impl ForwardError {
     /// for the query, as they do if their own token is unknown.
     pub(crate) fn unknown_query_token() -> Self {
         let text = format!(
-            "the token of the prepared query is invalid, update the query with another Token: {}",
+            "the prepared query's token is invalid; update the query with another Token: {}",
             AuthorizeError::UnknownToken
         );
         Self::refused(StatusCode::FORBIDDEN, text)

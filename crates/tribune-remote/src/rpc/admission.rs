@@ -1,7 +1,7 @@
 //! Decides what another datacenter may read on its own behalf: the ACL objects and the summary of services.
 //!
-//! A certificate only proves a datacenter's name. Permission comes from the primary, which admits a datacenter by that name or
-//! because it presents a replication token.
+//! A certificate only proves a datacenter's name. Permission comes from the primary, which admits a datacenter by that
+//! name or because it presents a replication token.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ pub trait AdmissionWriter: Send + Sync {
 }
 
 impl RpcService {
-    /// Records the admission of datacenters that present a replication token, so that the other datacenters trust them too.
+    /// Records the admission of datacenters that present a replication token, so that the other datacenters trust them
+    /// too.
     #[must_use]
     pub fn with_admission_writer(self, writer: Arc<dyn AdmissionWriter>) -> Self {
         Self { admission_writer: Some(writer), ..self }
@@ -60,7 +61,8 @@ impl RpcService {
         Err(forbidden(text))
     }
 
-    /// Writes an admission unless the state has it. Replication does not depend on the outcome, and the next call tries again.
+    /// Writes an admission unless the state has it. Replication does not depend on the outcome, and the next call tries
+    /// again.
     pub(super) async fn record_admission(&self, admission: DatacenterAdmission, acl: &AclTable) {
         // After a promotion this datacenter is not admitted by name yet.
         let is_own_recorded = acl.admission(&self.own).is_some_and(|own| own.token.is_none());
@@ -72,8 +74,9 @@ impl RpcService {
         }
     }
 
-    /// Returns the authority with which a summary is read. An admitted datacenter that enforces ACLs itself gets all services.
-    /// Any other caller needs a token that may read them all, because a partial summary would report services as absent.
+    /// Returns the authority with which a summary is read. An admitted datacenter that enforces ACLs itself gets all
+    /// services. Any other caller needs a token that may read them all, because a partial summary would report services
+    /// as absent.
     pub(super) async fn authorize_summary(
         &self,
         is_guarded: bool,

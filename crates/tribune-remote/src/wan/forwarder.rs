@@ -156,8 +156,8 @@ impl DatacenterTransport for FederationTransport {
         if !known.contains(datacenter) {
             return Err(ForwardError::UnknownDatacenter);
         }
-        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. It goes to the configured
-        // primary, which this datacenter may not have learned to trust yet.
+        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. It goes to the
+        // configured primary, which this datacenter may not have learned to trust yet.
         let (shown, relays) = match forwarded.target.node_call() {
             Some(NodeCall::AclCopy) => (forwarded.token(), Vec::new()),
             _ if forwarded.target.path().starts_with(STATUS_PREFIX) => {

@@ -62,7 +62,7 @@ impl Gateway {
         }
         if *from == self.own {
             return Err(forbidden(format!(
-                "this is datacenter {from} already; if another datacenter has the same name, give one of them a new \
+                "the caller is also in {from}; if two datacenters have the same name, give one of them a new \
                  name (`datacenter`) and new certificates"
             )));
         }

@@ -26,8 +26,8 @@ impl OutboundTokens {
         self.catalog.cached(&Topic::Acl, &Authority::Unrestricted)
     }
 
-    /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any token
-    /// of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
+    /// Returns the token to present in `datacenter`: the anonymous one in place of a local token, and in place of any
+    /// token of this federation if the datacenter is not admitted. A token that is unknown here may be known there.
     ///
     /// Fails while this server has no state to decide with.
     pub(crate) fn shown_in(

@@ -62,7 +62,7 @@ pub(crate) enum QueryFailure {
     #[error(transparent)]
     Caller(#[from] AuthorizeError),
     /// The token that is stored in the query no longer exists.
-    #[error("the token of the query is unknown")]
+    #[error("the prepared query's token was not found")]
     QueryToken,
 }
 
@@ -438,8 +438,8 @@ fn build_response(result: FoundRecords, mark: QueryResultVersion, origin: &Query
     PreparedQueryResponse { mark, query: query.as_deref().map(public_part), datacenter, records }
 }
 
-/// Returns what a caller needs to order the instances that a query has selected. Reading the rest of the definition
-/// takes `query:read`, which executing it does not.
+/// Returns the fields that a caller needs to order the selected instances. Reading the rest of the definition requires
+/// `query:read`, which executing it does not.
 fn public_part(query: &PreparedQueryDefinition) -> PreparedQueryDefinition {
     let ServiceQuery { service, near, ignore_check_ids, .. } = query.service.clone();
     PreparedQueryDefinition {

@@ -19,32 +19,33 @@ use crate::oracle::Verdict;
 use crate::site::{LOCAL_PATH, NO_LEADER, SERVICE, SERVICE_PATH, Site, WRITE_PATH, version_of};
 use crate::world::World;
 
-/// A question that cannot be answered ends within this time at no distance: the way straight there, one around it and
-/// a last one that begins at the last moment, and a flight that is waited for before.
+/// Time limit for a request to an unreachable datacenter at zero distance: the direct route, one relay, a final attempt
+/// that starts at the last moment, and a preceding wait for a shared flight.
 const UNREACHABLE_MAX: Duration = Duration::from_millis(1_600);
-/// How long an answer may take from somebody who was there three seconds ago: a write may meet one connection that is
-/// dead and not known to be.
+/// Time limit for a response from a peer that was alive three seconds ago. A write may hit one connection that is dead
+/// but not yet detected.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Every question that does not wait ends within this time, however slowly the other side answers while it shows
-/// that it is there: one answer's time straight, one around, and both once more when an answer breaks off.
+/// Time limit for any non-blocking request to a slow but live peer: one direct attempt, one relayed attempt, and both
+/// again if a response is interrupted.
 const PLAIN_MAX: Duration = Duration::from_secs(45);
-/// A write is sent once, after ways that were found closed, and waits for its answer straight and on one way around.
+/// Time limit for a write, which is sent once after closed routes are skipped and waits for its response directly and
+/// through one relay.
 const WRITE_MAX: Duration = Duration::from_secs(25);
-/// What a blocking question may take beyond its wait and the sixteenth that servers add.
+/// Time that a blocking query may take beyond its wait and the sixteenth that servers add.
 const WAIT_BEYOND_MAX: Duration = Duration::from_secs(45);
-/// How old what a flight under way brings may be, for those who join it.
+/// Maximum age of the result for callers that join a running flight.
 const FLIGHT_MAX: Duration = Duration::from_secs(45);
-/// What the way takes that a change travels before it is seen, and what lies between two answers.
+/// Maximum propagation delay of a change, and maximum gap between two responses.
 const GOSSIP_PROPAGATION_MAX: Duration = Duration::from_millis(500);
-/// What counts as current: signs of life come once a second.
+/// Maximum age that counts as current. Heartbeats arrive once a second.
 const CURRENT_MAX: Duration = Duration::from_secs(2);
-/// How old an answer may be that is given because no newer one can be had, where the client does not say.
+/// Default maximum age of a stale response that is served because no fresh one is available.
 const STALE_MAX: u64 = 600;
-/// How old a kept answer may be where the client does not say.
+/// Default maximum age of a cached response.
 const AGE_MAX: u64 = 10;
-/// How long a slice is waited for.
+/// Timeout for fetching a slice.
 const SLICE_MAX: Duration = Duration::from_secs(3);
-/// A datacenter nobody has.
+/// A nonexistent datacenter.
 const NOWHERE: &str = "nowhere";
 
 const UNREACHABLE: &str = "Remote DC has no server currently reachable";
@@ -63,15 +64,15 @@ pub(crate) struct Client {
     seen: BTreeMap<usize, (u64, u64)>,
 }
 
-/// An answer, and when it was asked for.
+/// A response and the time of its request.
 struct Said {
     status: u16,
     headers: HeaderMap,
     body: String,
     sent: Instant,
-    /// Whether nobody could have answered the whole time.
+    /// Whether the target was unreachable throughout.
     alone: bool,
-    /// What distances add to the time in which that is found out.
+    /// The additional time that network distance adds to detecting that.
     distance: Duration,
     /// Whether the gateway knew of the datacenter the whole time.
     knew: bool,
@@ -93,7 +94,7 @@ impl Client {
         Self { world, number, home, dice, writes: 0, seen: BTreeMap::new() }
     }
 
-    /// Asks until it is told to end.
+    /// Sends requests until it is stopped.
     pub(crate) async fn run(mut self) {
         while !self.world.is_calm() {
             sleep(Duration::from_millis(self.dice.random_range(20..1_500))).await;
@@ -122,7 +123,7 @@ impl Client {
         self.world.oracle.expect(holds, || format!("client {}: {}", self.number, what()));
     }
 
-    /// The answer, unless the gateway ends before it.
+    /// Returns the response, unless the gateway stops first.
     async fn ask(&self, gateway: &Alive, target: usize, request: Request<Full<Bytes>>) -> Option<Said> {
         let (sent, asked) = (Instant::now(), format!("{} {}", request.method(), request.uri()));
         let datacenter = self.site(target).name.clone();
@@ -217,8 +218,8 @@ impl Client {
                 self.expect(age <= accepted, || format!("{age} s old, where {control:?} was asked for"));
                 let given_up = is_last_good && if_error.is_none() && (is_strict || max_age.is_some());
                 self.expect(!given_up, || format!("an old answer, where {control:?} was asked for"));
-                // A connection may have been dead for as long as nobody could know, or two, one after the other, where a
-                // third datacenter passes the question on. Ages are cut to seconds.
+                // A connection may have been dead undetected, or two, one after the other, where
+                // a third datacenter passes the question on. Ages are cut to seconds.
                 let slack = CURRENT_MAX + SILENCE_MAX * 2 + GOSSIP_PROPAGATION_MAX + Duration::from_secs(1);
                 let known = Instant::now() - Duration::from_secs(age) - slack;
                 self.told(&said, target, known);
@@ -340,7 +341,8 @@ impl Client {
         }
     }
 
-    /// What an answer tells is of the right datacenter, and was true at or after `known`. `None` for a refusal.
+    /// Checks that a response comes from the right datacenter and was current at or after `known`. Returns `None` for a
+    /// rejection.
     fn told(&self, said: &Said, target: usize, known: Instant) -> Option<u64> {
         if said.status != 200 || said.body.starts_with(BROKE_OFF) {
             self.refused(said, target);
@@ -365,7 +367,7 @@ impl Client {
         });
     }
 
-    /// A refusal says what is true.
+    /// Checks that a rejection states a true reason.
     fn refused(&self, said: &Said, target: usize) {
         let text = said.body.as_str();
         let is_known = match (said.status, text) {

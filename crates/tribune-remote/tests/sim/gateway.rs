@@ -28,12 +28,12 @@ use crate::site::{Leaderless, Site};
 
 const PACKET_PATH: &str = "/gossip/packet";
 const EXCHANGE_PATH: &str = "/gossip/exchange";
-/// As in the program.
+/// The same value as in the binary.
 const PACKET_TIME: Duration = Duration::from_secs(3);
 const EXCHANGE_TIME: Duration = Duration::from_secs(10);
-/// How often a gateway that sees nobody tries to join somebody.
+/// Interval between join attempts of a gateway without peers.
 const REJOIN: Duration = Duration::from_secs(2);
-/// How old a slice may be: less than usual, so that a run is long enough to come to the end of it.
+/// Maximum age of a slice. Lower than the default, so that a run is long enough to reach it.
 pub(crate) const SLICE_STALE_MAX: Duration = Duration::from_secs(50);
 
 /// A gateway that runs. It ends with this.
@@ -48,13 +48,13 @@ pub(crate) struct Alive {
     _tasks: JoinSet<()>,
 }
 
-/// Where a gateway is, and what it is made from.
+/// The address and configuration of a gateway.
 #[derive(Clone)]
 pub(crate) struct Plan {
     pub(crate) site: Arc<Site>,
     pub(crate) address: SocketAddr,
     pub(crate) name: String,
-    /// Whom it joins.
+    /// The addresses that the gateway joins.
     pub(crate) others: Vec<SocketAddr>,
     pub(crate) seed: u64,
 }
@@ -109,8 +109,8 @@ impl Plan {
 }
 
 impl Alive {
-    /// How much longer than at ordinary distances a sign of life may take from the nearest gateway among these
-    /// datacenters: three round trips, as far as one is known, and never more than two seconds.
+    /// Returns the extra time that a heartbeat may take from the nearest gateway in these datacenters: three round
+    /// trips, if known, and at most two seconds.
     pub(crate) fn distance<'a>(&self, datacenters: impl Iterator<Item = &'a DatacenterName>) -> Duration {
         let members = self.pool.members();
         let told = |address| members.iter().find(|member| member.address == address)?.round_trip;
@@ -126,7 +126,7 @@ impl Drop for Alive {
     }
 }
 
-/// Joins somebody whenever nobody is there.
+/// Rejoins whenever the pool has no other members.
 async fn stay_joined(pool: GossipPool, others: Vec<SocketAddr>) {
     loop {
         if pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count() <= 1 {
@@ -136,7 +136,7 @@ async fn stay_joined(pool: GossipPool, others: Vec<SocketAddr>) {
     }
 }
 
-/// What arrives: gossip goes to the pool, everything else through the gateway.
+/// Routes incoming requests: gossip to the pool, everything else through the gateway.
 fn serve(pool: GossipPool, gateway: Router) -> Serve {
     Arc::new(move |request: Request<Bytes>| {
         let (pool, gateway) = (pool.clone(), gateway.clone());
@@ -220,7 +220,7 @@ impl GossipTransport for Plug {
     }
 }
 
-/// The gateways as the pool knows them, told as `tribune` does.
+/// The gateways known to the pool, reported as the agent reports them.
 struct WanRoster {
     pool: GossipPool,
     own: DatacenterName,

@@ -4,8 +4,8 @@
 //! datacenters. Clients read and write throughout, and every response is checked against the true state. Finally all
 //! faults are healed and the federation must converge.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds; `TRIBUNE_SIM_SEED=17`
-//! runs one and prints its trace. `TRIBUNE_SIM_FIRST` is the first seed.
+//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds;
+//! `TRIBUNE_SIM_SEED=17` runs one and prints its trace. `TRIBUNE_SIM_FIRST` is the first seed.
 //!
 //! The seed determines every event and its timing. Time is Tokio's paused clock, which advances when all tasks are
 //! idle. All randomness in the pools, the balancers, the network and the faults comes from the seed, and waiters wake
@@ -33,17 +33,17 @@ use world::{CHAOS, Outcome};
 
 /// Seeds of a usual test run.
 const SEEDS: u64 = 3;
-/// How long things go wrong where only the traces are compared.
+/// Duration of the fault injection when only traces are compared.
 const SHORT: Duration = Duration::from_secs(15);
 
-/// Longest time for one seed, on a busy machine. What takes longer goes round in circles.
+/// Timeout for one seed on a busy machine. A longer run is a livelock.
 const SEED_PATIENCE: Duration = Duration::from_secs(600);
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs seeds, some at once, and gives what came of each in their order.
+/// Runs seeds concurrently and returns their outcomes in order.
 fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnMut(u64, Outcome)) {
     let at_once = thread::available_parallelism().map_or(2, usize::from);
     let mut running = std::collections::VecDeque::new();

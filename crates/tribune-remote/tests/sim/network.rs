@@ -23,21 +23,20 @@ use tribune_net::{BodyError, PeerIdentity, PeerRole, RemoteBody, remote_body};
 use crate::fate::Fate;
 use crate::oracle::Oracle;
 
-/// How long a connection may take to come about, as in `tribune_net::NodeClientConfig`.
+/// Connect timeout, as in `tribune_net::NodeClientConfig`.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// A connection through which nothing comes for this long is given up: what a `NodeClient` waits before it asks
-/// whether the other side is there, and for the answer to that.
+/// A connection that is silent for this long is closed: a `NodeClient`'s keep-alive interval plus its ping timeout.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// How often connections are looked at.
+/// Interval between connection checks.
 const LOOK: Duration = Duration::from_millis(250);
 /// Round trips until a new connection carries a request: TCP, TLS, and the first words of HTTP/2.
 const HANDSHAKE_TRIPS: usize = 3;
 /// Shortest and longest way between two datacenters, in microseconds.
 const WAYS: std::ops::Range<u64> = 1_000..30_000;
-/// How long TCP may rest before it sends again what a cut has kept.
+/// Maximum delay before TCP retransmits data that a partition held back.
 const RESEND_MAX_MS: u64 = 200;
 
-/// Answers a request that has arrived.
+/// Handles an incoming request.
 pub(crate) type Serve = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<RemoteBody>> + Send + Sync>;
 
 /// The network. Cheap to clone.
@@ -46,9 +45,9 @@ pub(crate) struct Network(Arc<Inside>);
 
 struct Inside {
     wires: Mutex<Wires>,
-    /// What is on its way; it does not end with whoever has sent it.
+    /// In-flight calls, which outlive their senders.
     calls: Mutex<JoinSet<()>>,
-    /// Told whenever a cut is made or mended.
+    /// Notified whenever a link is cut or restored.
     mended: Notify,
     oracle: Arc<Oracle>,
 }
@@ -57,22 +56,22 @@ type Ends = (SocketAddr, SocketAddr);
 
 struct Wires {
     dice: StdRng,
-    /// Everybody who was ever there.
+    /// All hosts that have ever connected.
     places: BTreeMap<SocketAddr, DatacenterName>,
     hosts: BTreeMap<SocketAddr, Serve>,
-    /// Machines that say nothing at all, not even that nobody listens.
+    /// Hosts that drop all packets without refusing connections.
     silent: BTreeSet<SocketAddr>,
     /// Nothing goes from the first to the second.
     cuts: BTreeSet<Ends>,
     lines: BTreeMap<Ends, Arc<Line>>,
-    /// How long the way takes, by datacenters.
+    /// Latency by pair of datacenters.
     ways: BTreeMap<(DatacenterName, DatacenterName), Duration>,
-    /// Since when nobody outside can be reached from a datacenter, nor reach it.
+    /// The time since which each datacenter has been isolated.
     alone: BTreeMap<DatacenterName, Instant>,
     changed_at: Instant,
     /// Of a thousand packets of gossip, so many get lost.
     lost: u32,
-    /// Of a thousand answers, so many come in two pieces, between which the connection may break.
+    /// Responses per thousand that arrive in two chunks, between which the connection may break.
     in_pieces: u32,
 }
 
@@ -84,7 +83,7 @@ struct Line {
     silent_since: Mutex<Option<Instant>>,
 }
 
-/// Says to the other side that nobody waits any more.
+/// Notifies the peer that the caller has stopped waiting.
 struct HangUp(Arc<Fate>);
 
 impl Drop for HangUp {
@@ -112,7 +111,7 @@ impl Network {
         Self(Arc::new(Inside { wires: Mutex::new(wires), calls, mended, oracle }))
     }
 
-    /// Has a gateway answer at an address. It knows nothing of connections of an earlier life, and says so.
+    /// Serves a gateway at an address. It resets connections from before its restart.
     pub(crate) fn connect(&self, at: SocketAddr, datacenter: &DatacenterName, serve: Serve) {
         let mut wires = self.0.wires.lock();
         wires.lines.retain(|_, line| {
@@ -148,7 +147,7 @@ impl Network {
         }
     }
 
-    /// Changes what is cut.
+    /// Modifies the set of cut links.
     pub(crate) fn cut(&self, change: impl FnOnce(&mut BTreeSet<Ends>)) {
         let mut wires = self.0.wires.lock();
         change(&mut wires.cuts);
@@ -175,7 +174,7 @@ impl Network {
         (wires.lost, wires.in_pieces) = (lost, in_pieces);
     }
 
-    /// When a gateway was last taken away, or something cut or mended.
+    /// Returns when a gateway was last removed or a link was last cut or restored.
     pub(crate) fn changed_at(&self) -> Instant {
         self.0.wires.lock().changed_at
     }
@@ -185,7 +184,7 @@ impl Network {
         self.0.wires.lock().alone.get(datacenter).copied()
     }
 
-    /// Gives up connections that have been silent for too long. Does not end.
+    /// Closes connections that have been silent for too long. Never returns.
     pub(crate) async fn keep_alive(&self) {
         loop {
             sleep(LOOK).await;
@@ -276,7 +275,7 @@ impl Network {
         Ok(line)
     }
 
-    /// Takes a request there, has it answered and brings the answer back.
+    /// Delivers a request, runs its handler and returns the response.
     async fn carry(
         self,
         ends: Ends,
@@ -312,7 +311,7 @@ impl Network {
         }
     }
 
-    /// Who answers there, and the request with what a certificate says of its sender.
+    /// Returns the destination's handler, and the request with the sender's certificate identity attached.
     fn arrive(&self, (from, to): Ends, mut request: Request<Bytes>) -> Option<(Serve, Request<Bytes>)> {
         let wires = self.0.wires.lock();
         let (sender, here) = (wires.places.get(&from)?.clone(), wires.places.get(&to)?);
@@ -341,7 +340,7 @@ impl Network {
         }
     }
 
-    /// Some answers come in two pieces, and some of those break off.
+    /// Splits some responses into two chunks and interrupts some of those.
     async fn in_pieces(&self, back: Ends, line: &Arc<Line>, response: Response<RemoteBody>) -> Response<RemoteBody> {
         let is_whole = {
             let mut wires = self.0.wires.lock();

@@ -10,7 +10,7 @@ use tribune_core::DatacenterName;
 
 use crate::fate::Fate;
 
-/// What came of a write, as its client was told.
+/// The outcome of a write as reported to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Done,
@@ -40,7 +40,7 @@ struct Inside {
     broken: Option<String>,
     writes: BTreeMap<u64, Write>,
     counts: BTreeMap<String, u64>,
-    /// The worst that was seen of what has a bound, in milliseconds.
+    /// The worst observed value of each bounded quantity, in milliseconds.
     worst: BTreeMap<&'static str, u128>,
 }
 
@@ -58,7 +58,7 @@ impl Oracle {
         }
     }
 
-    /// Counts what the run has come across.
+    /// Counts an event of the run.
     pub(crate) fn count(&self, what: &str) {
         *self.inside.lock().counts.entry(what.to_owned()).or_default() += 1;
     }
@@ -109,7 +109,7 @@ impl Oracle {
         }
     }
 
-    /// A datacenter does what a write asks for.
+    /// Records that a datacenter applied a write.
     pub(crate) fn applied(&self, datacenter: usize, id: u64) {
         self.note(&format!("dc{datacenter} applies write {id}"));
         let (meant, applied, verdict) = {
@@ -129,7 +129,7 @@ impl Oracle {
         self.inside.lock().writes.insert(id, Write { datacenter, ..Write::default() });
     }
 
-    /// A client was told what came of its write.
+    /// Records the outcome that a client received for its write.
     pub(crate) fn judged(&self, id: u64, verdict: Verdict) {
         let applied = {
             let mut inside = self.inside.lock();
@@ -144,7 +144,7 @@ impl Oracle {
         }
     }
 
-    /// What the run has come across, in one line; and the hash of all that happened.
+    /// Returns a one-line summary of the run's events and the hash of its trace.
     pub(crate) fn summary(&self) -> (String, String) {
         let inside = self.inside.lock();
         let trace = format!("{:016x}", inside.trace.finish());

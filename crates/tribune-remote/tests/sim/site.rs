@@ -24,22 +24,22 @@ use tribune_net::{RemoteBody, remote_body};
 
 use crate::oracle::Oracle;
 
-/// The service that everybody asks for.
+/// The service that all clients query.
 pub(crate) const SERVICE: &str = "web";
-/// Where its version is told.
+/// The path that returns the service's version.
 pub(crate) const SERVICE_PATH: &str = "/v1/health/service/web";
-/// A question that is answered at once, whatever happens elsewhere.
+/// A path that responds immediately, regardless of remote faults.
 pub(crate) const LOCAL_PATH: &str = "/v1/status/leader";
-/// Where writes go; what follows is the number of the write.
+/// The path prefix for writes, followed by the number of the write.
 pub(crate) const WRITE_PATH: &str = "/v1/kv/";
-/// What a datacenter without a leader says.
+/// The error of a datacenter without a leader.
 pub(crate) const NO_LEADER: &str = "No cluster leader";
-/// Goes with that answer, for the gateway.
+/// A response extension that marks that error for the gateway.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Leaderless;
-/// Longest time a slow datacenter takes to answer, or to write.
+/// Maximum time that a slow datacenter takes to respond or to write.
 const SLOW_MAX_MS: u64 = 2_500;
-/// So many instances there are at most beside the one that tells the version.
+/// Maximum number of instances besides the one that carries the version.
 const OTHERS: u64 = 3;
 
 /// A datacenter. All its gateways share it.
@@ -53,7 +53,7 @@ pub(crate) struct Site {
 
 struct Ledger {
     state: Arc<State>,
-    /// When each version began.
+    /// Start time of each version.
     versions: Vec<Instant>,
     dice: StdRng,
     is_slow: bool,
@@ -109,7 +109,7 @@ impl Site {
         (ledger.versions.partition_point(|begun| *begun <= time) as u64).saturating_sub(1)
     }
 
-    /// How many instances a version has.
+    /// Returns the number of instances in a version.
     pub(crate) fn instances(version: u64) -> u32 {
         1 + u32::try_from(version % OTHERS).unwrap()
     }
@@ -216,7 +216,7 @@ impl Site {
     }
 }
 
-/// The version that a state, or a part of one, tells of; and that it is of this datacenter.
+/// Returns the version in a state or slice, and checks that it belongs to this datacenter.
 pub(crate) fn version_of(state: &State, datacenter: &str) -> Option<u64> {
     let authority = tribune_core::Authority::unrestricted();
     let view = state.view(&authority);

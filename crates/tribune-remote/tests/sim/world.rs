@@ -27,23 +27,23 @@ use crate::oracle::Oracle;
 use crate::site::{SERVICE, SERVICE_PATH, Site};
 
 const DATACENTERS: usize = 10;
-/// How many clients each of them has.
+/// Number of clients per datacenter.
 const CLIENTS: usize = 2;
-/// Until everybody knows everybody for the first time.
+/// Timeout for the initial membership convergence.
 const BEGINNING: Duration = Duration::from_secs(30);
-/// How long everything goes wrong, in simulated time.
+/// Duration of the fault injection, in simulated time.
 pub(crate) const CHAOS: Duration = Duration::from_secs(60);
-/// How long clients may take to end: the longest question.
+/// Timeout for clients to stop, which covers the longest request.
 const CLIENTS_END: Duration = Duration::from_secs(120);
 /// Within this time after everything is mended, all know all.
 const MEMBERS_AGAIN: Duration = Duration::from_secs(60);
-/// Within this time after that, every datacenter is answered from every gateway.
+/// Within this time after that, every gateway reaches every datacenter.
 const ANSWERS_AGAIN: Duration = Duration::from_secs(5);
-/// Within this time after that, what is known without asking is right too.
+/// Within this time after that, the service summaries are correct too.
 const SUMMARIES_AGAIN: Duration = Duration::from_secs(40);
-/// Others find out within this time that a gateway knows them now: the longest rest until they knock again.
+/// Peers detect within this time that a gateway now knows them: the maximum backoff between pings.
 const UNAWARE_MAX: Duration = Duration::from_secs(5);
-/// How often it is looked whether something has come true.
+/// Polling interval for conditions.
 const LOOK: Duration = Duration::from_millis(100);
 
 pub(crate) struct World {
@@ -54,12 +54,12 @@ pub(crate) struct World {
     pub(crate) plans: Vec<Plan>,
     alive: Mutex<BTreeMap<usize, Arc<Alive>>>,
     lives: Mutex<BTreeMap<usize, u64>>,
-    /// When a gateway of each datacenter last did not know everybody.
+    /// When a gateway of each datacenter last had an incomplete member list.
     unaware: Mutex<BTreeMap<usize, Instant>>,
     is_calm: AtomicBool,
 }
 
-/// What came of a seed.
+/// The outcome of a seed.
 pub(crate) struct Outcome {
     pub(crate) broken: Option<String>,
     pub(crate) summary: String,
@@ -189,8 +189,8 @@ impl World {
         self.alive.lock().contains_key(&gateway)
     }
 
-    /// What distances may add to the time in which a gateway finds out that nobody reaches a datacenter: its own way
-    /// there, its way to another datacenter, and the way from that one.
+    /// Returns the time that distance may add before a gateway detects that a datacenter is unreachable: the direct
+    /// route, the route to a relay, and the route from that relay.
     pub(crate) fn distances(&self, gateway: &Alive, target: usize) -> Duration {
         let there = &self.sites[target].name;
         let others = self.sites.iter().map(|site| &site.name).filter(|name| *name != there);
@@ -199,12 +199,13 @@ impl World {
         gateway.distance([there].into_iter()) + gateway.distance(others) + onwards.unwrap_or_default()
     }
 
-    /// Whether a gateway of a datacenter has lately not known everybody: because it has no memory, and is cut off.
+    /// Returns whether a gateway of a datacenter recently had an incomplete member list, because it lost its state and
+    /// is partitioned.
     pub(crate) fn was_unaware(&self, site: usize) -> bool {
         self.unaware.lock().get(&site).is_some_and(|last| last.elapsed() <= UNAWARE_MAX)
     }
 
-    /// Notes who does not know everybody. Does not end.
+    /// Records the gateways with incomplete member lists. Never returns.
     async fn watch(&self) {
         loop {
             for (number, gateway) in &*self.alive.lock() {
@@ -229,7 +230,7 @@ impl World {
         self.alive.lock().insert(gateway, Arc::new(alive));
     }
 
-    /// Ends a gateway at once. After a silent end not even its machine says anything.
+    /// Kills a gateway. After a silent kill, its host drops all packets.
     pub(crate) fn kill(&self, gateway: usize, is_silent: bool) {
         let Some(alive) = self.alive.lock().remove(&gateway) else { return };
         self.oracle.note(&format!("gateway {gateway} is killed, in silence: {is_silent}"));
@@ -254,7 +255,7 @@ impl World {
         }
     }
 
-    /// How many gateways are taken for dead by how many, when everything is mended.
+    /// Counts the gateways that peers still consider failed after all links are restored.
     fn count_failed(&self) {
         for gateway in self.alive.lock().values() {
             let members = gateway.pool.members();
@@ -273,7 +274,7 @@ impl World {
         })
     }
 
-    /// Whether a plain question from a gateway is answered with the newest version there is.
+    /// Returns whether a plain request from a gateway gets the latest version.
     async fn is_answered(&self, gateway: usize, target: usize) -> bool {
         let Some(asked) = self.alive.lock().get(&gateway).cloned() else { return false };
         let site = &self.sites[target];

@@ -19,7 +19,7 @@ fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// A server of dc2 that answers how many instances a service has, waiting where it is asked to.
+/// Adds a dc2 server that returns a service's instance count and supports blocking queries.
 fn put_counting(world: &World, name: &'static str, shelf: Arc<Shelf>) {
     world.put("dc2", name, move |request: Request<Bytes>| {
         let shelf = shelf.clone();
@@ -225,8 +225,8 @@ async fn an_answer_that_has_become_too_long_to_keep_is_passed_on_and_not_asked_f
     assert_eq!((body.len(), seen(&headers)), (9 << 20, ("MISS", None)));
 }
 
-/// The question that stands for an entry is lost with one gateway, and hangs at the other: signs of life from there
-/// say nothing about the entry.
+/// The blocking query that refreshes an entry is lost with one gateway and hangs at the other, so heartbeats from there
+/// do not prove that the entry is fresh.
 #[tokio::test(start_paused = true)]
 async fn an_entry_whose_question_does_not_stand_any_more_ages() {
     let (world, shelf) = (World::default(), Arc::new(Shelf::default()));

@@ -15,7 +15,7 @@ use tribune_remote::{Gateway, RpcService};
 
 use crate::world::{Link, Shelf, World, answer, ask, dc, get, read};
 
-/// The HTTP service of a datacenter, which says its name and what it was asked.
+/// The HTTP service of a datacenter, which echoes its name and the request.
 async fn api(name: &'static str, request: Request<Body>) -> Response<RemoteBody> {
     let uri = request.uri().to_string();
     let body = request.into_body().collect().await.unwrap().to_bytes();
@@ -27,7 +27,7 @@ fn put_server(world: &World, datacenter: &'static str) {
     world.put_server(datacenter, datacenter, Arc::new(Shelf::default()), inner);
 }
 
-/// Asks a gateway of dc2 as somebody.
+/// Sends a request to a dc2 gateway with the given peer identity.
 async fn knock(role: PeerRole, from: Option<&str>, via: &str, uri: &str) -> (u16, String) {
     let world = World::default();
     world.put_echo("dc1", "a", Duration::ZERO);
@@ -67,7 +67,7 @@ async fn nobody_else_is() {
     for (role, from, via, uri, status, text) in [
         (server, None, "dc1", "/v1/kv/a", 403, "require TLS"),
         (PeerRole::Client, Some("dc1"), "dc1", "/v1/kv/a", 403, "client certificate cannot act for datacenter dc1"),
-        (server, Some("dc2"), "dc2", "/v1/kv/a", 403, "this is datacenter dc2 already"),
+        (server, Some("dc2"), "dc2", "/v1/kv/a", 403, "the caller is also in dc2"),
         (server, Some("dc9"), "dc9", "/v1/kv/a", 403, "dc9 is not federated with dc2"),
         (server, Some("dc1"), "dc3", "/v1/kv/a", 403, "dc1 cannot act for datacenter dc3"),
         (server, Some("dc1"), "dc1,dc3", "/v1/kv/a", 403, "dc1 cannot act for datacenter dc3"),
@@ -129,7 +129,7 @@ async fn when_nobody_reaches_it_the_answer_comes_within_a_second_and_then_fast()
     assert_eq!(farthest, Some("dc1".len()), "nobody made a second detour");
 }
 
-/// A gateway that has just started knows nobody yet: that is no answer of its datacenter.
+/// A gateway that has just started knows no peers yet, so its rejection does not speak for its datacenter.
 #[tokio::test(start_paused = true)]
 async fn a_gateway_that_does_not_know_us_yet_is_passed_over() {
     let newcomer = |world: &World, name: &'static str| {

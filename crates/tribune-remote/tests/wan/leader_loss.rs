@@ -62,7 +62,7 @@ impl Servers {
         read(self.uplink.answer(get(uri)).await).await.2
     }
 
-    /// Runs `faults` during a blocking query of a minute. Returns the server that answered and the number of attempts.
+    /// Runs `faults` during a one-minute blocking query. Returns the server that responded and the number of attempts.
     async fn wait_through(&self, faults: impl Future<Output = ()>) -> (String, usize) {
         let (begun, before) = (Instant::now(), self.world.sent().len());
         let faults = async {

@@ -16,7 +16,7 @@ use tribune_remote::{CatalogCache, CatalogCacheConfig, PreparedQueryExecutor, Rp
 
 use crate::world::{Link, Shelf, World, answer, dc};
 
-/// Longer than it takes until everybody knows of a change.
+/// Longer than a change takes to propagate.
 const SOON: Duration = Duration::from_secs(4);
 
 fn query(name: &str, datacenters: &[&str]) -> PreparedQueryDefinition {
@@ -37,7 +37,7 @@ fn put(query: PreparedQueryDefinition, is_new: bool) -> Command {
     Command::PutQuery { query: Box::new(query), is_new }
 }
 
-/// dc1 with a query `q` that goes on in dc2 and dc3.
+/// dc1 with a query `q` that fails over to dc2 and dc3.
 struct Federation {
     world: World,
     shelves: [Arc<Shelf>; 3],
@@ -88,7 +88,7 @@ impl Federation {
     }
 }
 
-/// Where something was found, and on how many nodes.
+/// Returns the datacenter and node count of a result.
 fn place(finding: &FoundRecords) -> (DatacenterName, usize) {
     let authority = Authority::anonymous();
     (finding.datacenter.clone(), finding.state.view(&authority).instances("web").count())
@@ -110,7 +110,7 @@ async fn ask(slices: &CatalogCache, name: &str) -> Result<(DatacenterName, usize
     execute(slices, "dc1-agents", name).await.map(|finding| place(&finding))
 }
 
-/// Whether it is not known what the query finds, not even that it finds nothing.
+/// Returns whether the query's result is unknown, as opposed to empty.
 fn is_unsure<T>(found: Result<T, CallError>) -> bool {
     matches!(found, Err(CallError::NotSent(_) | CallError::Unknown(_)))
 }

@@ -276,11 +276,11 @@ async fn a_thousand_equal_questions_at_once_are_one_on_the_wire() {
     }
 }
 
-/// How often a machine may stall until a storm is answered.
+/// Maximum number of attempts at a storm, because the machine may stall.
 const STORMS: usize = 10;
 
-/// Five thousand equal questions at once: how many went on the wire, and how long all took. `None` when not all were
-/// answered.
+/// Sends 5,000 identical requests at once. Returns the number sent on the wire (`None` if any failed) and the total
+/// time.
 async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
     let world = World::default();
     world.put_echo("dc2", "a", ms(50));
@@ -297,7 +297,7 @@ async fn storm(uri: &'static str) -> (Option<usize>, Duration) {
     (are_answered.then(|| world.sent().len()), begun.elapsed())
 }
 
-/// The same on many threads, where nothing comes at the very same moment.
+/// The multi-threaded variant, in which requests do not arrive at exactly the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_storm_of_equal_questions_is_a_few_on_the_wire() {
     for uri in ["/v1/health/service/web", "/v1/health/service/web?cached"] {
@@ -345,7 +345,7 @@ async fn questions_that_differ_in_what_matters_are_not_shared() {
     assert_eq!(world.sent().len(), 7);
 }
 
-/// The first answer breaks off in the middle, the next one is whole.
+/// The first response is interrupted and the next one is complete.
 fn put_breaking(world: &World) {
     let first = std::sync::atomic::AtomicBool::new(true);
     world.put("dc2", "a", move |request: Request<Bytes>| {

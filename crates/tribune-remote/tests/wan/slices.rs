@@ -35,7 +35,7 @@ fn instances(state: &State, service: &str) -> usize {
     state.view(&Authority::unrestricted()).instances(service).count()
 }
 
-/// How many instances of `web` a kept slice of dc2 has, fetched if there is none.
+/// Returns the number of `web` instances in the cached slice of dc2, fetching it if necessary.
 async fn count(slices: &CatalogCache) -> Result<usize, CallError> {
     let catalog = slices.catalog(dc("dc2"));
     let state = catalog.read(&web(), ReadConsistency::Stale, &Authority::anonymous()).await?;
@@ -120,7 +120,7 @@ async fn what_cannot_be_had_is_told_in_time() {
     assert!(begun.elapsed() <= secs(3));
 }
 
-/// It would say that there are no instances.
+/// Such a response would report that there are no instances.
 #[tokio::test(start_paused = true)]
 async fn a_server_without_data_is_passed_over() {
     let (world, blank, _) = world();

@@ -68,7 +68,7 @@ impl EndpointDiscovery for Book {
     }
 }
 
-/// Says what it was asked; under `/v1/kv/large` twenty megabytes.
+/// Echoes the request, or returns 20 MB for `/v1/kv/large`.
 async fn api(request: Request<Body>) -> Vec<u8> {
     let uri = request.uri().to_string();
     let token = request.headers().get("x-consul-token").map_or("none", |token| token.to_str().unwrap()).to_owned();
@@ -114,7 +114,7 @@ async fn listener() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// An address where connections are refused, and where nobody else can listen as long as the socket is held.
+/// Returns an address that refuses connections and stays reserved while the socket is held.
 fn nobody() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -122,7 +122,7 @@ fn nobody() -> (TcpSocket, SocketAddr) {
     (socket, address)
 }
 
-/// The first answer that comes from dc2: on a machine that stalls, a living gateway counts as dead for a moment.
+/// Returns the first response from dc2. On a stalled machine, a live gateway briefly counts as dead.
 async fn reach(forwarder: &Forwarder, request: impl Fn() -> Request<Full<Bytes>>) -> (u16, String) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -181,7 +181,7 @@ async fn requests_travel_over_mutual_tls() {
     assert_eq!(state.view(&authority).instances("web").count(), 1);
 
     // A stranger with a certificate of our CA, and one who says it is a server of a datacenter that is ours.
-    for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "this is datacenter dc2 already")] {
+    for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "the caller is also in dc2")] {
         let road = Arc::new(NodeClient::tls(server(&ca, name), true));
         let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
         let own = if name == "dc2" { dc("dc1") } else { dc(name) };
@@ -201,7 +201,7 @@ async fn requests_travel_over_mutual_tls() {
     server_dc2.stop().await;
 }
 
-/// The gateway of dc2 is behind a wall that lets nobody in, so it opens a connection to dc1 and is asked on that.
+/// The dc2 gateway is behind a firewall, so it dials dc1 and receives requests over that connection.
 #[tokio::test]
 async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opened() {
     let ca = ca::create_ca(&CaRequest::default()).unwrap();

@@ -237,7 +237,7 @@ fn query(name: &str, token: &str) -> Command {
     Command::PutQuery { query: Box::new(query), is_new: true }
 }
 
-/// Nobody tells how many instances there are: that is not "none".
+/// An unknown instance count must not be treated as zero.
 #[tokio::test(start_paused = true)]
 async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));

@@ -20,7 +20,7 @@ fn agent() -> NodeName {
     NodeName::new("agent-1").unwrap()
 }
 
-/// Two servers of dc1 with one state, as their cluster ports answer.
+/// Creates two dc1 servers that share one state and serve their RPC ports.
 fn world() -> (World, Arc<Shelf>, Uplink) {
     let (world, shelf) = (World::default(), Arc::new(Shelf::default()));
     for name in ["a", "b"] {
@@ -136,7 +136,7 @@ fn with_leaderless(leaderless: &'static [&'static str]) -> (World, Uplink) {
     (world, uplink)
 }
 
-/// A read that any server answers.
+/// Performs a read that any server can serve.
 async fn look(uplink: &Uplink) {
     let looking = uplink.catalog();
     looking.wait_for_change(&Topic::Nodes, Index(0), Duration::ZERO, &Authority::anonymous()).await.unwrap();
@@ -208,7 +208,7 @@ async fn the_own_part_of_the_catalog_is_read_and_waited_for() {
     assert_eq!(refused.unwrap_err(), no_leader());
 }
 
-/// An alias check of a node that is gone once had its agent ask the servers without a pause.
+/// Regression: an alias check of a removed node made its agent query the servers in a busy loop.
 #[tokio::test(start_paused = true)]
 async fn who_waits_for_a_node_that_does_not_exist_asks_only_when_nodes_change() {
     let (world, shelf, uplink) = world();
@@ -249,7 +249,7 @@ async fn without_a_server_what_was_known_is_told_with_its_age() {
     }
 }
 
-/// A server that cannot reach the other datacenter gives what it has kept, and does not know what the client accepts.
+/// A server that cannot reach the other datacenter returns its cached response without knowing the client's age limit.
 #[tokio::test(start_paused = true)]
 async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allow_it() {
     let world = World::default();
@@ -288,8 +288,8 @@ async fn an_agent_without_any_server_says_so() {
     assert_eq!((status, body.as_str()), (500, "No known Consul servers"));
 }
 
-/// A question that waits may have been with its server for long when that dies. The other servers had no chance to
-/// show in that time that they are there, and are asked from then on.
+/// A blocking query may have been open for a long time when its server dies. The other servers were not contacted
+/// during that time, so they must still be tried.
 #[tokio::test(start_paused = true)]
 async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
     let world = World::default();

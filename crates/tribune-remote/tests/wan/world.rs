@@ -31,13 +31,13 @@ pub(crate) fn dc(name: &str) -> DatacenterName {
 /// The way to one node.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Link {
-    /// It answers after this time.
+    /// The node responds after this delay.
     Up(Duration),
     /// Nothing comes back.
     Cut,
     /// Connections are refused at once.
     Closed,
-    /// Requests arrive; answers get lost after a while.
+    /// Requests arrive, but responses are lost after a while.
     OneWay,
 }
 
@@ -50,7 +50,7 @@ struct Place {
     serve: Serve,
 }
 
-/// What was sent to whom.
+/// A sent request and its destination.
 #[derive(Debug, Clone)]
 pub(crate) struct Sent {
     pub(crate) to: String,
@@ -64,14 +64,14 @@ pub(crate) struct World(Arc<Mutex<Inside>>);
 #[derive(Default)]
 struct Inside {
     places: HashMap<SocketAddr, Place>,
-    /// By who goes and where to; `*` for anybody.
+    /// Links by source and destination; `*` matches any.
     links: HashMap<(String, String), Link>,
     sent: Vec<Sent>,
-    /// Questions that somebody waits for.
+    /// Number of in-flight requests.
     open: usize,
 }
 
-/// A question from when it is sent until it is answered or given up.
+/// A guard that counts a request as in flight until it completes or is canceled.
 struct Open(World);
 
 impl Open {
@@ -88,7 +88,7 @@ impl Drop for Open {
 }
 
 impl World {
-    /// Puts a node into the world that answers so.
+    /// Adds a node with this handler.
     pub(crate) fn put<F, R>(&self, datacenter: &str, name: &str, serve: F)
     where
         F: Fn(Request<Bytes>) -> R + Send + Sync + 'static,
@@ -100,7 +100,7 @@ impl World {
         inside.places.insert(address, Place { name: name.into(), datacenter: dc(datacenter), serve });
     }
 
-    /// A node that answers every question with its name, after `delay`; knocks at once.
+    /// Adds a node that responds to every request with its name after `delay`, and to pings immediately.
     pub(crate) fn put_echo(&self, datacenter: &str, name: &'static str, delay: Duration) {
         self.put(datacenter, name, move |request: Request<Bytes>| async move {
             if request.uri().path() != "/rpc/knock" {
@@ -110,23 +110,23 @@ impl World {
         });
     }
 
-    /// How node or datacenter `to` is reached by everybody.
+    /// Sets the link from all sources to the node or datacenter `to`.
     pub(crate) fn link(&self, to: &str, link: Link) {
         self.link_between("*", to, link);
     }
 
-    /// How `to` is reached from datacenter `from`.
+    /// Sets the link from datacenter `from` to `to`.
     pub(crate) fn link_between(&self, from: &str, to: &str, link: Link) {
         self.0.lock().unwrap().links.insert((from.into(), to.into()), link);
     }
 
-    /// What was sent, without knocks.
+    /// Returns the sent requests, excluding pings.
     pub(crate) fn sent(&self) -> Vec<Sent> {
         let all = self.0.lock().unwrap().sent.clone();
         all.into_iter().filter(|sent| !sent.uri.starts_with("/rpc/knock")).collect()
     }
 
-    /// How many questions are open now.
+    /// Returns the number of in-flight requests.
     pub(crate) fn open(&self) -> usize {
         self.0.lock().unwrap().open
     }
@@ -136,7 +136,7 @@ impl World {
         Arc::new(Roads { world: self.clone(), from: from.into() })
     }
 
-    /// What a node in datacenter `own` knows of the others: everybody.
+    /// Returns the discovery for a node in datacenter `own`, which knows all other nodes.
     pub(crate) fn roster(&self, own: &str) -> Arc<dyn EndpointDiscovery> {
         Arc::new(Everybody { world: self.clone(), own: dc(own) })
     }
@@ -154,7 +154,7 @@ impl World {
         self.put_guarded_server((datacenter, name), desk, inner, Arc::new(tribune_core::NoAccessControl));
     }
 
-    /// The same, with access control.
+    /// Adds a server with ACLs enabled.
     pub(crate) fn put_guarded_server(
         &self,
         (datacenter, name): (&'static str, &str),
@@ -259,7 +259,7 @@ pub(crate) fn answer(text: &str) -> Response<RemoteBody> {
     Response::new(remote_body(Full::new(Bytes::from(text.to_owned()))))
 }
 
-/// Status, headers and body of an answer.
+/// Returns the status, headers and body of a response.
 pub(crate) async fn read<B>(response: Response<B>) -> (u16, http::HeaderMap, String)
 where
     B: Body<Data = Bytes>,
@@ -279,7 +279,7 @@ pub(crate) async fn ask(forwarder: &Forwarder, to: &str, uri: &str) -> (u16, htt
     read(forwarder.answer(&dc(to), get(uri)).await).await
 }
 
-/// What servers say that know of no leader.
+/// Returns the error of a server without a leader.
 pub(crate) fn no_leader() -> CallError {
     CallError::NotSent("No cluster leader".to_owned())
 }

@@ -153,7 +153,7 @@ mod tests {
         read(&build_command_tree(), line.split_whitespace().map(OsString::from).collect())
     }
 
-    /// What the parser is given for a line, or the first line of the error.
+    /// Returns the arguments passed to the parser for a line, or the first line of the error.
     fn outcome(line: &str) -> String {
         match read_line(line) {
             Ok(Invocation::Run(words)) => words.join(OsStr::new(" ")).into_string().unwrap(),
@@ -162,7 +162,7 @@ mod tests {
         }
     }
 
-    /// Each line was given to Consul 1.8.7, whose answer shows that it reads it so.
+    /// Each line was run against Consul 1.8.7 to confirm that it parses the same way.
     const LINES: &[(&str, &str)] = &[
         ("kv put offset -1", "kv put -- offset -1"),
         ("kv put jvm -Xmx2g", "kv put -- jvm -Xmx2g"),
@@ -250,7 +250,7 @@ mod tests {
         assert!(parse("leave x").is_err() && parse("kv put -cas=maybe a").is_err());
     }
 
-    /// What `consul COMMAND -h` lists, without the flags of the connection, which [`HTTP`] and [`SCOPE`] hold.
+    /// The flags that `consul COMMAND -h` lists, except the connection flags in [`HTTP`] and [`SCOPE`].
     const FLAGS_OF_CONSUL: &[(&str, &str)] = &[
         (
             "agent",

@@ -96,10 +96,10 @@ async fn answer_request(mut stream: TcpStream, greeting: Arc<str>) -> io::Result
 pub(super) mod tests {
     use super::*;
 
-    /// How long a busy machine may take to answer.
+    /// Response timeout on a busy machine.
     const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-    /// The whole answer at an address; nothing if nobody is there or the connection breaks.
+    /// Returns the whole response from an address, or an empty string if the connection fails or breaks.
     pub(in crate::demo) async fn fetch(address: SocketAddr) -> String {
         let mut answer = String::new();
         let exchange = async {

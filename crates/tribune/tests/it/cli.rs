@@ -13,7 +13,7 @@ use tribune_agent::logging::LogHandle;
 use tribune_agent::settings::Settings;
 use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 
-/// How long a busy machine may take for what takes milliseconds.
+/// Timeout for fast operations on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A development node on ports of the system's choice.
@@ -23,7 +23,7 @@ struct Node {
     address: String,
 }
 
-/// What a command said.
+/// The output of a command.
 #[derive(Debug)]
 struct Said {
     code: i32,
@@ -62,7 +62,7 @@ impl Node {
         Said::from(self.command(line).output().unwrap())
     }
 
-    /// Runs the command again and again until it says what is awaited.
+    /// Repeats the command until its output satisfies `awaited`.
     fn until(&self, line: &str, awaited: impl Fn(&Said) -> bool) -> Said {
         let began = Instant::now();
         loop {
@@ -192,7 +192,7 @@ fn looks_at_the_status_are_apart() {
     assert!(wait(&mut watch).success());
 }
 
-/// `| head` ends, also when the agent has nothing more to say.
+/// `| head` terminates even when the agent has no more output.
 #[test]
 fn commands_without_an_end_stop_when_nobody_reads_them() {
     let node = Node::start();

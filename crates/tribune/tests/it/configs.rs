@@ -34,7 +34,7 @@ fn the_production_server_has_its_services_beside_it() {
     assert_eq!(settings.dns.recursors.len(), 2);
 }
 
-/// The files name certificates where an installation has them; here they are where the test has made some.
+/// The files use the certificate paths of an installation, which the test replaces with its own.
 #[test]
 fn two_datacenters_know_each_other() {
     let [dc1, client, dc2] = ["dc1-server", "dc1-client", "dc2-server"].map(|name| {

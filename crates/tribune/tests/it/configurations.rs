@@ -16,7 +16,7 @@ struct Verdict {
     file: String,
     tribune: String,
     consul: String,
-    /// What Tribune's refusal says, or why Consul refuses what Tribune takes.
+    /// Tribune's error message, or the reason why Consul rejects a file that Tribune accepts.
     why: String,
 }
 
@@ -31,7 +31,7 @@ fn read_verdicts() -> Vec<Verdict> {
     .collect()
 }
 
-/// The files with certificates in place of `@TLS@`, and what a host has that these name no address of: one.
+/// Writes the files with certificates in place of `@TLS@`, and supplies an address for those that specify none.
 fn prepare_files() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let run = |line: &str| {
@@ -57,7 +57,7 @@ fn prepare_files() -> TempDir {
     folder
 }
 
-/// `accepted` or `refused`, and what was said.
+/// Returns `accepted` or `refused`, and the output.
 fn validate(program: &str, folder: &Path, file: &str) -> (&'static str, String) {
     let mut command = Command::new(program);
     let output = command.arg("validate").args([folder.join("host.json"), folder.join(file)]).output().unwrap();

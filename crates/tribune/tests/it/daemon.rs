@@ -130,7 +130,7 @@ async fn register(agent: &Daemon, server: &Daemon, name: &str) {
     tokio::time::timeout(FOUNDING_TIME, registered).await.expect("the service is in the catalog");
 }
 
-/// The folder with the certificates, a server, and a client agent that knows its CA.
+/// Returns the certificate directory, a server, and a client agent that trusts its CA.
 async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
     let folder = tempfile::tempdir().unwrap();
     let ca = ca::create_ca(&CaRequest::default()).unwrap();
@@ -167,7 +167,7 @@ async fn start_pair(server: &str, agent: &str) -> (TempDir, Daemon, Daemon) {
     (folder, server, agent)
 }
 
-/// Its certificate came from the server's old one, so the server does not accept it any more.
+/// The agent's certificate was issued by the server's old one, so the server no longer accepts it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_ca_costs_agents_no_server() {
     let (folder, server, agent) =
@@ -189,7 +189,7 @@ async fn a_dropped_ca_costs_agents_no_server() {
     server.stop(false).await;
 }
 
-/// How long servers may refuse an agent whose certificate they do not accept any more.
+/// How long servers may reject an agent whose certificate they no longer accept.
 const REFUSED_MAX: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,13 +307,13 @@ async fn addresses_without_a_port_are_joined_at_the_agents_own() {
 /// How long a client agent may take to join a server.
 const JOINING_TIME: Duration = Duration::from_secs(30);
 
-/// Threads that answer requests in the test below.
+/// Number of request threads in the test below.
 const REQUEST_THREADS: usize = 2;
 
-/// How long they answer nothing: more than twice the longest silence after which a leader is replaced here.
+/// How long those threads are blocked: more than twice the longest election timeout in this test.
 const BLOCKED_FOR: Duration = Duration::from_secs(5);
 
-/// How long three servers may take to become a datacenter.
+/// Timeout for three servers to bootstrap a datacenter.
 const FOUNDING_TIME: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

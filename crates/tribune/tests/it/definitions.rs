@@ -10,8 +10,8 @@ use crate::daemon::{json, put, start, start_from, text};
 /// Longer than a busy machine takes for a probe.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Wrong definitions, in which `?` is a name, with what the check says that each leaves behind: `?`, or `service:?` of a
-/// service.
+/// Invalid definitions, in which `?` is a name, each with the text of the check that it leaves behind: `?`, or
+/// `service:?` for a service.
 const WRONG_CHECKS: [(&str, &str); 11] = [
     ("check { name = \"?\" ttl = \"10\" }", "missing unit in duration"),
     ("check { name = \"?\" ttl = \"1h\" intervall = \"1s\" }", "unknown field \"intervall\""),

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// How long a busy machine may take for what takes seconds.
+/// Timeout on a busy machine for operations that take seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// How often the whole tour is made until nothing on it was amiss: a machine that stands still for seconds spoils one now
-/// and then.
+/// Maximum number of attempts at the tour, because a machine that stalls for seconds occasionally fails one.
 const TOURS: usize = 3;
 
-/// A demo whose files are in a folder of the test.
+/// A demo whose files are in the test's directory.
 struct Demo {
     child: Child,
     folder: tempfile::TempDir,
@@ -36,7 +35,7 @@ impl Demo {
         Self { child, folder }
     }
 
-    /// Waits until it shows a line that holds `text`. The rest is read too, but by nobody.
+    /// Waits for an output line that contains `text`. The remaining output is discarded.
     fn shows(&mut self, text: &'static str) {
         let mut lines = BufReader::new(self.child.stdout.take().unwrap()).lines();
         let (found, shown) = mpsc::channel();
@@ -51,7 +50,7 @@ impl Demo {
         }
     }
 
-    /// All that it shows until it ends, which it does by itself.
+    /// Returns all output until the demo exits on its own.
     fn shows_all(&mut self) -> String {
         let mut output = self.child.stdout.take().unwrap();
         let (ended, shown) = mpsc::channel();
@@ -91,7 +90,7 @@ impl Drop for Demo {
     }
 }
 
-/// How many processes have this path in their command line.
+/// Returns the number of processes with this path in their command line.
 fn processes_that_name(path: &Path) -> usize {
     let text = path.to_str().unwrap();
     let processes = Path::new("/proc").read_dir().unwrap().flatten();
@@ -133,7 +132,7 @@ fn the_script_sees_everything() {
     assert!(saw_everything, "each tour met with trouble");
 }
 
-/// Then nobody removes its files, but no agent runs on.
+/// The demo's files are left behind, but no agent keeps running.
 #[test]
 fn agents_do_not_outlive_it() {
     let mut demo = Demo::start(&["-servers=1"]);

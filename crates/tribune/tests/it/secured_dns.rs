@@ -23,7 +23,7 @@ use crate::daemon::{start_from, text};
 /// Longer than any answer takes.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Makes a CA and a certificate of a server in `folder`, in place of those that are there.
+/// Creates a CA and a server certificate in `folder`, replacing any existing ones.
 fn make_certificates(folder: &Path) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -37,7 +37,7 @@ fn make_certificates(folder: &Path) {
     }
 }
 
-/// Where the client's tasks run. They end with the last copy of it, so one is kept.
+/// Returns the runtime for the client's tasks. They stop when its last clone is dropped, so one is retained.
 fn runtime() -> TokioRuntimeProvider {
     static RUNTIME: LazyLock<TokioRuntimeProvider> = LazyLock::new(TokioRuntimeProvider::new);
     RUNTIME.clone()

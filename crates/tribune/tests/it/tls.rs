@@ -15,7 +15,7 @@ impl Folder {
         Self(tempfile::tempdir().unwrap())
     }
 
-    /// Runs a command in the folder; gives whether it did what it was told, and what it said.
+    /// Runs a command in the directory. Returns whether it succeeded, and its output.
     fn run(&self, line: &str) -> (bool, String, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tribune"));
         let output = command.args(line.split(' ')).current_dir(self.0.path()).output().unwrap();

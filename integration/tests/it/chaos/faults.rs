@@ -83,7 +83,7 @@ impl<'a> FaultInjector<'a> {
         self.cluster.wait_formed().unwrap();
     }
 
-    /// What happened, for messages.
+    /// Returns the injected faults, for failure messages.
     pub(super) fn events(&self) -> &[String] {
         &self.events
     }

@@ -35,7 +35,7 @@ fn client(number: usize) -> impl FnMut(&ChaosEndpoint, &str) -> CallOutcome<KvCa
 }
 
 struct Client {
-    /// A value that nobody has written before.
+    /// The next unused value.
     next: u32,
     /// The newest ModifyIndex that this client saw of each key.
     seen: BTreeMap<String, u64>,

@@ -7,8 +7,7 @@ use tribune_integration::{Browser, NodeSettings, TestNode, eventually};
 
 use crate::LIMIT;
 
-/// What is wrong with a page, as text for people: wider than the screen, text that is hard to read, something from
-/// elsewhere.
+/// A script that describes a page's defects: horizontal overflow, text that is hard to read, external resources.
 const FAULTS: &str = r#"
     const faults = [];
     const page = document.scrollingElement;
@@ -99,7 +98,7 @@ fn every_page_is_readable_on_every_screen() {
     assert!(complaints.iter().all(|complaint| complaint.contains("/none ")), "{complaints:?}");
 }
 
-/// What can be used, and has no name in the accessibility tree.
+/// Returns the interactive elements that have no name in the accessibility tree.
 fn unnamed_elements(browser: &Browser) -> Vec<Value> {
     const USED: [&str; 6] = ["link", "button", "textbox", "searchbox", "combobox", "checkbox"];
     let tree = browser.develop("Accessibility.getFullAXTree", &json!({})).unwrap();

@@ -8,7 +8,7 @@ use tribune_integration::{Client, Request, eventually, free_port};
 use super::Web;
 use crate::LIMIT;
 
-/// Requests that must all be answered by the servers that are up: several rounds of round-robin.
+/// Number of requests that must all reach live servers: several rounds of round-robin.
 const REQUESTS: usize = 30;
 
 #[test]
@@ -30,7 +30,7 @@ fn haproxy_stops_using_a_server_whose_check_is_critical_and_uses_it_again() {
     wait_for(front, &["one", "two", "three"]);
 }
 
-/// Waits until a run of requests is answered by exactly these servers and by nobody else.
+/// Waits until a series of requests is served by exactly these servers.
 fn wait_for(front: u16, expected: &[&str]) {
     let expected: BTreeSet<_> = expected.iter().map(|name| (*name).to_owned()).collect();
     let mut seen = BTreeSet::new();
@@ -41,7 +41,7 @@ fn wait_for(front: u16, expected: &[&str]) {
     assert!(done.is_ok(), "HAProxy sends to {seen:?} instead of {expected:?}");
 }
 
-/// The name of the server that answered, or what went wrong.
+/// Returns the name of the server that responded, or the error.
 fn answered_by(front: u16) -> String {
     match Request::new("GET", "/").send(([127, 0, 0, 1], front).into()) {
         Ok(answer) if answer.status == 200 => answer.text(),

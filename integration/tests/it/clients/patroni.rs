@@ -10,7 +10,7 @@ use tribune_integration::{Client, NodeSettings, TestNode, eventually, free_port}
 use super::python::python_with;
 use crate::LIMIT;
 
-/// Where Debian has one folder per version of PostgreSQL.
+/// Debian's parent directory of the per-version PostgreSQL directories.
 const POSTGRESQL: &str = "/usr/lib/postgresql";
 const RULES: &str = r#"key_prefix "service/pg/" { policy = "write" } session_prefix "" { policy = "write" }"#;
 const KEYS: [&str; 6] = ["config", "initialize", "leader", "members/one", "members/two", "status"];
@@ -77,7 +77,7 @@ impl Drop for Member {
     }
 }
 
-/// The folder with the programs of the installed PostgreSQL.
+/// Returns the directory with the installed PostgreSQL binaries.
 fn postgresql() -> Option<PathBuf> {
     let versions = fs::read_dir(POSTGRESQL).into_iter().flatten().flatten();
     let found = versions.map(|version| version.path().join("bin")).find(|folder| folder.join("initdb").is_file());

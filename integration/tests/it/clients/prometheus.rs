@@ -64,7 +64,7 @@ impl Prometheus {
         Self { _program: Client::start(program, &arguments, &log).unwrap(), port, log }
     }
 
-    /// Its targets, as soon as they are as wanted.
+    /// Waits until Prometheus's targets satisfy `are_wanted` and returns them.
     fn wait_for_targets(&self, what: &str, are_wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         let mut targets = Vec::new();
         let done = eventually(what, LIMIT, || {

@@ -28,7 +28,7 @@ fn federation(configured: &[(usize, usize)]) -> Federation {
     federation
 }
 
-/// What the responses of an agent show of each setting, for requests to `datacenter`.
+/// Returns the effect of each setting on an agent's responses to requests for `datacenter`.
 fn observe(cluster: &TestCluster, agent: usize, datacenter: &str) -> Value {
     let get = |target: &str| cluster.send_until_ok(agent, &Request::new("GET", target)).unwrap();
     let put = |path: &str, body: String| {

@@ -12,7 +12,7 @@ use crate::LIMIT;
 
 /// The secret of the token for everything, which requests without one have too.
 const MANAGEMENT: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1f00";
-/// Nobody's secret.
+/// A secret that belongs to no token.
 const UNKNOWN: &str = "5a7a0c1e-8b0c-4f0e-9d2e-0d4c3b2a1fff";
 /// A change counts everywhere within a second or two; the rest is for a busy machine.
 const COPIED_WITHIN: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ fn read(cluster: &TestCluster, target: &str, token: &str) -> Response {
     ask(cluster, "GET", target, token, &Value::Null)
 }
 
-/// Makes an object, and gives it as it is shown then.
+/// Creates an object and returns its representation.
 fn create(cluster: &TestCluster, target: &str, body: &Value) -> Value {
     let made = ask(cluster, "PUT", target, MANAGEMENT, body);
     assert_eq!(made.status, 200, "{target}: {}", made.text());

@@ -6,7 +6,7 @@ use tribune_integration::{DnsProbe, Federation, FederationSettings, Member, Requ
 
 use crate::LIMIT;
 
-/// Says that an agent translates.
+/// The header that indicates address translation.
 const HEADER: &str = "x-consul-translate-addresses";
 
 fn federation() -> Federation {
@@ -15,7 +15,7 @@ fn federation() -> Federation {
     Federation::start_with(settings).unwrap()
 }
 
-/// Node address, service address and port of the only instance in an answer.
+/// Returns the node address, service address and port of the only instance in a response.
 fn shown(entry: &Value) -> Value {
     match entry.get("Service") {
         Some(service) => json!([entry["Node"]["Address"], service["Address"], service["Port"]]),

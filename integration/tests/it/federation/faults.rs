@@ -11,7 +11,7 @@ use super::{
 };
 use crate::LIMIT;
 
-/// How often a gateway is killed until another one took its place without a pause, twice.
+/// Maximum number of gateway kills until failover has twice happened without a pause.
 const DEATHS: usize = 5;
 
 /// Port of the mark in the second datacenter.
@@ -23,7 +23,7 @@ fn federation() -> Federation {
     federation
 }
 
-/// Fills the cache of every agent of the first datacenter with the answer of the second.
+/// Fills the cache of every agent in the first datacenter with the second's response.
 fn warm_caches(federation: &Federation) {
     let (here, there) = (federation.dc(0), federation.dc(1));
     for agent in here.servers().chain(here.clients()) {
@@ -36,7 +36,7 @@ fn warm_caches(federation: &Federation) {
     }
 }
 
-/// The port that an agent of the first datacenter tells about the mark of the second over DNS.
+/// Returns the port that an agent of the first datacenter resolves over DNS for the second's marker service.
 fn dns_port(federation: &Federation, agent: usize) -> anyhow::Result<Option<u16>> {
     let probe = DnsProbe::new(federation.dc(0).node(agent).dns());
     let answer = probe.query("whereabouts.service.dc2.consul.", RecordType::SRV)?;
@@ -46,7 +46,7 @@ fn dns_port(federation: &Federation, agent: usize) -> anyhow::Result<Option<u16>
     }))
 }
 
-/// Waits until the first datacenter's history tells this of its link to the second, and nothing else.
+/// Waits until the first datacenter's history has exactly these events for its link to the second.
 fn wait_link_history(federation: &Federation, expected: &[&str]) {
     eventually("the history tells of the link", LIMIT, || {
         let told = federation.dc(0).get(0, "/v1/tribune/history?kind=datacenter")?.json()?;
@@ -57,8 +57,8 @@ fn wait_link_history(federation: &Federation, expected: &[&str]) {
     .unwrap();
 }
 
-/// While the second datacenter cannot be reached: plain questions fail in time, cached ones are answered with their
-/// age, and the first datacenter notices nothing.
+/// Asserts that while the second datacenter is unreachable, plain requests fail in time, cached ones are served with
+/// their age, and the first datacenter is unaffected.
 fn assert_cut_off(federation: &Federation, how: &str) {
     let (here, there) = (federation.dc(0), federation.dc(1));
     for agent in here.servers().chain(here.clients()) {

@@ -15,7 +15,8 @@ const DNS_LIMIT: Duration = Duration::from_secs(8);
 /// A datacenter that has fallen silent is given up within this time.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
-/// What an agent says about the query in the first datacenter: how it went, and the ports and targets of instances.
+/// Resolves the query on an agent of the first datacenter. Returns the outcome and the ports and targets of the
+/// instances.
 fn found(federation: &Federation, agent: usize, name: &str) -> (ResponseCode, Vec<(u16, String)>) {
     let probe = DnsProbe::new(federation.dc(0).node(agent).dns());
     let mut answer = None;

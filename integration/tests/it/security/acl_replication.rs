@@ -65,7 +65,7 @@ fn files_with(path: &Path, texts: &[&str]) -> Vec<PathBuf> {
     texts.iter().any(|text| content.contains(text)).then(|| path.to_owned()).into_iter().collect()
 }
 
-/// The same in the data directories of all running agents.
+/// Returns the files that contain these texts in the data directories of all running agents.
 fn stored_in(cluster: &TestCluster, texts: &[&str]) -> Vec<PathBuf> {
     let nodes = cluster.servers().chain(cluster.clients()).map(|number| cluster.node(number));
     nodes.filter(|node| node.running()).flat_map(|node| files_with(&node.data_dir(), texts)).collect()
@@ -84,7 +84,7 @@ fn tribune(cluster: &TestCluster, agent: usize, words: &[&str]) -> String {
     String::from_utf8_lossy(&[stdout, stderr].concat()).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Restarts a server with the program under test and these changes to its configuration.
+/// Restarts a server with the binary under test and these configuration changes.
 fn restart(cluster: &mut TestCluster, server: usize, configuration: &Value) {
     let node = cluster.node_mut(server);
     node.signal(Signal::SIGTERM).unwrap();

@@ -30,7 +30,7 @@ impl HeldRequest {
         Self { connection, body }
     }
 
-    /// Returns once the agent has accepted the head and asks for the body.
+    /// Returns once the agent has accepted the headers and requested the body.
     fn begin(to: SocketAddr, line: &str, token: &str, body: &'static str) -> Self {
         let mut request = Self::send_head(to, line, token, body, "Expect: 100-continue\r\n");
         let mut interim = *b"HTTP/1.1 100 Continue\r\n\r\n";

@@ -63,8 +63,8 @@ fn a_slice_does_not_reveal_when_a_hidden_name_changed() {
         call(server, "/rpc/slice", &json!({"topic": {kind: name}, "index": 0, "wait_ms": 0, "fresh": false}))
     };
     for kind in ["Service", "Node"] {
-        // The names have the same length, so the bodies are equal once the name is masked, unless the leader has written
-        // something in between.
+        // The names have the same length, so the bodies are equal once the name is masked, unless the leader has
+        // written something in between.
         let masked = |name| {
             let response = slice(kind, name);
             assert_eq!(response.status, 200, "{}", response.text());

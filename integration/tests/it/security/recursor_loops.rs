@@ -26,7 +26,7 @@ const QUIET_TIME: Duration = Duration::from_millis(700);
 enum ForwarderKind {
     /// Drops EDNS and changes id and letter case.
     Rewriting,
-    /// The same, and asks a second time after a failure.
+    /// Like the previous kind, but retries once after a failure.
     Retrying,
     /// Never sends the same packet twice, and adds this latency.
     Varying(Duration),

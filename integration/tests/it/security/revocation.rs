@@ -5,8 +5,8 @@
 //! ```
 //!
 //! `token_ttl` is an hour, so no reader can pass by waiting for it. The second client agent of dc1 has one second, and
-//! also reads the agent's own endpoints, which Consul serves from its token cache too. Run with `--nocapture` to see how
-//! long each change took to reach the last reader.
+//! also reads the agent's own endpoints, which Consul serves from its token cache too. Run with `--nocapture` to see
+//! how long each change took to reach the last reader.
 
 mod readers;
 
@@ -36,11 +36,11 @@ event "deploy" { policy = "read" }
 agent_prefix "" { policy = "read" }
 service "sidecar" { policy = "read" }
 "#;
-/// What the token may read at all times.
+/// The rules that the token always has.
 const BASE: &str = r#"key_prefix "public/" { policy = "read" }"#;
 
-/// A change takes under 2 s. This allows for a busy machine, and is below every timeout after which a reader would catch
-/// up by itself. The shortest is the age of a cached response, 10 s.
+/// A change takes under 2 s. This allows for a busy machine, and is below every timeout after which a reader would
+/// catch up by itself. The shortest is the age of a cached response, 10 s.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(9);
 
 fn send(node: &TestNode, method: &str, target: &str, body: &Value) -> Value {

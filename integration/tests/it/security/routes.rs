@@ -8,7 +8,7 @@ use tribune_integration::{
     long_election_timeout, skip,
 };
 
-/// Has every key deleted, as a client agent asks for it.
+/// A command that deletes every key, encoded as a client agent sends it.
 const DELETE_ALL: &[u8] = b"\x81\xa2Kv\x81\xaaDeleteTree\xa0";
 
 /// Calls between nodes: of Raft, of client agents, of the federation.
@@ -38,13 +38,13 @@ const CALLS: [&str; 23] = [
     "/gossip/exchange",
 ];
 
-/// How a path can be written so that a careless comparison takes it for another one.
+/// Returns spellings of a path that a careless comparison would mistake for another path.
 fn disguises(path: &str) -> [String; 5] {
     let escaped = format!("/%{:02x}{}", path.as_bytes()[1], &path[2..]);
     [path.to_owned(), escaped, format!("/{path}"), format!("/v1/..{path}"), format!("/v1/%2e%2e{path}")]
 }
 
-/// The calls that are answered other than by saying that there is no such thing.
+/// Returns the calls that get a response other than "not found".
 fn answered(to: SocketAddr, call: &str) -> Vec<String> {
     let mut answered = Vec::new();
     for path in disguises(call) {

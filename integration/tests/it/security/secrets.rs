@@ -5,7 +5,7 @@ use tribune_integration::{NodeSettings, TestNode, eventually};
 
 use crate::LIMIT;
 
-/// What must be read nowhere.
+/// A password that must not be readable anywhere.
 const PASSWORD: &str = "Kx7pQ";
 
 #[test]

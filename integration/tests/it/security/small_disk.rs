@@ -16,8 +16,8 @@ fn value(number: usize) -> Vec<u8> {
     [&number.to_be_bytes()[..], &vec![b'x'; VALUE]].concat()
 }
 
-/// Writes with all clients until each was refused `refusals` times or has written `writes` times. Gives how many writes
-/// were acknowledged.
+/// Writes with all clients until each was rejected `refusals` times or has written `writes` times. Returns the number
+/// of acknowledged writes.
 fn write(node: &TestNode, key: impl Fn(usize) -> String + Sync, writes: usize, refusals: usize) -> usize {
     let written = AtomicUsize::new(0);
     thread::scope(|scope| {

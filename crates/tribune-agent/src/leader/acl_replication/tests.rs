@@ -158,7 +158,7 @@ struct Federation {
 }
 
 impl Federation {
-    /// `level` is what all servers of the secondary understand.
+    /// `level` is the feature level that all servers of the secondary support.
     async fn start(level: FeatureLevel) -> Self {
         let primary = Datacenter::start("dc1", FeatureLevel::CURRENT).await;
         let copy = Datacenter::start("dc2", level).await;

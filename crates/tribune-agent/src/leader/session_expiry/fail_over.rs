@@ -101,7 +101,7 @@ impl SimulatedDatacenter {
         let begun = Instant::now();
         while !self.replicas[number].cluster().is_leader {
             assert!(begun.elapsed() < PATIENCE, "server {number} does not lead");
-            // It may lead already by the time this is asked.
+            // The server may already be the leader by now.
             let _ = self.replicas[0].admin().transfer_leader(Some(&server_info(number).id)).await;
             sleep(Duration::from_millis(50)).await;
         }
@@ -119,7 +119,7 @@ impl SimulatedDatacenter {
                     panic!("FOUND: a session was renewed {:?} ago and now: {other:?}", renewed.elapsed())
                 }
                 // A leader that has only just begun; there is time until the session would end.
-                Err(_) => assert!(renewed.elapsed() < TTL, "no renewal is answered"),
+                Err(_) => assert!(renewed.elapsed() < TTL, "no renewal got a response"),
             }
             let state = self.replicas[0].read(ReadConsistency::Default).await.unwrap();
             let is_there = state.view(&Authority::unrestricted()).session(id).is_some();
@@ -139,7 +139,7 @@ impl SimulatedDatacenter {
     }
 }
 
-/// A state which says that the leases are kept in the highest of all terms, which no leader reaches.
+/// A state in which the leases are claimed for the highest possible term, which no leader reaches.
 #[test]
 fn a_state_with_a_leader_that_never_was_heals() {
     if std::env::var(FAULT).is_err() {
@@ -189,8 +189,8 @@ async fn scenario_of_a_leader_that_leads_again() {
     datacenter.stop_servers().await;
 }
 
-/// All links are gone for longer than a session lasts. When they are back the leader goes on, unless another server is
-/// quicker to stand for election: so that is done again, at another moment of its attempts to be heard.
+/// All links are down for longer than a session lasts. When they return the leader resumes, unless another server
+/// starts an election first; the test then retries at a different point in the election cycle.
 #[tokio::test(start_paused = true)]
 async fn no_session_ends_because_no_majority_answered() {
     let datacenter = SimulatedDatacenter::bootstrap().await;
@@ -210,13 +210,13 @@ async fn no_session_ends_because_no_majority_answered() {
         if term() == before {
             break;
         }
-        assert!(attempt < 20, "the leader never goes on");
+        assert!(attempt < 20, "the leader never resumes");
     }
     datacenter.stop_servers().await;
 }
 
-/// A primary as Patroni keeps it: it asks for half of the time within which it has stopped when it could not renew.
-/// Whoever waits for its key must not have it before, nor much later, also when leaders change meanwhile.
+/// Models a Patroni primary, which requests a TTL of half the time within which it stops when it cannot renew. A
+/// waiting contender must get the key neither earlier nor much later, even across leader changes.
 #[tokio::test(start_paused = true)]
 async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
     const STOPPED_AFTER: Duration = Duration::from_secs(30);
@@ -232,7 +232,7 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         let renewed = Instant::now();
         let answer = datacenter.replicas[0].ask_leader(SessionRenewal::encode_request(&primary).into()).await.unwrap();
         assert_eq!(SessionRenewal::from_bytes(&answer), Some(SessionRenewal::Renewed));
-        // From now on nobody hears of the primary.
+        // From now on the primary is unreachable.
         sleep(Duration::from_secs(after)).await;
         datacenter.make_leader(next_leader).await;
         let led = renewed.elapsed();
@@ -241,13 +241,13 @@ async fn a_primary_that_cannot_renew_has_stopped_before_the_next_one_starts() {
         }
         let waited = renewed.elapsed();
         assert!(waited >= STOPPED_AFTER, "two primaries: the next one started after {waited:?}");
-        assert!(waited <= led + STOPPED_AFTER + LATE_MAX, "nobody was primary for {waited:?}");
+        assert!(waited <= led + STOPPED_AFTER + LATE_MAX, "there was no primary for {waited:?}");
         assert!(datacenter.propose(Command::Session(Box::new(SessionChange::Destroy(standby)))).await);
     }
     datacenter.stop_servers().await;
 }
 
-/// If the leader fails before an expiry is committed, the session lives on. So it must not be reported as gone before that.
+/// If the leader fails before an expiry is committed, the session survives, so it must not be reported as gone earlier.
 #[tokio::test(start_paused = true)]
 async fn a_session_is_not_reported_as_expired_before_that_is_committed() {
     let datacenter = SimulatedDatacenter::bootstrap().await;

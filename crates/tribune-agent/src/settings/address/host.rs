@@ -72,7 +72,8 @@ fn default_interface(routes: &str) -> Option<String> {
     Some(best[0].to_owned())
 }
 
-/// The same for IPv6. The columns are destination, prefix length, source, prefix length, gateway, …, interface.
+/// Returns the interface of the default IPv6 route. The columns are destination, prefix length, source, prefix length,
+/// gateway, …, interface.
 fn default_interface_ipv6(routes: &str) -> Option<String> {
     let is_nowhere = |address: &&str| address.bytes().all(|digit| digit == b'0');
     let rows = routes.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());

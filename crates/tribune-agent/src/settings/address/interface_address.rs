@@ -44,7 +44,7 @@ impl InterfaceAddress {
         }
     }
 
-    /// The same interface with another address.
+    /// Returns a copy with another address on the same interface.
     pub(super) fn with_address(&self, bits: u128, prefix: u8) -> Result<Self, String> {
         let ip = match self.ip() {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
@@ -113,7 +113,7 @@ fn offset(ip: IpAddr, by: i8) -> IpAddr {
     }
 }
 
-/// How many addresses the network has.
+/// Returns the number of addresses in the network.
 fn network_size(network: &IpNet) -> String {
     let host_bits = network.max_prefix_len() - network.prefix_len();
     // The whole IPv6 space has one address more than fits in a `u128`.

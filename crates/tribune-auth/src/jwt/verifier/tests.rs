@@ -19,7 +19,7 @@ use super::*;
 
 const ALL: &[JwtAlgorithm] = &JwtAlgorithm::ALL;
 
-/// Somebody who signs tokens.
+/// A token signer.
 struct Signer {
     id: &'static str,
     pair: EcdsaKeyPair,
@@ -56,7 +56,7 @@ impl Signer {
     }
 }
 
-/// A server that answers every request with what `documents` has for its path.
+/// A server that responds with the entry of `documents` for the request path.
 #[derive(Default)]
 struct KeyServer {
     documents: StdMutex<Vec<(String, String)>>,
@@ -64,7 +64,7 @@ struct KeyServer {
 }
 
 impl KeyServer {
-    /// Starts it; gives its address.
+    /// Starts the server and returns its address.
     async fn start(tls: Option<TlsAcceptor>) -> (Arc<Self>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let scheme = if tls.is_some() { "https" } else { "http" };

@@ -16,7 +16,7 @@ fn keys(default: DefaultPolicy, rules: &[(&str, AccessLevel)]) -> Rights {
     Rights::new(default, &rules)
 }
 
-/// What may be done with each of four keys: `-`, `r`, `l` or `w`.
+/// Checks the access to each of four keys: `-`, `r`, `l` or `w`.
 fn check(rules: &[(&str, AccessLevel)], expected: &str) {
     let rights = keys(DefaultPolicy::Deny, rules);
     let shown = ["a", "a/", "a/b", "a/b/c"].map(|key| {

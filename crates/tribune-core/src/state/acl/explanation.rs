@@ -36,9 +36,9 @@ pub enum RuleRemedy {
 pub struct RightsChange<'a> {
     /// The token.
     pub token: &'a AclToken,
-    /// The access that it would gain.
+    /// The access that the token would gain.
     pub gained: Vec<ChangedAccess>,
-    /// The access that it would lose.
+    /// The access that the token would lose.
     pub lost: Vec<ChangedAccess>,
 }
 

@@ -1,5 +1,5 @@
-//! The part of the ACL state that concerns other datacenters: which ones are admitted, and whether the secrets of global
-//! tokens are stored as hashes.
+//! The part of the ACL state that concerns other datacenters: which ones are admitted, and whether the secrets of
+//! global tokens are stored as hashes.
 
 use super::AclTable;
 use crate::acl::{AclId, AclKey, AclObject, AclRefusal, DatacenterAdmission};
@@ -19,14 +19,14 @@ impl AclTable {
         self.objects.values().rev().map_while(|object| as_admission(object))
     }
 
-    /// Returns whether global tokens may be sent to a datacenter or through it. Until the first admission this holds for all
-    /// datacenters, so that a federation that predates admissions keeps working during its upgrade.
+    /// Returns whether global tokens may be sent to a datacenter or through it. Until the first admission this holds
+    /// for all datacenters, so that a federation that predates admissions keeps working during its upgrade.
     pub fn trusts(&self, datacenter: &DatacenterName) -> bool {
         self.admissions().next().is_none() || self.admission(datacenter).is_some()
     }
 
-    /// Returns the index at which the secrets of global tokens were replaced by hashes, unless a plaintext one may have been
-    /// stored since.
+    /// Returns the index at which the secrets of global tokens were replaced by hashes, unless a plaintext one may have
+    /// been stored since.
     pub fn secrets_hashed(&self) -> Option<Index> {
         Some(self.secrets_hashed).filter(|index| *index > Index(0))
     }

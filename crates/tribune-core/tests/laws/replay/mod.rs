@@ -19,7 +19,7 @@ pub(crate) fn through_bytes(record: &SnapshotRecord) -> SnapshotRecord {
     rmp_serde::from_slice(&bytes).expect("a record that can be read")
 }
 
-/// A snapshot taken at `cut`, and what comes after it, equal the whole log.
+/// A snapshot taken at `cut` plus the remaining commands equals the whole log.
 pub(crate) fn snapshot_and_rest(log: &[Command], cut: usize) -> Result<(), TestCaseError> {
     let (before, after) = log.split_at(cut.min(log.len()));
     let mut whole = State::default();
@@ -33,7 +33,7 @@ pub(crate) fn snapshot_and_rest(log: &[Command], cut: usize) -> Result<(), TestC
     Ok(())
 }
 
-/// Whoever follows the changes that commands tell knows the state.
+/// The state can be reconstructed from the changes that commands report.
 pub(crate) fn followed_by_changes(log: &[Command]) -> Result<(), TestCaseError> {
     let (mut state, mut follower) = (State::default(), Follower::default());
     for (at, command) in log.iter().enumerate() {
@@ -45,7 +45,7 @@ pub(crate) fn followed_by_changes(log: &[Command]) -> Result<(), TestCaseError> 
     Ok(())
 }
 
-/// Whoever follows the differences between two states knows the one that was restored.
+/// A restored state can be reconstructed from its differences to the previous one.
 pub(crate) fn followed_through_restore(log: &[Command], other: &[Command]) -> Result<(), TestCaseError> {
     let (mut state, mut restored, mut follower) = (State::default(), State::default(), Follower::default());
     commands(&mut state, 1, log);

@@ -178,7 +178,7 @@ async fn a_client_from_a_newer_server_is_told_when_this_one_has_caught_up() {
     assert!(woken.answer.index.0 > ahead);
 }
 
-/// Follows the service until its port is `last`; checks what it sees on the way.
+/// Watches the service until its port is `last`, checking each response.
 async fn follow(dc: Arc<DatacenterContext>, last: u16) -> usize {
     let (mut index, mut seen, mut wakes) = (0, String::new(), 0);
     loop {

@@ -1,8 +1,8 @@
 //! Token reads in a secondary datacenter, which stores only hashes of global secrets.
 //!
-//! The response is made from the local state, so blocking queries and local tokens work as usual. The hidden secrets in it are
-//! then requested from the primary with the caller's token, and the primary decides whether to show them. They stay hidden if
-//! it cannot be reached.
+//! The response is built from the local state, so blocking queries and local tokens work as usual. The hidden secrets
+//! in it are then requested from the primary with the caller's token, and the primary decides whether to show them.
+//! They stay hidden if it cannot be reached.
 
 use std::collections::HashMap;
 
@@ -29,8 +29,8 @@ pub(super) fn needs_primary_secrets(read: &DatacenterRead) -> bool {
     config.name != config.primary_datacenter && read.context.authority.allows(Resource::Acl, "", Access::Write)
 }
 
-/// Responds with a token or a list of tokens, with the secrets that the primary returns for `call`. An empty rendering stays
-/// empty.
+/// Responds with a token or a list of tokens, with the secrets that the primary returns for `call`. An empty rendering
+/// stays empty.
 pub(super) async fn respond_with_primary_secrets(
     read: &DatacenterRead,
     query: CacheableQuery,

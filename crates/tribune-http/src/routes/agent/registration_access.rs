@@ -141,7 +141,7 @@ mod tests {
         spec
     }
 
-    /// An agent that runs `db` with a check and has one itself, for a caller who may write `web` only.
+    /// An agent with the service `db`, its check and a node check, and a caller that may write only `web`.
     async fn access() -> RegistrationAccess {
         let name = NodeName::new("n1").unwrap();
         let config = Config::new(Node::new(name.clone(), "10.0.0.1"), StoreLocation::Memory);

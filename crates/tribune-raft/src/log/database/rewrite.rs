@@ -1,7 +1,7 @@
 //! Rewrites the log's files, so that no byte of a purged or truncated entry remains in them.
 //!
-//! redb keeps removed values in its free pages, also after a compaction. So the live rows are copied to a new file, which is
-//! renamed over the old one. Both files hold the same commit, so a crash at any point leaves a valid log.
+//! redb keeps removed values in its free pages, also after a compaction. So the live rows are copied to a new file,
+//! which is renamed over the old one. Both files hold the same commit, so a crash at any point leaves a valid log.
 
 use std::fs::File;
 use std::io;
@@ -33,8 +33,8 @@ impl LogDatabase {
         Ok(read_mark(&database.begin_read()?.open_table(MARKS)?, ERASED)?.unwrap_or_default())
     }
 
-    /// Copies the tables, which are purged up to `purged`, to a new file. Returns `None` if the log is not on a disk. After an
-    /// error the log is unchanged and usable.
+    /// Copies the tables, which are purged up to `purged`, to a new file. Returns `None` if the log is not on a disk.
+    /// After an error the log is unchanged and usable.
     pub(in crate::log) fn copy_tables(&self, purged: u64) -> Result<Option<TablesCopy>, LogDatabaseError> {
         let Some(path) = self.path.as_ref().map(|path| path.with_extension(UNFINISHED)) else { return Ok(None) };
         // Remove the incomplete file, because lack of space may be the cause of the failure.

@@ -4,8 +4,9 @@
 //!   checksum (4) │ generation (8) │ first sector of the record (4) │ payload (496)
 //! ```
 //!
-//! A disk writes a sector completely or not at all, and every sector of the file carries a checksum from the moment the file
-//! is created. So an interrupted write leaves only valid sectors, some of them old, and an invalid sector is always damage.
+//! A disk writes a sector completely or not at all, and every sector of the file carries a checksum from the moment the
+//! file is created. So an interrupted write leaves only valid sectors, some of them old, and an invalid sector is
+//! always damage.
 
 /// The unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;

@@ -52,7 +52,7 @@ impl Datacenter {
         assert!(!matches!(outcome, CommandOutcome::Refused(_)), "{outcome:?}");
     }
 
-    /// Asks `primary` again and again for at most so many bytes; gives how many answers and changes there were.
+    /// Fetches from `primary` repeatedly, at most `bytes_max` at a time. Returns the numbers of responses and changes.
     fn copy_from(&mut self, primary: &Self, bytes_max: usize) -> (usize, usize) {
         let known = AclDigests::new(self.0.acl());
         let (mut first, mut answers, mut written) = (Some(0), 0, 0);

@@ -82,7 +82,7 @@ impl ChildProcess {
 mod tests {
     use super::*;
 
-    /// How long a busy machine may take to start programs and to clear them away.
+    /// Timeout for starting and reaping processes on a busy machine.
     const PATIENCE: Duration = Duration::from_secs(60);
 
     fn start(words: &[&str]) -> io::Result<ChildProcess> {

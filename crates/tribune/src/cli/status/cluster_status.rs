@@ -34,7 +34,7 @@ pub(super) struct ClusterStatus {
     pub(super) node: String,
     /// Whether there is a leader.
     pub(super) has_leader: bool,
-    /// How many more voters may fail; `None` without a leader.
+    /// Number of additional voters that may fail; `None` without a leader.
     pub(super) failure_tolerance: Option<usize>,
     pub(super) servers: Vec<ServerStatus>,
     pub(super) datacenters: Vec<DatacenterStatus>,
@@ -70,7 +70,8 @@ pub(super) struct ServerStatus {
     pub(super) lag: Option<u64>,
     /// Milliseconds since the leader last heard from it.
     pub(super) last_contact_ms: Option<u64>,
-    /// What it waits for before it can vote again: `log` or `voters`. `None` if its Raft log is complete.
+    /// The step that the server must complete before it can vote again: `log` or `voters`. `None` if its Raft log is
+    /// complete.
     pub(super) recovery_awaits: Option<String>,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,

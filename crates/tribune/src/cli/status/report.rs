@@ -225,7 +225,7 @@ mod tests {
         }
     }
 
-    /// One server down, one datacenter cut off, three critical checks.
+    /// One server down, one datacenter unreachable, three critical checks.
     fn at_three_in_the_morning() -> ClusterStatus {
         let mut status = ClusterStatus { failure_tolerance: Some(0), ..well() };
         let gamma = &mut status.servers[2];

@@ -17,7 +17,7 @@ pub(super) const WATCH: &str = "configured watch";
 /// How long a reader pauses before it retries after an error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Something that reads the private data. Its thread, if it has one, ends when it is dropped and its agent stops.
+/// A reader of the private data. Its thread, if it has one, ends when it is dropped and its agent stops.
 pub(super) struct Reader {
     pub(super) name: String,
     /// Returns whether it sees the data now, or `None` if that is not known yet.
@@ -98,7 +98,7 @@ fn request(target: &str, token: &str) -> Request {
     Request::new("GET", target).header("X-Consul-Token", token)
 }
 
-/// Whether a response shows the marker. A server error says neither.
+/// Returns whether a response shows the marker. A server error is inconclusive.
 fn shows(response: &Response, marker: &str) -> Option<bool> {
     (response.status < 500).then(|| response.status == 200 && response.text().contains(marker))
 }
@@ -114,7 +114,8 @@ fn dns(address: SocketAddr, name: String) -> Reader {
     Reader { name: label, sees: Box::new(sees) }
 }
 
-/// Behaves like the watch plans of Consul's client: ignores a response with the same index, and starts over after an error.
+/// Behaves like the watch plans of Consul's client: ignores a response with the same index, and starts over after an
+/// error.
 fn blocking(address: SocketAddr, request: Request, cursor: Cursor, marker: &'static str) -> Reader {
     let (name, sees) = (format!("blocking {}", request.target), Arc::new(Mutex::new(None)));
     let shared = Arc::downgrade(&sees);
@@ -176,7 +177,8 @@ fn is_open(received: &str) -> bool {
     received.starts_with("HTTP/1.1 200")
 }
 
-/// Writes a private key and then a public one. Once the stream has the public one, it has the private one or never will.
+/// Writes a private key and then a public one. Once the stream has the public one, it has the private one or never
+/// will.
 fn history_stream(address: SocketAddr, datacenter: &str) -> Reader {
     static PROBES: AtomicU64 = AtomicU64::new(0);
     let received = stream(address, &format!("/v1/tribune/history?dc={datacenter}"));

@@ -21,8 +21,8 @@ pub(in crate::cli) struct RaftRecoverArguments {
     /// A surviving server, as ID=IP:PORT. Can be repeated. If omitted, prints instructions and changes nothing.
     #[arg(long = "server", value_name = "ID=IP:PORT")]
     servers: Vec<String>,
-    /// If the log's journal is damaged, keep the writes before the damage and discard the rest. Use this only if no other
-    /// server has the data.
+    /// If the log's journal is damaged, keep the writes before the damage and discard the rest. Use this only if no
+    /// other server has the data.
     #[arg(long)]
     salvage_journal: bool,
 }
