@@ -6,9 +6,11 @@
 
 mod cli;
 mod configuration;
+mod links;
 mod metrics;
 mod page;
 mod routes;
+mod troubleshooting;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,97 @@
+//! Checks the relative links in the manual and in the top-level Markdown files, and the book's table of contents.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+#[test]
+fn relative_links_and_anchors_resolve() {
+    let mut broken = Vec::new();
+    for page in markdown_files(&crate::repository()).into_iter().chain(manual_pages()) {
+        for link in relative_links(&page) {
+            let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let checks_anchor = !anchor.is_empty() && is_markdown(&target);
+            if !target.exists() || (checks_anchor && !anchors(&target).iter().any(|known| known == anchor)) {
+                broken.push(format!("{}: {link}", page.strip_prefix(crate::repository()).unwrap().display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn the_table_of_contents_lists_every_page() {
+    let summary = crate::repository().join("docs/SUMMARY.md");
+    let listed: Vec<_> = relative_links(&summary).iter().map(|link| summary.with_file_name(link)).collect();
+    let missing: Vec<_> =
+        manual_pages().into_iter().filter(|page| *page != summary && !listed.contains(page)).collect();
+    assert!(missing.is_empty(), "add these pages to docs/SUMMARY.md: {missing:#?}");
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
+}
+
+fn is_markdown(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "md")
+}
+
+fn markdown_files(directory: &Path) -> Vec<PathBuf> {
+    entries(directory).filter(|path| is_markdown(path)).collect()
+}
+
+fn manual_pages() -> Vec<PathBuf> {
+    let mut pending = vec![crate::repository().join("docs")];
+    let mut pages = Vec::new();
+    while let Some(directory) = pending.pop() {
+        pages.extend(markdown_files(&directory));
+        pending.extend(entries(&directory).filter(|path| path.is_dir()));
+    }
+    pages
+}
+
+/// Returns the lines of a page outside fenced code blocks and HTML comments that start a line.
+fn prose_lines(page: &Path) -> Vec<String> {
+    let mut lines = Vec::new();
+    let (mut in_code, mut in_comment) = (false, false);
+    for line in fs::read_to_string(page).unwrap().lines() {
+        if in_comment || (!in_code && line.trim_start().starts_with("<!--")) {
+            in_comment = !line.contains("-->");
+        } else if line.trim_start().starts_with("```") {
+            in_code = !in_code;
+        } else if !in_code {
+            lines.push(line.to_owned());
+        }
+    }
+    lines
+}
+
+/// Returns the targets of inline links, images and link definitions, except those with a URL scheme.
+fn relative_links(page: &Path) -> Vec<String> {
+    let mut links = Vec::new();
+    for line in prose_lines(page) {
+        let without_code: String = line.split('`').step_by(2).collect();
+        let inline = without_code.split("](").skip(1);
+        let definition = without_code.strip_prefix('[').and_then(|rest| rest.split_once("]: ")).map(|parts| parts.1);
+        let targets = inline.chain(definition).filter_map(|rest| rest.split([')', ' ']).next());
+        links.extend(targets.filter(|target| !target.contains(':')).map(str::to_owned));
+    }
+    links
+}
+
+/// Returns the anchors that GitHub and mdBook generate for the headings of a page.
+fn anchors(page: &Path) -> Vec<String> {
+    let mut anchors = Vec::new();
+    for line in prose_lines(page).iter().filter(|line| line.starts_with('#')) {
+        let mut slug = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        slug.retain(|character| character.is_alphanumeric() || matches!(character, '-' | '_'));
+        let mut anchor = slug.clone();
+        let mut repetition = 0;
+        while anchors.contains(&anchor) {
+            repetition += 1;
+            anchor = format!("{slug}-{repetition}");
+        }
+        anchors.push(anchor);
+    }
+    anchors
+}
