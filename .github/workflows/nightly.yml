@@ -1,0 +1,42 @@
+# Runs the checks that are too slow for every change, or whose results change without a commit.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # The scripts call git as root, but the runner's user owns the checkout.
+  GIT_CONFIG_COUNT: 1
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  check:
+    name: ${{ matrix.script }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [deny, docs, faults, upgrades, packages, simulations, fuzz]
+        include:
+          # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
+          # upper layer on the container's own overlay.
+          - script: docs
+            options: --privileged --volume /tmp
+          - script: packages
+            options: --privileged --volume /tmp --volume /var/lib/containers
+    container:
+      image: rust:1.95-bookworm
+      options: --init ${{ matrix.options }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # .ci/upgrades builds older commits.
+          fetch-depth: 0
+      - run: .ci/${{ matrix.script }}
