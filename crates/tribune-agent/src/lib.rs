@@ -31,3 +31,7 @@ pub mod version;
 
 pub use banner::startup_banner;
 pub use daemon::{Daemon, DaemonExit};
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

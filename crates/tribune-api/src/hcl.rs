@@ -433,3 +433,6 @@ mod tests {
         refuse(&format!("a {}", "\"x\" ".repeat(100_000)), ConfigFormat::Hcl, "nested more than 64");
     }
 }
+
+#[cfg(test)]
+mod fuzz;

@@ -63,3 +63,7 @@ pub use json::Layout;
 pub use origin::{EntrySettings, OriginAgent};
 pub use query_parameters::{QueryParameters, ReadOptions};
 pub use tribune_core::duration::{self, GoDuration};
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

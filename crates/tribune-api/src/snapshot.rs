@@ -100,3 +100,6 @@ impl ArchiveMeta {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod fuzz;

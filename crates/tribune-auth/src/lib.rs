@@ -6,3 +6,7 @@ mod denial_counter;
 pub mod jwt;
 
 pub use authorizer::CatalogAuthorizer;
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

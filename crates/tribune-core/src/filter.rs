@@ -421,3 +421,6 @@ impl fmt::Display for QuotedText<'_> {
         f.write_str("\"")
     }
 }
+
+#[cfg(test)]
+mod fuzz;

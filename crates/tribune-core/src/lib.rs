@@ -88,3 +88,6 @@ pub use txn::{
     TxnResult,
 };
 pub use watch::{Watch, WatchOutcome, WatchedTopics, reauthorize_after};
+
+#[cfg(test)]
+mod fuzzer;

@@ -267,3 +267,6 @@ pub(crate) fn address_records(message: &[u8]) -> Vec<DnsRecord> {
     });
     usable.collect()
 }
+
+#[cfg(test)]
+mod fuzz;

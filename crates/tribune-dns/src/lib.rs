@@ -49,3 +49,7 @@ pub use config::{Config, DnsRateLimit, LiveDnsConfig, RecursorStrategy};
 pub use server::DnsServer;
 pub use sockets::DnsSockets;
 pub use source::{DnsSources, NoOtherDatacenters, ServiceQueryObserver};
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

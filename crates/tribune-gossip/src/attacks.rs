@@ -1,6 +1,7 @@
 //! Regression tests for attacks by a pool member, or by anyone who can reach an unencrypted pool. Each attack once
 //! caused lasting damage.
 
+mod fuzz;
 mod impostors;
 
 use std::collections::BTreeMap;

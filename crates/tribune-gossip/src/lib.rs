@@ -46,3 +46,7 @@ pub use member::{CLUSTER_TAG, GossipMember, MemberStatus, Suspicions};
 pub use pool::{GossipPool, GossipTasks, JoinOutcome, start_lan_pool, start_wan_pool};
 pub use rotation::{KeyringError, KeyringReport, KeyringServers};
 pub use transport::{EXCHANGE_BYTES_MAX, GossipTransport, MemberAddress, PACKET_BYTES_MAX};
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

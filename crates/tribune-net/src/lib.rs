@@ -55,3 +55,7 @@ pub use tls::datacenter_rules::{DatacenterRules, HostRole};
 pub use tls::identity::{PeerIdentity, PeerRole};
 pub use tls::issued_certificate::{AgentKey, ISSUED_DAYS};
 pub use tls::verifier::ClientAuth;
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

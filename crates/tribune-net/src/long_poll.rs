@@ -215,3 +215,6 @@ fn stand_in(version: Version, keeps_alive: bool) -> &'static [u8] {
         (_, false) => b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n",
     }
 }
+
+#[cfg(test)]
+mod fuzz;

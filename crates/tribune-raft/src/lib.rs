@@ -64,3 +64,7 @@ mod store_battery;
 #[cfg(test)]
 #[path = "../tests/crash.rs"]
 mod crash;
+
+#[cfg(test)]
+#[path = "../../tribune-core/src/fuzzer.rs"]
+mod fuzzer;

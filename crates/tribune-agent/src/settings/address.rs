@@ -171,7 +171,7 @@ mod tests {
     const DOCKER: (&str, &str) = ("docker0", "172.17.0.1/16");
 
     /// The host of `testdata/address_templates.txt`.
-    fn usual_host() -> HostAddresses {
+    pub(super) fn usual_host() -> HostAddresses {
         let interfaces = [
             LOOPBACK,
             DOCKER,
@@ -292,3 +292,6 @@ mod tests {
         check(&[LOOPBACK, ("eth0", "10.0.0.5/24")], true, Err("no IPv6 address"));
     }
 }
+
+#[cfg(test)]
+mod fuzz;

@@ -346,3 +346,6 @@ mod tests {
         warn(r#"key_prefix "" { policy = "read" } mesh = "read""#, &[]);
     }
 }
+
+#[cfg(test)]
+mod fuzz;

@@ -20,15 +20,15 @@ fn state() -> State {
     state
 }
 
-fn archive() -> Vec<u8> {
+pub(super) fn archive() -> Vec<u8> {
     let server = ArchiveServer { suffrage: 0, id: "s1".into(), address: "10.0.0.1:8300".into() };
     let meta = ArchiveMeta::new(4, 3, 1_795_619_892_590, vec![server]);
     write_archive(meta, 1_795_619_892, state().records()).unwrap()
 }
 
-type Files = Vec<(String, Vec<u8>)>;
+pub(super) type Files = Vec<(String, Vec<u8>)>;
 
-fn unpacked(archive: &[u8]) -> Files {
+pub(super) fn unpacked(archive: &[u8]) -> Files {
     let mut tar = tar::Archive::new(GzDecoder::new(archive));
     let entries = tar.entries().unwrap().map(|entry| {
         let mut entry = entry.unwrap();
@@ -39,7 +39,7 @@ fn unpacked(archive: &[u8]) -> Files {
     entries.collect()
 }
 
-fn packed(files: &Files) -> Vec<u8> {
+pub(super) fn packed(files: &Files) -> Vec<u8> {
     let mut tar = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     for (name, bytes) in files {
         let mut header = tar::Header::new_gnu();
@@ -50,7 +50,7 @@ fn packed(files: &Files) -> Vec<u8> {
 }
 
 /// Returns the files with correct checksums.
-fn summed(mut files: Files) -> Files {
+pub(super) fn summed(mut files: Files) -> Files {
     files.retain(|(name, _)| name != SUMS_FILE);
     let sums = files.iter().map(|(name, bytes)| {
         use sha2::Digest;

@@ -71,3 +71,6 @@ impl<'a> SignedToken<'a> {
         if names_key { SignatureVerdict::Forged } else { SignatureVerdict::OfUnknownKey }
     }
 }
+
+#[cfg(test)]
+mod fuzz;

@@ -360,3 +360,6 @@ mod tests {
         check(&replaced(4, never_written), stamp(2), "later ones exist");
     }
 }
+
+#[cfg(test)]
+mod fuzz;
