@@ -182,6 +182,8 @@ impl ConfigParser<'_> {
         let text = &self.rest[..end.unwrap_or(self.rest.len())];
         let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
         let number = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
+            // `from_str_radix` would accept a second sign.
+            Some(hex) if hex.starts_with(['+', '-']) => None,
             Some(hex) => i64::from_str_radix(hex, 16).ok().map(|it| (sign * it).into()),
             None => text.parse().ok(),
         };
@@ -312,10 +314,10 @@ impl ConfigParser<'_> {
                 let end = self.rest.find('\n').unwrap_or(self.rest.len());
                 self.skip_bytes(end);
             } else if self.rest.starts_with("/*") {
-                let Some(end) = self.rest.find("*/") else {
+                let Some(end) = self.rest[2..].find("*/") else {
                     return Err(self.error_here("unterminated comment; close it with */"));
                 };
-                self.skip_bytes(end + 2);
+                self.skip_bytes(end + "/**/".len());
             } else {
                 return Ok(());
             }
@@ -393,6 +395,7 @@ mod tests {
         check("{\"a\": {\"b\": [1.5, null]}}", json!({"a": {"b": [1.5, null]}}));
         check("/* x\n */ a = \"${v(\"q\")}\\n\\u00e4\"", json!({"a": "${v(\"q\")}\nä"}));
         check("a = <<-EOF\n    x\n      y\n    EOF\nb = 1", json!({"a": "x\n  y\n", "b": 1}));
+        check("/*/ a = 1 */ b = 2 /**/", json!({"b": 2}));
         check("key web { a = 1 }", json!({"key": {"web": {"a": 1}}}));
         check("", json!({}));
     }
@@ -413,6 +416,7 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_explained_with_its_place() {
         refuse("a = 1\nb = web", ConfigFormat::Hcl, "x:2:5: web is not a value: strings must be quoted");
+        refuse("a = -0x-8000000000000000", ConfigFormat::Hcl, "is not a number");
         refuse("a = 10s", ConfigFormat::Hcl, "x:1:5: 10s is not a number; durations");
         refuse("a {\n b = 1", ConfigFormat::Hcl, "x:2:7: unexpected end of input inside a block");
         refuse("a = \"x\ny\"", ConfigFormat::Hcl, "x:1:5: unterminated string on this line");
