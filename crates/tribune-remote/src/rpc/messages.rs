@@ -12,8 +12,8 @@ use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use tribune_core::state::{InstanceCounts, SnapshotRecord};
 use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, DatacenterName, FoldedName, Index, ServiceName, Timestamp,
-    TokenAuthority, TokenSource, Topic,
+    Authority, AuthorizeError, CallError, DatacenterName, FoldedName, Index, ServiceName, Timestamp, TokenAuthority,
+    TokenSource, Topic,
 };
 
 use crate::forward::error::ForwardError;
