@@ -29,7 +29,6 @@ jobs:
       options: --init
     steps:
       - uses: actions/checkout@v4
-      - run: rustup component add rustfmt clippy
       - run: .ci/quick
 
   gate:
@@ -41,5 +40,4 @@ jobs:
       options: --init --privileged --shm-size=1g
     steps:
       - uses: actions/checkout@v4
-      - run: rustup component add rustfmt clippy
       - run: .ci/run
