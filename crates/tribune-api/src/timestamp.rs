@@ -1,6 +1,13 @@
 //! RFC 3339 timestamps as Go formats them: `2026-11-25T15:01:00Z`.
 
+use std::time::Duration;
+
+use jiff::civil::{DateTime, datetime};
+use jiff::fmt::temporal::Pieces;
 use tribune_core::Timestamp;
+
+/// Civil times are used because `jiff::Timestamp` ends a day before 9999-12-31, which clients send to mean "never".
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// Formats a timestamp in UTC, to the second.
 pub fn format_rfc3339(time: Timestamp) -> String {
@@ -9,13 +16,15 @@ pub fn format_rfc3339(time: Timestamp) -> String {
 
 /// Formats a timestamp in UTC, to the millisecond. Omits trailing zeros, as Go does.
 pub fn format_rfc3339_millis(time: Timestamp) -> String {
-    let time = i64::try_from(time.0).ok().and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    time.unwrap_or(jiff::Timestamp::MAX).to_string()
+    format!("{}Z", EPOCH.saturating_add(Duration::from_millis(time.0)))
 }
 
 /// Parses a timestamp with any UTC offset, to the millisecond. Returns `None` if it is invalid or before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
-    u64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()).ok().map(Timestamp)
+    let pieces = Pieces::parse(text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time()?).duration_since(EPOCH);
+    let offset_ms = i128::from(pieces.to_numeric_offset()?.seconds()) * 1000;
+    u64::try_from(local.as_millis() - offset_ms).ok().map(Timestamp)
 }
 
 #[cfg(test)]
@@ -30,6 +39,7 @@ mod tests {
             (951_868_799_999, "2000-02-29T23:59:59Z"),
             (1_795_618_884_135, "2026-11-25T15:01:24Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00Z"),
+            (253_402_300_799_000, "9999-12-31T23:59:59Z"),
         ] {
             assert_eq!(format_rfc3339(Timestamp(millis)), text);
             assert_eq!(parse_rfc3339(text), Some(Timestamp(millis / 1000 * 1000)));
