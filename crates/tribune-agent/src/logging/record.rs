@@ -125,6 +125,7 @@ pub(super) fn module_name(target: &str) -> &str {
     const NAMES: &[(&str, &str)] = &[
         ("tribune_http", "agent.http"),
         ("tribune_dns", "agent.dns"),
+        ("tribune_auth", "agent.acl"),
         ("tribune_raft", "agent.server.raft"),
         ("openraft", "agent.server.raft"),
         ("tribune_local::sync", "agent.anti_entropy"),
