@@ -488,8 +488,8 @@ components:
           type: string
           description: |
             Depends on `Kind`. Node, instance and check: `added`, `changed` or `removed`. Key: `written`, `removed`,
-            `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `cut off` or
-            `reached again`. Gap: `incomplete`.
+            `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `unreachable` or
+            `reachable`. Gap: `incomplete`.
         Node: {type: string, description: "The affected node, or the elected server."}
         Address: {type: string}
         Port: {type: integer}

@@ -290,7 +290,7 @@ impl ChangeEntry {
             },
             "leader" => html! { (node()) " became leader" },
             "datacenter" => html! {
-                "Datacenter " a href=(visit.link_in(&self.datacenter, &[])) { (self.datacenter) } " was " (self.what)
+                "Datacenter " a href=(visit.link_in(&self.datacenter, &[])) { (self.datacenter) } " became " (self.what)
             },
             _ => html! { "Gap in the history: earlier changes are unavailable" },
         }

@@ -307,7 +307,7 @@ fn read_text(page: &Page) -> String {
 }
 
 #[tokio::test]
-async fn a_unhealthy_node_is_one_trouble_whatever_runs_there() {
+async fn an_unhealthy_node_is_one_trouble_whatever_runs_there() {
     const ANSWERS: Answers = &[
         ("/v1/status/leader", || json!("10.0.0.1:8300")),
         ("/v1/tribune/services", || {

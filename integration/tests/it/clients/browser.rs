@@ -39,7 +39,7 @@ const FAULTS: &str = r#"
     return faults.join("\n");
 "#;
 
-/// A datacenter as people have it: many services, a sick one, keys.
+/// A datacenter as people have it: many services, an unhealthy one, keys.
 fn start() -> TestNode {
     let configuration = json!({"ui_config": {"enabled": true}});
     let node = TestNode::start_with(NodeSettings { configuration, ..NodeSettings::default() }).unwrap();
@@ -143,7 +143,7 @@ fn everything_is_reached_by_keyboard() {
     };
     browser.press("2").unwrap();
     is_at("/services");
-    // The sick one is first.
+    // The unhealthy one is first.
     browser.press("j\u{e007}").unwrap();
     is_at("/services/service-7");
     browser.press("u").unwrap();
