@@ -171,6 +171,6 @@ mod tests {
         let error = resolve_address("localhost:x", 8301).await.unwrap_err().to_string();
         assert!(error.contains("\"x\" is not a port"), "{error}");
         let error = resolve_address("provider=aws secret_access_key=a", 8301).await.unwrap_err().to_string();
-        assert!(error.starts_with("\"provider=aws\": discovery") && !error.contains("secret"), "{error}");
+        assert!(error.starts_with("\"provider=aws\": cloud auto-join") && !error.contains("secret"), "{error}");
     }
 }

@@ -475,7 +475,7 @@ mod tests {
     fn a_webhook_that_cannot_be_called_is_refused_without_being_shown() {
         for url in ["hooks.example/secret", "ftp://hooks.example/secret", "https:///secret", "https://a b/secret"] {
             let refused = resolve(&format!("alerts {{\n webhook = {url:?} }}"), true).unwrap_err().to_string();
-            assert!(refused.contains("-hcl:2:2: alerts.webhook must be a URL"), "{refused}");
+            assert!(refused.contains("-hcl:2:2: alerts.webhook must be an https:// or http:// URL"), "{refused}");
             assert!(!refused.contains("secret"), "{refused}");
         }
     }

@@ -334,7 +334,7 @@ mod tests {
         let query = |raw: &str| QueryParameters::parse(raw).unwrap();
         let kinds = query("kind=check,key&kind=leader").parse_change_kinds().unwrap();
         assert_eq!(kinds, [ChangeKind::Check, ChangeKind::Key, ChangeKind::Leader]);
-        assert!(query("kind=checks").parse_change_kinds().unwrap_err().message.contains("there are node, instance"));
+        assert!(query("kind=checks").parse_change_kinds().unwrap_err().message.contains("one of node, instance"));
         assert_eq!(query("limit=5000").parse_change_limit(), Ok(1000));
         assert_eq!(query("").parse_change_limit(), Ok(100));
         assert!(query("limit=0").parse_change_limit().is_err() && query("limit=x").parse_change_limit().is_err());

@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn words_that_nobody_knows_are_refused() {
         for (text, why) in [
-            ("default_policy = \"maybe\"", "Unsupported default ACL policy: maybe; write allow or deny"),
+            ("default_policy = \"maybe\"", "Unsupported default ACL policy: maybe; use allow or deny"),
             ("down_policy = \"maybe\"", "Unsupported down ACL policy: maybe"),
             ("token_ttl = \"soon\"", "acl.token_ttl must be a duration"),
             ("bogus = 1", "unknown key \"acl.bogus\""),

@@ -101,7 +101,7 @@ fn a_changed_archive_is_refused() {
     assert_eq!(with(&|files| drop(files.remove(1))), format!("{unsound} file missing for \"state.bin\""));
     assert_eq!(with(&|files| drop(files.remove(2))), format!("{unsound} SHA256SUMS is missing"));
     assert_eq!(with(&|files| files[2].1.clear()), format!("{unsound} list missing hash for \"meta.json\""));
-    assert!(with(&|files| files.push(files[0].clone())).ends_with("twice"));
+    assert!(with(&|files| files.push(files[0].clone())).contains("duplicate file"));
     assert_eq!(with(&Vec::clear), format!("{unsound} SHA256SUMS is missing"));
 }
 

@@ -126,7 +126,7 @@ mod tests {
 
     /// The routes with a rest in these files, up to the rest.
     fn routes_with_rest(files: &[&str]) -> BTreeSet<String> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/routes");
         let read = |file: &&str| fs::read_to_string(folder.join(file)).unwrap();
         let text: String = files.iter().map(read).collect();
         let quoted = text.split('"').filter_map(|quoted| quoted.strip_suffix('}')?.split_once("{*"));

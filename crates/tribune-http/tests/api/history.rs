@@ -90,7 +90,7 @@ async fn wrong_questions_and_what_is_gone_are_told_so() {
     for (query, message) in [
         ("after=x", "Invalid cursor"),
         ("reverse&wait=1s", "use ?before"),
-        ("kind=checks", "there are node, instance, check, key, session, leader"),
+        ("kind=checks", "must be one of node, instance, check, key, session, leader"),
         ("key=a&prefix=b", "Cannot specify ?key with ?prefix"),
         ("limit=0", "Invalid limit"),
         ("since=x", "Invalid since"),

@@ -121,7 +121,7 @@ pub(super) mod tests {
             instance.start().await.unwrap();
             let answer = fetch(address).await;
             assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-            assert!(answer.ends_with(&format!("\r\n\r\nweb-1 of dc1 at {address}\n")), "{answer}");
+            assert!(answer.ends_with(&format!("\r\n\r\nweb-1 in dc1 at {address}\n")), "{answer}");
             instance.stop().await;
             assert!(!instance.is_running());
             assert_eq!(fetch(address).await, "");

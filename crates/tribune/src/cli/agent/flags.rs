@@ -254,10 +254,11 @@ mod tests {
 
     #[test]
     fn flags_become_keys() {
-        let line =
-            "agent --dev --http-port -1 --node-meta rack:a:1 --node-meta zone:b --recursor 1.1.1.1 --server=false";
+        let line = "agent --dev --http-port -1 --node-meta rack:a:1 --node-meta zone:b --recursor 1.1.1.1";
         let (settings, _) = Settings::read(&sources(line)).unwrap();
-        assert!(settings.is_dev && !settings.cluster.is_server());
+        assert!(settings.is_dev);
+        let is_server = |line| Settings::read_keys_only(&sources(line)).unwrap().0.cluster.is_server();
+        assert!(is_server("agent --hcl server=true") && !is_server("agent --hcl server=true --server=false"));
         let meta = &settings.identity.meta;
         assert_eq!((meta["rack"].as_str(), meta["zone"].as_str()), ("a:1", "b"));
         assert_eq!(settings.dns.recursors, ["1.1.1.1:53".parse().unwrap()]);

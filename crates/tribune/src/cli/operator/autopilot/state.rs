@@ -106,7 +106,7 @@ mod tests {
         let dead = AutopilotServer { last_contact: "-1ns".into(), ..AutopilotServer::default() };
         let mut text_of_dead = String::new();
         write_server(&mut text_of_dead, &dead);
-        assert!(text_of_dead.contains("Last Contact:    never, since this leader was elected\n"), "{text_of_dead}");
+        assert!(text_of_dead.contains("Last Contact:    never (since this leader was elected)\n"), "{text_of_dead}");
         assert!(text.ends_with("      Meta\n         \"version\": \"1.8.7\"\n"), "{text}");
     }
 }
