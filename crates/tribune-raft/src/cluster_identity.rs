@@ -172,7 +172,7 @@ mod tests {
             assert!(reason.contains(why), "{reason}");
         };
         refused(&identity("new", None), "two", &two, "server new belongs to no cluster yet");
-        refused(&one, "three", &two, "the call is for server three, this is server two");
+        refused(&one, "three", &two, "the call is for server three, but this is server two");
         refused(&identity("odd", Some("bb")), "two", &two, "server odd belongs to cluster bb, this one to aa");
         let far = ClusterIdentity { datacenter: "dc2".to_owned(), ..identity("far", Some("aa")) };
         refused(&far, "two", &two, "server far belongs to datacenter \"dc2\", this one to \"dc1\"");

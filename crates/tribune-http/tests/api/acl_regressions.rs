@@ -1,5 +1,4 @@
-//! Regression tests for past ACL vulnerabilities in Consul or Tribune, one test each. Those that need two datacenters
-//! or certificates are tested with those features.
+//! Regression tests for past ACL vulnerabilities in Consul or Tribune that need neither a second datacenter nor TLS.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
