@@ -122,7 +122,7 @@ fn cut_off(datacenter: &DatacenterStatus) -> Option<Problem> {
     let next = match datacenter.servers_alive {
         0 => "Check the network between the datacenters and port 8302 of its servers: tribune members -wan",
         // Gossip takes some time to mark members as failed after a partition.
-        _ => "Check the network between the datacenters. If it works, query a server there: tribune status -http-addr",
+        _ => "Check the network between the datacenters, then a server there: tribune status -http-addr=ADDRESS",
     };
     Some(problem(format!("Datacenter {name} is unreachable: {why}."), next.to_owned()))
 }
@@ -130,7 +130,7 @@ fn cut_off(datacenter: &DatacenterStatus) -> Option<Problem> {
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
     let (source, why) = (&copy.source, copy.error.as_ref()?);
     let next = format!(
-        "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr"
+        "Tokens deleted in {source} since then still work here. Also check {source}: tribune status -http-addr=ADDRESS"
     );
     Some(problem(format!("ACL replication from {source} is failing: {why}."), next))
 }
