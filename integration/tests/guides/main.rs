@@ -16,6 +16,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tribune-under-test");
 const DC1: &str = "admin=10.0.0.10 server1=10.0.1.11 server2=10.0.1.12 server3=10.0.1.13 web1=10.0.1.21";
 const DC2: &str = "server4=10.0.2.11 server5=10.0.2.12 server6=10.0.2.13";
 
+const README: &[&str] = &["../README.md"];
 const TUTORIAL: &[&str] = &["getting-started/tutorial.md"];
 const PRODUCTION: &[&str] = &[
     "operations/deployment.md",
@@ -44,9 +45,15 @@ fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
 
 #[test]
 fn every_shell_block_is_run_or_says_why_not() {
-    for page in [TUTORIAL, PRODUCTION, UPGRADE, MIGRATION].concat() {
+    for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION].concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn the_tour_in_the_readme_works() {
+    follow("readme", "laptop=192.168.1.2", BINARY, README);
 }
 
 #[test]
