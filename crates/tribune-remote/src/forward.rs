@@ -6,7 +6,6 @@ pub(crate) mod error;
 pub(crate) mod fetcher;
 pub(crate) mod origin_header;
 pub(crate) mod query;
-pub(crate) mod repeated_reads;
 pub(crate) mod request;
 pub(crate) mod response_body;
 pub(crate) mod single_flight;

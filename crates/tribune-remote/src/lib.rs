@@ -10,7 +10,7 @@
 //! ```text
 //!  DcLayer ─▶ Forwarder ─▶ ResponseFetcher ─ not cached ─▶ FederationTransport ─▶ net::Balancer
 //!                              │                           directly, else by relay
-//!                            ForwardCache, SingleFlight, CacheRefresher, RepeatedReads
+//!                            ForwardCache, SingleFlight, CacheRefresher
 //! ```
 //!
 //! Metrics: `tribune.wan.attempts_failed` and `tribune.wan.answered` (by datacenter), `tribune.wan.hedged`,

@@ -16,7 +16,6 @@ use tribune_net::{EndpointDiscovery, NodeTransport};
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::repeated_reads::RequestFingerprint;
 use crate::forward::request;
 use crate::forward::response_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
@@ -91,18 +90,14 @@ impl Uplink {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
-        let fingerprint = RequestFingerprint::of(&self.transport.own, &request);
-        if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
-            return response;
-        }
         let named = remote_datacenter(&self.transport.own, request.uri());
         let forwarded = match request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
         };
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
-            None => self.fetcher.answer(&self.transport.own, forwarded, fingerprint).await,
-            Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded, fingerprint).await,
+            None => self.fetcher.answer(&self.transport.own, forwarded).await,
+            Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded).await,
             Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
         }
     }

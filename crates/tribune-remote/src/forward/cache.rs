@@ -195,11 +195,6 @@ impl ForwardCache {
         Some(gone)
     }
 
-    /// Returns whether a task refreshes the entry.
-    pub(crate) fn has_refresher(&self, key: &str) -> bool {
-        self.entries.get(key).is_some_and(|entry| entry.has_refresher)
-    }
-
     /// Claims an entry for refreshing. Returns `false` if it is already claimed or cannot be refreshed.
     pub(crate) fn claim_refresh(&mut self, key: &str) -> bool {
         match self.entries.get_mut(key) {

@@ -20,7 +20,6 @@ use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
 use crate::forward::cache::{AgedResponse, DEFAULT_AGE_MAX, ForwardCache, ForwardedResponse};
 use crate::forward::cache_refresher::CacheRefresher;
 use crate::forward::error::ForwardError;
-use crate::forward::repeated_reads::{CachedRead, RepeatedReads, RequestFingerprint};
 use crate::forward::request::{self, ForwardedRequest, HoldPolicy, RequestKind};
 use crate::forward::response_body;
 use crate::forward::single_flight::{JoinPolicy, SingleFlight};
@@ -124,7 +123,6 @@ pub(crate) struct ResponseFetcher {
     /// Memory budget for responses being buffered, in units of [`MEMORY_UNIT_BYTES`].
     memory_permits: Arc<Semaphore>,
     refresher: CacheRefresher,
-    repeated_reads: RepeatedReads,
     config: ForwardingConfig,
 }
 
@@ -132,8 +130,6 @@ pub(crate) struct ResponseFetcher {
 #[derive(Debug)]
 struct ShareableRequest {
     key: Arc<str>,
-    /// The token version, which is part of the key.
-    token_version: u64,
     mode: FetchMode,
     /// Whether a stale response may be served if the fetch fails.
     allows_stale: bool,
@@ -152,40 +148,24 @@ impl ResponseFetcher {
         let cache = Arc::new(Mutex::new(ForwardCache::new(config.cache_bytes_max)));
         let refresher = CacheRefresher::new(transport.clone(), cache.clone(), &config);
         let room = Arc::new(Semaphore::new(COLLECTING_BYTES_MAX / MEMORY_UNIT_BYTES));
-        let (single_flight, repeated_reads) = (SingleFlight::new(), RepeatedReads::default());
-        Self { transport, cache, single_flight, memory_permits: room, refresher, repeated_reads, config }
+        let single_flight = SingleFlight::new();
+        Self { transport, cache, single_flight, memory_permits: room, refresher, config }
     }
 
-    /// Returns the response from `datacenter` for a client. With a fingerprint, later identical requests may be served
-    /// by [`ResponseFetcher::answer_repeated`].
+    /// Serves a client's request from the cache or from `datacenter`. Failures become error responses.
     pub(crate) async fn answer(
         &self,
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
-        fingerprint: Option<RequestFingerprint>,
     ) -> Response<RemoteBody> {
         let forwarded = forwarded.with_wan_addresses(datacenter);
-        self.try_answer(datacenter, forwarded, fingerprint).await.unwrap_or_else(|failure| failure.to_response())
-    }
-
-    /// Fast path for a request that was served from the cache before. Applies only if its token version is unchanged
-    /// and a task is refreshing the entry.
-    pub(crate) fn answer_repeated(&self, fingerprint: &RequestFingerprint) -> Option<Response<RemoteBody>> {
-        let read = self.repeated_reads.get(fingerprint)?;
-        let CachedRead { datacenter, key, token, token_version, control } = &*read;
-        if self.transport.token_version(datacenter, token) != Some(*token_version)
-            || !self.cache.lock().has_refresher(key)
-        {
-            return None;
-        }
-        self.fresh_answer(datacenter, key, control)
+        self.try_answer(datacenter, forwarded).await.unwrap_or_else(|failure| failure.to_response())
     }
 
     async fn try_answer(
         &self,
         datacenter: &DatacenterName,
         mut forwarded: ForwardedRequest,
-        fingerprint: Option<RequestFingerprint>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         // Box the slow paths to keep the cache-hit future small.
         let Some(question) = self.classify_request(datacenter, &forwarded).await? else {
@@ -199,13 +179,7 @@ impl ResponseFetcher {
                 let Some(response) = self.fresh_answer(datacenter, &question.key, &control) else {
                     return Box::pin(self.answer_and_keep(datacenter, forwarded, question, control)).await;
                 };
-                let ShareableRequest { key, token_version, .. } = question;
-                self.refresher.start_refresh(datacenter, &forwarded, &key);
-                if let Some(fingerprint) = fingerprint {
-                    let (datacenter, token) = (datacenter.clone(), forwarded.token());
-                    self.repeated_reads
-                        .insert(fingerprint, CachedRead { datacenter, key, token, token_version, control });
-                }
+                self.refresher.start_refresh(datacenter, &forwarded, &question.key);
                 Ok(response)
             }
         }
@@ -401,7 +375,7 @@ impl ResponseFetcher {
         };
         let token_version = version.unwrap_or_default();
         let key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
-        Ok(Some(ShareableRequest { key, token_version, mode, allows_stale: is_discovery && version.is_some() }))
+        Ok(Some(ShareableRequest { key, mode, allows_stale: is_discovery && version.is_some() }))
     }
 }
 

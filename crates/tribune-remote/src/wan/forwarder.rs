@@ -19,7 +19,6 @@ use tribune_net::{
 
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::repeated_reads::RequestFingerprint;
 use crate::forward::request::{self, ForwardedRequest};
 use crate::forward::target::NodeCall;
 use crate::wan::outbound_tokens::OutboundTokens;
@@ -63,18 +62,14 @@ impl Forwarder {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
-        let fingerprint = RequestFingerprint::of(datacenter, &request);
-        if let Some(response) = fingerprint.as_ref().and_then(|it| self.fetcher.answer_repeated(it)) {
-            return response;
-        }
-        // Box the slow path to keep the cache-hit future small.
+        // Boxed to keep the futures of local requests small.
         Box::pin(async move {
             let forwarded = match request::from_client_request(request).await {
                 // The other datacenter does not know this one's nodes.
                 Ok(forwarded) => forwarded.resolve_near_agent(None),
                 Err(failure) => return failure.to_response(),
             };
-            self.fetcher.answer(datacenter, forwarded, fingerprint).await
+            self.fetcher.answer(datacenter, forwarded).await
         })
         .await
     }

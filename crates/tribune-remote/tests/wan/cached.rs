@@ -326,7 +326,6 @@ async fn only_origins_with_equal_settings_share_a_cached_response() {
     let (_world, _shelf, forwarder) = world();
     let plain = EntrySettings::default();
     let pretty = EntrySettings { is_pretty: true, ..plain };
-    // The third request is a repeated read, which has a key of its own.
     for (settings, expected) in [(plain, "MISS"), (plain, "HIT"), (plain, "HIT"), (pretty, "MISS"), (pretty, "HIT")] {
         let (_, headers, _) = read(forwarder.answer(&dc("dc2"), entered_in("dc1", settings, CACHED)).await).await;
         assert_eq!(headers["x-cache"], expected);
