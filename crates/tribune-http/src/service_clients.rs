@@ -1,7 +1,7 @@
 //! Tracks which clients query this server for each service, so that operators can see whether a service is still in
 //! use.
 //!
-//! Every service request passes through here. Recording a known client takes no lock and does not allocate.
+//! Every service request passes through here. A service's mutex is taken only to add a client.
 
 use std::net::IpAddr;
 use std::sync::Arc;
