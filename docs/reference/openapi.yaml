@@ -21,6 +21,8 @@ tags:
     description: Health summaries of services, nodes and instances.
   - name: History
     description: Past changes, as recorded by the server that responds.
+  - name: Federation
+    description: The state and membership of datacenters.
   - name: ACL
     description: ACL diagnostics and the admission of secondary datacenters.
 
@@ -55,8 +57,8 @@ paths:
       operationId: listServiceDatacenters
       summary: List the datacenters that run a service
       description: |
-        Served from summaries that servers replicate in the background, so it does not wait for other datacenters.
-        Requires `service:read` on the service. Returns 404 if the servers have their WAN port disabled.
+        Served from the cache of remote services. `X-Tribune-Unreachable` lists the datacenters whose entries are stale
+        or missing. Requires `service:read` on the service.
       parameters:
         - {name: name, in: path, required: true, description: The service name., schema: {type: string}}
       responses:
@@ -222,6 +224,87 @@ paths:
           content:
             application/json:
               schema: {type: array, items: {$ref: "#/components/schemas/CheckStatusTime"}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/datacenters:
+    get:
+      tags: [Federation]
+      operationId: getFederation
+      summary: Show the state of each datacenter and the problems of the federation
+      description: |
+        The view of the server that responds, which needs no leader. It first checks links that have been quiet, which
+        can take a few seconds. Without `operator:read`, some fields are absent and the problems omit their causes.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The local datacenter, then the others by name.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Datacenters, Problems]
+                properties:
+                  Datacenters: {type: array, items: {$ref: "#/components/schemas/DatacenterState"}}
+                  Problems: {type: array, items: {type: string}, description: Each ends with what to do.}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/datacenters/{name}:
+    parameters:
+      - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
+    delete:
+      tags: [Federation]
+      operationId: removeDatacenter
+      summary: Remove a datacenter
+      description: >-
+        Removes it everywhere and rejects its certificates until it is admitted again. In the primary, also withdraws
+        its ACL admission. The local datacenter and the primary cannot be removed. Requires `operator:write`.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404":
+          description: The datacenter is not known.
+          content: {text/plain: {schema: {type: string}}}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/datacenters/{name}/admit:
+    parameters:
+      - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
+    put:
+      tags: [Federation]
+      operationId: acceptDatacenter
+      summary: Accept a removed or rebuilt datacenter
+      description: >-
+        Lifts a ban, and lets another cluster take the name over for one hour. Requires `operator:write`. If it names
+        the primary and the local ACL data is this datacenter's own, that data is replaced, which requires `acl:write`.
+      parameters:
+        - name: replace-acls
+          in: query
+          description: Also let the primary replace a replica that came from another cluster. Requires `acl:write`.
+          allowEmptyValue: true
+          schema: {type: string}
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/datacenters/{name}/primary:
+    parameters:
+      - {name: name, in: path, required: true, description: The datacenter name., schema: {type: string}}
+    put:
+      tags: [Federation]
+      operationId: promoteDatacenter
+      summary: Promote the local datacenter to primary
+      description: >-
+        Must be sent to the named datacenter, and overrides `primary_datacenter` everywhere. Requires a global token
+        with `operator:write` and `acl:write`.
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -582,6 +665,26 @@ components:
               Last: {type: string, format: date-time}
               DryRun: {type: boolean, description: True if the default policy `allow` let the request through.}
 
+    DatacenterState:
+      type: object
+      description: The fields from `Reason` on require `operator:read`.
+      required: [Name, State, Since, Servers, ServersAlive, RoundTrip]
+      properties:
+        Name: {type: string}
+        State:
+          type: string
+          description: "`local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`."
+        Removed: {type: boolean, description: Present if it is rejected because an operator removed it.}
+        Since: {type: string, format: date-time, description: When it entered that state or the server started.}
+        Servers: {type: integer, description: Servers that have not left.}
+        ServersAlive: {type: integer, description: Zero while it is unreachable or rejected.}
+        RoundTrip: {type: number, nullable: true, description: In seconds.}
+        Reason: {type: string, description: Why it is not reached directly.}
+        Primary: {type: string, description: The datacenter that it treats as the primary. Empty without ACLs.}
+        Version: {type: string, description: The distinct versions of its servers.}
+        CertificateExpires: {type: string, format: date-time, nullable: true, description: The earliest of its servers.}
+        CacheAge: {type: number, nullable: true, description: Seconds since its cached services were confirmed.}
+        ClusterID: {type: string, description: The cluster that owns the name.}
     Admission:
       type: object
       required: [Datacenter]

@@ -329,6 +329,16 @@ impl TestCluster {
         self.nodes[number].restart()
     }
 
+    /// Kills all agents, restarts them with empty disks as a new cluster, and waits until it has formed.
+    pub fn rebuild(&mut self) -> Result<()> {
+        for node in &mut self.nodes {
+            node.kill()?;
+            std::fs::remove_dir_all(node.data_dir())?;
+        }
+        self.nodes.iter_mut().try_for_each(TestNode::relaunch)?;
+        self.wait_formed().map(drop)
+    }
+
     /// Pauses an agent with SIGSTOP. Its connections stay open.
     pub fn pause(&self, number: usize) -> Result<()> {
         self.nodes[number].signal(Signal::SIGSTOP)

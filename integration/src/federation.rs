@@ -1,5 +1,6 @@
 //! Several federated datacenters with certificates from one CA, connected by links that can inject faults.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -29,6 +30,10 @@ pub struct Member {
     pub clients: usize,
     /// The hosts of the datacenter's agents, as in [`ClusterSettings`].
     pub hosts: Vec<Host>,
+    /// Merged into the configuration of each of its agents, after all other settings.
+    pub configuration: Value,
+    /// The numbers of the datacenters in its servers' `retry_join_wan`. `None` means all.
+    pub joins: Option<Vec<usize>>,
 }
 
 /// The settings of a test federation.
@@ -58,7 +63,20 @@ impl Member {
     /// A datacenter on loopback addresses.
     pub fn new(datacenter: &str, servers: usize, clients: usize) -> Self {
         let [datacenter, label] = [datacenter; 2].map(str::to_owned);
-        Self { datacenter, label, servers, clients, hosts: Vec::new() }
+        Self { datacenter, label, servers, clients, hosts: Vec::new(), configuration: json!({}), joins: None }
+    }
+
+    /// Merges `over` into the datacenter's configuration.
+    #[must_use]
+    pub fn configured(mut self, over: &Value) -> Self {
+        merge_json(&mut self.configuration, over);
+        self
+    }
+
+    /// Sets the datacenters that it joins.
+    #[must_use]
+    pub fn joining(self, numbers: &[usize]) -> Self {
+        Self { joins: Some(numbers.to_vec()), ..self }
     }
 }
 
@@ -99,9 +117,11 @@ impl Federation {
         let join_addresses: Vec<_> =
             locations.iter().zip(&links).map(|(locations, links)| join_address(locations, links)).collect();
         let mut running = Vec::new();
-        for ((cluster, locations), links) in clusters.into_iter().zip(locations).zip(&links) {
+        for (((cluster, locations), links), member) in
+            clusters.into_iter().zip(locations).zip(&links).zip(&settings.members)
+        {
             let node_configuration = (0..locations.len())
-                .map(|number| node_configuration(&authority, &cluster, number, links, &join_addresses))
+                .map(|number| node_configuration(&authority, member, number, links, &join_addresses))
                 .collect::<Result<Vec<_>>>()?;
             running.push(TestCluster::launch(cluster, locations, &node_configuration)?);
         }
@@ -143,6 +163,38 @@ impl Federation {
     /// Sets the condition of every link.
     pub fn set_all(&self, condition: LinkCondition) -> Result<()> {
         (0..self.links.len()).try_for_each(|number| self.set(number, condition))
+    }
+
+    /// Silences the connections that one datacenter opens to another. Those that the other one opens still work.
+    pub fn cut_one_way(&self, from: usize, to: usize) -> Result<()> {
+        ensure!(!self.links[to].is_empty(), "this federation was started without links");
+        self.links[to].iter().try_for_each(|link| link.silence(&self.server_addresses(from)))
+    }
+
+    /// Silences all connections between two datacenters.
+    pub fn cut(&self, one: usize, other: usize) -> Result<()> {
+        self.cut_one_way(one, other)?;
+        self.cut_one_way(other, one)
+    }
+
+    /// Cuts a datacenter off from all others. Its own servers still reach each other's WAN ports.
+    pub fn isolate(&self, number: usize) -> Result<()> {
+        (0..self.clusters.len()).filter(|other| *other != number).try_for_each(|other| self.cut(number, other))
+    }
+
+    /// Removes all cuts and opens every link.
+    pub fn heal(&self) -> Result<()> {
+        self.links.iter().flatten().try_for_each(Link::heal)
+    }
+
+    /// Returns the number of connections that one datacenter has opened to another so far, including silenced ones.
+    pub fn dials(&self, from: usize, to: usize) -> u64 {
+        self.links[to].iter().map(|link| link.dials(&self.server_addresses(from))).sum()
+    }
+
+    /// Returns the addresses from which the servers of a datacenter connect.
+    fn server_addresses(&self, number: usize) -> Vec<IpAddr> {
+        self.clusters[number].server_addresses().iter().map(|address| address.ip()).collect()
     }
 
     /// Adds `round_trip` to the round-trip time between any two datacenters.
@@ -226,18 +278,22 @@ fn join_address(locations: &[NodeLocation], links: &[Link]) -> String {
 
 fn node_configuration(
     authority: &CertificateAuthority,
-    cluster: &ClusterSettings,
+    member: &Member,
     number: usize,
     links: &[Link],
     join_addresses: &[String],
 ) -> Result<Value> {
-    if number >= cluster.servers {
-        return Ok(authority.client(&cluster.datacenter)?.configuration());
+    let is_server = number < member.servers;
+    let files = if is_server { authority.server(&member.datacenter) } else { authority.client(&member.datacenter) };
+    let mut configuration = files?.configuration();
+    if is_server {
+        let joins = |other: &usize| member.joins.as_ref().is_none_or(|joins| joins.contains(other));
+        let addresses: Vec<_> = (0..join_addresses.len()).filter(joins).map(|other| &join_addresses[other]).collect();
+        merge_json(&mut configuration, &json!({"retry_join_wan": addresses, "retry_interval_wan": "1s"}));
     }
-    let mut configuration = authority.server(&cluster.datacenter)?.configuration();
-    merge_json(&mut configuration, &json!({"retry_join_wan": join_addresses, "retry_interval_wan": "1s"}));
     if let Some(link) = links.get(number) {
         merge_json(&mut configuration, &json!({"advertise_addr_wan": link.address()}));
     }
+    merge_json(&mut configuration, &member.configuration);
     Ok(configuration)
 }

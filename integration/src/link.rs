@@ -7,9 +7,10 @@
 mod datagram;
 mod stream;
 
-use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -73,9 +74,11 @@ enum Direction {
 }
 
 /// The condition as forwarders see it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct LinkState {
     condition: LinkCondition,
+    /// The source addresses whose connections are silent, whatever the condition.
+    silenced: BTreeSet<IpAddr>,
     /// One-way delay.
     delay: Duration,
     /// Incremented to close all open connections.
@@ -90,6 +93,8 @@ struct LinkCounters {
     connections: AtomicU64,
     to_target: AtomicU64,
     from_target: AtomicU64,
+    /// Accepted connections by source address, whether they were forwarded or not.
+    dials: Mutex<BTreeMap<IpAddr, u64>>,
     /// Sum of the state versions that the listeners have applied.
     applied: AtomicU64,
 }
@@ -98,7 +103,8 @@ impl Link {
     /// Opens a link at `address` to the same ports of `target`.
     pub fn open(address: Ipv4Addr, target: Ipv4Addr, forwards: &[ForwardedPort]) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let open = LinkState { condition: LinkCondition::Open, delay: Duration::ZERO, epoch: 0, version: 0 };
+        let (condition, silenced) = (LinkCondition::Open, BTreeSet::new());
+        let open = LinkState { condition, silenced, delay: Duration::ZERO, epoch: 0, version: 0 };
         let (state, states) = watch::channel(open);
         let counters = Arc::new(LinkCounters::default());
         for forward in forwards {
@@ -122,6 +128,22 @@ impl Link {
     /// Sets the condition and returns once it is in effect.
     pub fn set(&self, condition: LinkCondition) -> Result<()> {
         self.change(|state| state.condition = condition)
+    }
+
+    /// Makes the link silent for connections from these addresses, in both directions. Datagrams are not affected.
+    pub fn silence(&self, sources: &[IpAddr]) -> Result<()> {
+        self.change(|state| state.silenced.extend(sources))
+    }
+
+    /// Opens the link for all sources.
+    pub fn heal(&self) -> Result<()> {
+        self.change(|state| (state.condition, state.silenced) = (LinkCondition::Open, BTreeSet::new()))
+    }
+
+    /// Returns the number of connections that these addresses have opened so far, including silenced ones.
+    pub fn dials(&self, sources: &[IpAddr]) -> u64 {
+        let dials = self.counters.dials.lock().unwrap_or_else(PoisonError::into_inner);
+        sources.iter().filter_map(|source| dials.get(source)).sum()
     }
 
     /// Sets the one-way delay. A round trip takes twice as long.
@@ -162,6 +184,10 @@ impl Drop for Link {
 }
 
 impl LinkState {
+    fn passes_for(&self, source: IpAddr, direction: Direction) -> bool {
+        self.passes(direction) && !self.silenced.contains(&source)
+    }
+
     fn passes(&self, direction: Direction) -> bool {
         match self.condition {
             LinkCondition::Open => true,
@@ -173,6 +199,10 @@ impl LinkState {
 }
 
 impl LinkCounters {
+    fn count_dial(&self, source: IpAddr) {
+        *self.dials.lock().unwrap_or_else(PoisonError::into_inner).entry(source).or_default() += 1;
+    }
+
     fn count(&self, direction: Direction, bytes: usize) {
         let counter = match direction {
             Direction::ToTarget => &self.to_target,
@@ -248,6 +278,19 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.ends_with("behind"), "{answer}");
+    }
+
+    #[test]
+    fn a_link_is_silent_only_for_the_silenced_sources() {
+        let (_backend, link, entry) = linked();
+        let (own, other) = ([Ipv4Addr::LOCALHOST.into()], [Host::loopback().address.into()]);
+        link.silence(&other).unwrap();
+        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        link.silence(&own).unwrap();
+        assert!(ask(entry, Duration::from_millis(200)).is_err());
+        link.heal().unwrap();
+        assert_eq!(ask(entry, LIMIT).unwrap(), "behind");
+        assert_eq!((link.dials(&own), link.dials(&other)), (3, 0));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Assembly of a running node, and its startup and shutdown order.
 //!
 //! ```text
-//!   data directory ─▶ sockets ─▶ LAN pool ─▶ replica, WAN pool │ uplink ─▶ local agent ─▶ ports, DNS, HTTP   (start)
-//!   HTTP and DNS listeners ─▶ local agent ─▶ WAN pool ─▶ tasks, replica ─▶ LAN pool ─▶ data directory        (stop)
+//!   data directory ─▶ sockets ─▶ LAN pool ─▶ replica, cache │ uplink ─▶ local agent ─▶ ports, DNS, HTTP   (start)
+//!   HTTP and DNS listeners ─▶ local agent ─▶ links, tasks, replica ─▶ LAN pool ─▶ data directory          (stop)
 //! ```
 //!
 //! A server holds a replica of the catalog and may be a gateway to other datacenters. A client agent has an uplink to
@@ -21,7 +21,7 @@ use tracing::{info, warn};
 use tribune_api::query_parameters::is_likely_blocking;
 use tribune_core::RemoteLookup;
 use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
-use tribune_gossip::GossipPool;
+use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
 use tribune_remote::{PreparedQueryExecutor, RpcService};
@@ -34,9 +34,9 @@ use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
-    BoundSockets, CLIENT_SIXTEENTHS, HttpFrontend, NodeListenerContext, NodeSecurity, RunningNode, RunningParts,
-    RunningRole, StartContext, TokenAuthorities, UnixSocketFile, bind_all, serve_dns_over_https, serve_dns_over_tls,
-    share_open_files, start_lan_pool,
+    BoundSockets, CLIENT_SIXTEENTHS, Federation, HttpFrontend, NodeListenerContext, NodeSecurity, RunningNode,
+    RunningParts, RunningRole, StartContext, TokenAuthorities, UnixSocketFile, WanJoiner, bind_all,
+    serve_dns_over_https, serve_dns_over_tls, share_open_files, start_lan_pool,
 };
 use crate::retry_join::PoolJoiner;
 use crate::settings::Settings;
@@ -59,7 +59,7 @@ pub enum DaemonExit {
 pub struct Daemon {
     pub(crate) node: Arc<RunningNode>,
     running_agent: tribune_local::LocalAgentTasks,
-    pools: Vec<(GossipPool, tribune_gossip::GossipTasks)>,
+    lan_tasks: GossipTasks,
     tasks: JoinSet<&'static str>,
     stop_serving: CancellationToken,
     stop_leading: CancellationToken,
@@ -109,12 +109,12 @@ impl Daemon {
             probe_credentials: &security.probe_credentials,
             request_runtime: &request_runtime,
         };
-        let lan = start_lan_pool(&context, &security, gossip).await?;
-        security.set_datacenter_rules(&settings, &lan.0);
-        security.warn_of_open_ports(&settings, lan.0.is_encrypted());
-        let (role, wan_pool) = RunningRole::start(&context, &lan.0, &security).await?;
+        let (lan, lan_tasks) = start_lan_pool(&context, &security, gossip).await?;
+        security.set_datacenter_rules(&settings, &lan);
+        security.warn_of_open_ports(&settings, lan.is_encrypted());
+        let role = RunningRole::start(&context, &lan, &security).await?;
         let authorities = Arc::new(TokenAuthorities::new(tokens.clone(), &role, &settings));
-        let started = context.start_local_agent(&role, &lan.0, authorities.clone(), record.clone()).await;
+        let started = context.start_local_agent(&role, &lan, authorities.clone(), record.clone()).await;
         let (local_agent, running_agent) = match started {
             Ok(started) => started,
             Err(error) => {
@@ -124,7 +124,7 @@ impl Daemon {
         };
         let parts = RunningParts {
             role,
-            lan_pool: lan.0.clone(),
+            lan_pool: lan,
             served: bound.served_addresses(),
             advertised: bound.advertised,
             local_agent,
@@ -144,7 +144,7 @@ impl Daemon {
         let mut daemon = Self {
             node,
             running_agent,
-            pools: wan_pool.into_iter().chain([lan]).collect(),
+            lan_tasks,
             tasks: JoinSet::new(),
             stop_serving: CancellationToken::new(),
             stop_leading: CancellationToken::new(),
@@ -220,21 +220,19 @@ impl Daemon {
         self.node.parts.role.shutdown().await;
         self.node.has_left.send_replace(Some(leaves));
         wait_for_tasks(self.tasks).await;
-        for (_, running) in self.pools {
-            running.stop().await;
-        }
+        self.lan_tasks.stop().await;
         drop(self.data_dir);
         info!("agent shutdown complete");
     }
 
-    /// Leaves both pools, the WAN pool first while this node can still serve other datacenters. A server stops serving
+    /// Leaves the federation, while this node can still serve it, and then the datacenter. A server stops serving
     /// once it is out of the Raft configuration, because most requests would only block.
     async fn leave_datacenter(&self) {
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {
             RunningRole::Server(server, federation) => {
                 if let Some(federation) = federation {
-                    federation.pool.leave().await;
+                    federation.leave().await;
                 }
                 let retire = async {
                     server.leave_consensus().await;
@@ -291,10 +289,9 @@ impl Daemon {
         let forwarder = federation.as_ref().map(|federation| federation.forwarder.clone());
         let (authorizer, catalog) = (self.node.parts.authorizer.clone(), Arc::new(server.replica.clone()));
         if authorizer.default_policy().is_some() {
-            let copies_primary = settings.primary_datacenter != settings.datacenter;
             let initial_management = settings.acl.initial_management.clone();
-            let primary = (!copies_primary).then(|| settings.datacenter.clone());
-            let config = AclDutiesConfig { copies_primary, primary, initial_management };
+            let (own, configured_primary) = (settings.datacenter.clone(), settings.primary_datacenter.clone());
+            let config = AclDutiesConfig { own, configured_primary, initial_management };
             let (duties, stop) = (AclDuties::new(server.replica.clone(), config), self.stop_leading.clone());
             self.tasks.spawn(async move {
                 duties.run(stop).await;
@@ -305,12 +302,13 @@ impl Daemon {
             .with_primary(settings.primary_datacenter.clone())
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
         if let Some(federation) = &federation {
-            federation.watch_links(server.replica.clone(), &mut self.tasks, self.stop_leading.clone());
+            federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
             rpc_service = rpc_service.with_query_executor(federation.query_executor.clone());
             if rpc_service.has_access_control() {
                 let (replica, tokens) = (server.replica.clone(), self.node.parts.tokens.clone());
                 let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());
-                federation.replicate_acl(replica, token, &mut self.tasks, self.stop_leading.clone());
+                let primary = settings.primary_datacenter.clone();
+                federation.replicate_acl(replica, primary, token, &mut self.tasks, self.stop_leading.clone());
             }
         }
         let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
@@ -339,7 +337,7 @@ impl Daemon {
             RunningRole::Server(_, None) => {
                 Arc::new(PreparedQueryExecutor::new(self.node.settings.load().datacenter.clone(), role.catalog()))
             }
-            RunningRole::Client(uplink) => Arc::new(uplink.catalog_cache()),
+            RunningRole::Client(uplink) => uplink.remote_lookup(),
         };
         let has_whole_catalog = matches!(role, RunningRole::Server(..));
         let sources = DnsSources {
@@ -375,12 +373,10 @@ impl Daemon {
     fn join_pools(&mut self) {
         let cluster = &self.node.settings.load().cluster;
         let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
-        let lan = PoolJoiner { pool, joining, port: self.node.gossip_port(false), pool_name: "LAN", lan_pool: None };
+        let lan = PoolJoiner { pool, joining, port: self.node.gossip_port(false) };
         self.join_tasks.spawn(lan.run(self.stop_serving.clone()));
         if let RunningRole::Server(_, Some(federation)) = &self.node.parts.role {
-            let (pool, joining) = (federation.pool.clone(), cluster.wan.clone());
-            let lan_pool = Some(self.node.parts.lan_pool.clone());
-            let wan = PoolJoiner { pool, joining, port: self.node.gossip_port(true), pool_name: "WAN", lan_pool };
+            let wan = WanJoiner::new(Federation::clone(federation), cluster.wan.clone(), self.node.gossip_port(true));
             self.join_tasks.spawn(wan.run(self.stop_serving.clone()));
         }
     }

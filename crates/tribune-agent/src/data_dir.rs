@@ -6,6 +6,7 @@
 //!   node-id        the node's UUID
 //!   raft/          log, vote, snapshots        (tribune-raft)
 //!   local/         the agent's own services    (tribune-local)
+//!   federation/    cached services of other datacenters
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -153,7 +154,7 @@ fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> 
                  different data_dir and register the services again"
             ))
         );
-        return write_atomically(&path.join(MARKER_FILE), &DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
+        return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
     };
     let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
     ensure!(
@@ -217,12 +218,12 @@ fn load_node_id(path: &Path, wanted: Option<&str>, drawn: &str) -> anyhow::Resul
     Ok(kept)
 }
 
-/// Atomically replaces a small file by renaming a temporary file. `mode` applies to a new file, subject to the umask.
-pub(crate) fn write_atomically(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+/// Atomically replaces a file by renaming a temporary file. `mode` applies to a new file, subject to the umask.
+pub(crate) fn write_atomically(file: &Path, content: impl AsRef<[u8]>, mode: u32) -> anyhow::Result<()> {
     let draft = file.with_extension("new");
     let write = || -> io::Result<()> {
         let mut open = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&draft)?;
-        open.write_all(text.as_bytes())?;
+        open.write_all(content.as_ref())?;
         open.sync_all()?;
         fs::rename(&draft, file)?;
         File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()

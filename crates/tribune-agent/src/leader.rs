@@ -5,10 +5,12 @@
 //! resent blindly.
 
 mod acl;
+mod acl_primary;
 mod acl_replication;
 mod announcements;
 mod autopilot;
 mod certified_servers;
+mod config_entries;
 mod datacenter_links;
 mod gossip_quorum;
 #[cfg(test)]
@@ -24,6 +26,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use tribune_core::config_entry::ConfigEntry;
 use tribune_core::membership::{Member, UnknownNodes, reconcile_members};
 use tribune_core::{
     Authority, Command, CommandOutcome, Deregistration, DeregistrationTarget, FeatureLevel, Index, Node, State, Topic,
@@ -70,6 +73,8 @@ pub(crate) struct LeaderLoop {
     restored_node_timeout: Duration,
     /// Whether ACLs are enabled, in which case changing a node's record requires its token.
     has_access_control: bool,
+    /// The configuration entries to create at the start of each term, unless they exist.
+    bootstrap_entries: Vec<ConfigEntry>,
     authority: Authority,
 }
 
@@ -105,6 +110,7 @@ impl LeaderLoop {
             autopilot,
             restored_node_timeout: settings.restored_node_timeout,
             has_access_control: settings.acl.enabled,
+            bootstrap_entries: settings.config_entries.clone(),
             authority: Authority::unrestricted(),
         }
     }
@@ -121,6 +127,7 @@ impl LeaderLoop {
                         tokio::join!(
                             self.watch_members(term),
                             self.autopilot.run(term),
+                            config_entries::create_missing_entries(&self.replica, term, &self.bootstrap_entries),
                             self.certified_servers.certify_servers()
                         );
                     }

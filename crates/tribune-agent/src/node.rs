@@ -38,12 +38,14 @@ mod wan_service;
 mod web_ui;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -74,7 +76,7 @@ use crate::{membership, telemetry, version};
 pub(crate) use certificate_issuer::CertificateIssuer;
 pub(crate) use connection_limits::{CLIENT_SIXTEENTHS, share_open_files};
 pub(crate) use encrypted_dns::{serve_dns_over_https, serve_dns_over_tls};
-pub(crate) use federation::Federation;
+pub(crate) use federation::{Federation, WanJoiner};
 pub(crate) use gossip_pools::start_lan_pool;
 pub(crate) use http_frontend::HttpFrontend;
 pub(crate) use listener_context::NodeListenerContext;
@@ -196,11 +198,10 @@ impl RunningNode {
         advertised.wan.filter(|_| wan).unwrap_or(advertised.lan).port()
     }
 
-    /// Returns the LAN or WAN pool.
-    fn gossip_pool(&self, wan: bool) -> Result<&GossipPool, OperationError> {
+    /// Returns the federation, or the reason this node has none.
+    fn require_federation(&self) -> Result<&Federation, OperationError> {
         match &self.parts.role {
-            _ if !wan => Ok(&self.parts.lan_pool),
-            RunningRole::Server(_, Some(federation)) => Ok(&federation.pool),
+            RunningRole::Server(_, Some(federation)) => Ok(federation),
             RunningRole::Server(_, None) => Err(host_error(NO_FEDERATION)),
             RunningRole::Client(_) => Err(host_error("agent: Must be a server to join WAN cluster")),
         }
@@ -236,9 +237,9 @@ impl RunningNode {
                     server.service_clients.clone(),
                     config,
                 );
-                let remotes = federation.as_ref().map(|it| (it.forwarder.clone(), it.summaries.clone()));
-                let (forwarder, summaries) = remotes.unzip();
-                let layer = DcLayer::new(settings.datacenter.clone(), forwarder, summaries, authorizer.clone());
+                let forwarder = federation.as_ref().map(|it| it.forwarder.clone());
+                let layer = DcLayer::new(settings.datacenter.clone(), forwarder, authorizer.clone())
+                    .with_use_cache(settings.origin().settings.use_cache);
                 Backend::Server(layer, http_service(router.merge(of_datacenter)))
             }
             RunningRole::Client(uplink) => {
@@ -267,14 +268,8 @@ impl RunningNode {
             metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
         }
         let RunningRole::Server(server, federation) = &self.parts.role else { return };
-        for link in federation.as_deref().into_iter().flat_map(Federation::datacenter_links) {
-            let labels = [("datacenter", link.datacenter.to_string())];
-            metrics::gauge!("tribune.wan.gateways", &labels).set(link.gateways as f64);
-            metrics::gauge!("tribune.wan.gateways_up", &labels).set(link.gateways_up as f64);
-            let seconds = |time: Option<std::time::Duration>| time.map_or(f64::NAN, |time| time.as_secs_f64());
-            metrics::gauge!("tribune.wan.round_trip_seconds", &labels).set(seconds(link.round_trip));
-            let silent = link.last_answer.map(|last| last.elapsed());
-            metrics::gauge!("tribune.wan.silent_seconds", &labels).set(seconds(silent));
+        if let Some(federation) = federation {
+            federation.record_gauges();
         }
         if let Some(status) = self.acl_replication().filter(|status| status.is_running) {
             record_replication_gauges(&status);
@@ -312,7 +307,11 @@ impl AgentOperations for RunningNode {
     }
 
     fn list_members(&self, wan: bool) -> Vec<MemberBody> {
-        let Ok(pool) = self.gossip_pool(wan) else { return self.members_without_federation() };
+        let members = match self.federation() {
+            _ if !wan => self.parts.lan_pool.members(),
+            Some(federation) => federation.members().into(),
+            None => return self.members_without_federation(),
+        };
         let refusals = self.parts.security.refusals.current();
         let to_api = |member| {
             let mut shown = membership::api_member(member);
@@ -321,7 +320,7 @@ impl AgentOperations for RunningNode {
             shown.tags.extend(refusal.map(|why| (REFUSED_TAG.to_owned(), why.clone())));
             shown
         };
-        pool.members().iter().map(to_api).collect()
+        members.iter().map(to_api).collect()
     }
 
     fn agent_ca(&self) -> Option<tribune_http::AgentCaWatch> {
@@ -376,13 +375,19 @@ impl AgentOperations for RunningNode {
     }
 
     async fn join_pool(&self, address: &str, wan: bool) -> Result<(), OperationError> {
-        let pool = self.gossip_pool(wan)?;
+        let federation = wan.then(|| self.require_federation()).transpose()?;
         let addresses = retry_join::resolve_address(address, self.gossip_port(wan)).await.map_err(host_error)?;
-        let outcome = pool.join(&addresses).await;
-        if outcome.joined + outcome.own > 0 {
+        let failures = match federation {
+            Some(federation) => {
+                let join = async |address: SocketAddr| federation.join(address).await.err().map(|why| (address, why));
+                join_all(addresses.iter().copied().map(join)).await.into_iter().flatten().collect()
+            }
+            None => self.parts.lan_pool.join(&addresses).await.failures,
+        };
+        if failures.len() < addresses.len() {
             return Ok(());
         }
-        let reasons = outcome.failures.iter().map(|(address, why)| format!("Failed to join {address}: {why}"));
+        let reasons = failures.iter().map(|(address, why)| format!("Failed to join {address}: {why}"));
         Err(host_error(reasons.collect::<Vec<_>>().join("; ")))
     }
 
@@ -401,7 +406,10 @@ impl AgentOperations for RunningNode {
             // This node is alive, and live members are never forced out.
             return Ok(());
         }
-        let forced = self.gossip_pool(wan)?.force_leave(node, prune).await;
+        let forced = match wan {
+            true => self.require_federation()?.force_leave(node, prune).await,
+            false => self.parts.lan_pool.force_leave(node, prune).await,
+        };
         match forced {
             true => Ok(()),
             false => Err(host_error(format!("agent: No node found with name '{node}'"))),

@@ -1,4 +1,4 @@
-//! Joins a gossip pool by resolving and trying the configured addresses until one responds. Joins again whenever this
+//! Joins the LAN pool by resolving and trying the configured addresses until one responds. Joins again whenever this
 //! node is alone, because the names may resolve differently by then.
 
 use std::net::{IpAddr, SocketAddr};
@@ -8,10 +8,9 @@ use anyhow::{anyhow, bail};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 use tribune_gossip::{GossipPool, MemberStatus};
 
-use crate::membership;
 use crate::settings::JoinSettings;
 
 /// Initial backoff after a failed join. Doubles up to the configured interval.
@@ -26,11 +25,6 @@ pub(crate) struct PoolJoiner {
     pub(crate) joining: JoinSettings,
     /// Default port for addresses without one.
     pub(crate) port: u16,
-    /// `LAN` or `WAN`, for the log.
-    pub(crate) pool_name: &'static str,
-    /// The LAN pool, whose servers all belong in the WAN pool too. The first server to join the WAN pool adds the
-    /// others.
-    pub(crate) lan_pool: Option<GossipPool>,
 }
 
 impl PoolJoiner {
@@ -42,8 +36,7 @@ impl PoolJoiner {
     /// Returns only when it gives up, with the reason.
     async fn keep_joined(&self) -> String {
         if !self.joining.start_join.is_empty() && !self.try_addresses(&self.joining.start_join).await {
-            let kind = self.pool_name;
-            return format!("failed to join any start_join address ({kind}); use retry_join to keep trying");
+            return "failed to join any start_join address (LAN); use retry_join to keep trying".to_owned();
         }
         loop {
             let has_names = !self.joining.retry_join.is_empty();
@@ -53,25 +46,7 @@ impl PoolJoiner {
             {
                 return gave_up;
             }
-            self.join_lan_servers().await;
             sleep(MEMBER_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Joins the servers of this datacenter that are not in the pool yet.
-    async fn join_lan_servers(&self) {
-        let Some(lan_pool) = &self.lan_pool else { return };
-        let here = self.pool.members();
-        let is_here = |address: &SocketAddr| {
-            here.iter().any(|member| member.address == *address && member.status == MemberStatus::Alive)
-        };
-        let alive = lan_pool.members();
-        let alive = alive.iter().filter(|member| member.status == MemberStatus::Alive);
-        let missing: Vec<SocketAddr> =
-            alive.filter_map(membership::wan_address).filter(|address| !is_here(address)).collect();
-        if !missing.is_empty() {
-            let outcome = self.pool.join(&missing).await;
-            debug!(joined = outcome.joined, failures = ?outcome.failures, "also joined servers of this datacenter");
         }
     }
 
@@ -84,12 +59,9 @@ impl PoolJoiner {
             }
             attempts += 1;
             if self.joining.retry_max.is_some_and(|max| attempts >= max) {
-                return Err(format!(
-                    "failed to join the {} pool after {attempts} attempts (retry_max)",
-                    self.pool_name
-                ));
+                return Err(format!("failed to join the LAN pool after {attempts} attempts (retry_max)"));
             }
-            warn!(pool = self.pool_name, again_in = ?pause, "Join failed, will retry");
+            warn!(pool = "LAN", again_in = ?pause, "Join failed, will retry");
             sleep(pause).await;
             pause = (pause * 2).min(self.joining.retry_interval);
         }
@@ -107,15 +79,15 @@ impl PoolJoiner {
         for name in names {
             match resolve_address(name, self.port).await {
                 Ok(found) => addresses.extend(found),
-                Err(error) => warn!(pool = self.pool_name, %error, "failed to resolve join address"),
+                Err(error) => warn!(pool = "LAN", %error, "failed to resolve join address"),
             }
         }
         let outcome = self.pool.join(&addresses).await;
         for (address, why) in &outcome.failures {
-            warn!(pool = self.pool_name, %address, %why, "failed to join");
+            warn!(pool = "LAN", %address, %why, "failed to join");
         }
         if outcome.joined > 0 {
-            info!(pool = self.pool_name, count = outcome.joined, "Join completed");
+            info!(pool = "LAN", count = outcome.joined, "Join completed");
         }
         outcome.joined > 0 || (outcome.own > 0 && outcome.failures.is_empty())
     }

@@ -7,8 +7,10 @@ mod acl;
 mod address;
 mod checks;
 mod cluster;
+mod config_entries;
 mod definitions;
 mod dns;
+mod federation;
 mod http;
 mod identity;
 mod logging;
@@ -25,6 +27,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tribune_api::{EntrySettings, OriginAgent};
+use tribune_core::config_entry::ConfigEntry;
 use tribune_core::{DatacenterName, autopilot};
 use tribune_http::DatacenterApiConfig;
 use tribune_local::{AlertConfig, CheckSettings, FileDefinitions};
@@ -39,6 +42,7 @@ use crate::watch::WatchDefinition;
 pub use acl::AclSettings;
 pub use cluster::{BootstrapMode, ClusterSettings, JoinSettings, NodeRole};
 pub use definitions::read_services;
+pub use federation::WanSettings;
 pub use http::HttpSettings;
 pub use identity::IdentitySettings;
 pub use network::NetworkSettings;
@@ -63,6 +67,8 @@ pub struct Settings {
     pub data_dir: Option<PathBuf>,
     /// The node's role and membership in its datacenter and the federation.
     pub cluster: ClusterSettings,
+    /// A server's relations with other datacenters.
+    pub federation: WanSettings,
     /// Listen and advertise addresses.
     pub network: NetworkSettings,
     /// TLS settings.
@@ -99,6 +105,8 @@ pub struct Settings {
     pub mass_failure_timeout: Duration,
     /// Initial configuration of Autopilot.
     pub autopilot: autopilot::Config,
+    /// Configuration entries that a new leader creates unless they exist.
+    pub config_entries: Vec<ConfigEntry>,
     /// Metrics.
     pub telemetry: TelemetrySettings,
     /// Logging settings.
@@ -186,12 +194,14 @@ impl Settings {
                 ..http::resolve_api(config, &datacenter)
             },
             entry: http::resolve_entry(config),
+            federation: federation::resolve_federation(config, &datacenter, is_server),
             checks: checks::resolve_checks(config, &network, &http),
             alerts: checks::resolve_alerts(config),
             raft: raft::resolve_raft(config),
             restored_node_timeout: raft::resolve_restored_node_timeout(config),
             mass_failure_timeout: cluster::resolve_mass_failure_timeout(config),
             autopilot: raft::resolve_autopilot(config),
+            config_entries: config_entries::resolve_config_entries(config),
             telemetry: logging::resolve_telemetry(config, &identity),
             logging: logging::resolve_logging(config),
             pid_file: pid_file.map(PathBuf::from),

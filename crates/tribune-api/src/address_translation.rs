@@ -1,7 +1,7 @@
 //! Address translation (`translate_wan_addrs`): shows nodes and instances to clients in other datacenters under their
 //! WAN-tagged addresses.
 
-use tribune_core::{Node, ServiceInstance};
+use tribune_core::{Node, ServiceInstance, WanAddressUse};
 
 use crate::query_parameters::QueryParameters;
 
@@ -10,9 +10,6 @@ use crate::query_parameters::QueryParameters;
 pub const ADDRESSES_PARAMETER: &str = "addresses";
 /// The value of that parameter.
 pub const WAN_ADDRESSES: &str = "wan";
-
-/// Address tags for a client in another datacenter, in the reference Consul version's order of precedence.
-const WAN_TAGS: [&str; 3] = ["wan_ipv6", "wan_ipv4", "wan"];
 
 /// Selects the addresses in a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,26 +29,23 @@ impl AddressTranslation {
 
     /// Returns the address of a node.
     pub fn node_address(self, node: &Node) -> &str {
-        let tagged = |tag: &&str| node.tagged_addresses.get(tag).map(|address| address.as_str());
-        self.find_tagged(tagged).unwrap_or(&node.address)
+        let tagged = |tag: &str| node.tagged_addresses.get(tag).map(|address| address.as_str());
+        self.select(&node.address, tagged)
     }
 
     /// Returns the address of an instance, or an empty string if it uses its node's address.
     pub fn service_address(self, service: &ServiceInstance) -> &str {
-        let tagged = |tag: &&str| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str());
-        self.find_tagged(tagged).unwrap_or(&service.address)
+        let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str());
+        self.select(&service.address, tagged)
     }
 
-    /// Returns the port of an instance. Only the `wan` tag overrides it, even if the address comes from a
-    /// family-specific tag.
+    /// Returns the port of an instance.
     pub fn service_port(self, service: &ServiceInstance) -> u16 {
-        let tagged = service.tagged_addresses.get(WAN_ADDRESSES).map(|tagged| tagged.port);
-        tagged.filter(|port| self == Self::Wan && *port > 0).unwrap_or(service.port)
+        if self == Self::Wan { service.wan_port() } else { service.port }
     }
 
-    fn find_tagged<'a>(self, tagged: impl FnMut(&&str) -> Option<&'a str>) -> Option<&'a str> {
-        let tags = if self == Self::Wan { &WAN_TAGS[..] } else { &[] };
-        tags.iter().filter_map(tagged).find(|address| !address.is_empty())
+    fn select<'a>(self, plain: &'a str, tagged: impl Fn(&str) -> Option<&'a str>) -> &'a str {
+        if self == Self::Wan { WanAddressUse::Http.select(plain, tagged) } else { plain }
     }
 }
 
@@ -108,6 +102,8 @@ mod tests {
             (&[("wan", "2.0.0.1", 0)], ("2.0.0.1", 80)),
             (&[("wan", "", 7)], ("10.9.9.9", 7)),
             (&[], ("10.9.9.9", 80)),
+            // Unlike in the reference, the tag that agents add by default does not hide the configured one.
+            (&[("wan_ipv4", "10.9.9.9", 80), ("wan", "2.0.0.1", 1)], ("2.0.0.1", 1)),
         ] {
             let service = service(tagged);
             let all =

@@ -17,6 +17,7 @@ impl From<CommandRefusal> for ApiError {
             ),
             CommandRefusal::Query(refusal) => refusal.to_string(),
             CommandRefusal::Acl(refusal) => return crate::acl::refused_change(&refusal),
+            CommandRefusal::Config(refusal) => return Self::bad_request(refusal.to_string()),
             CommandRefusal::AutopilotMoved => "the autopilot configuration has changed since it was read".to_owned(),
             CommandRefusal::MissingInstance { node, instance } => format!(
                 "failed inserting check: Missing service registration on node \"{node}\": it has no service \

@@ -27,6 +27,10 @@ pub const REASON: &str = "x-consul-reason";
 pub const CACHE: &str = "x-cache";
 /// Age of a cached response in whole seconds.
 pub const AGE: &str = "age";
+/// The datacenters that could have changed a response but were unreachable, separated by commas.
+pub const UNREACHABLE: &str = "x-tribune-unreachable";
+/// The datacenters that a change of the gossip keyring did not cover, separated by commas.
+pub const SKIPPED_DATACENTERS: &str = "x-tribune-skipped-datacenters";
 /// The default ACL policy: `allow` or `deny`.
 pub const DEFAULT_ACL_POLICY: &str = "x-consul-default-acl-policy";
 /// `true` if ACLs removed results that the caller's token may not read.

@@ -24,6 +24,7 @@ pub mod error;
 pub mod headers;
 pub mod origin;
 pub mod query_parameters;
+pub mod read_scope;
 pub mod timestamp;
 
 pub mod decode;
@@ -36,8 +37,10 @@ pub mod acl;
 pub mod agent;
 pub mod catalog;
 pub mod clients;
+pub mod config_entry;
 pub mod coordinate;
 pub mod event;
+pub mod federation;
 pub mod health;
 pub mod history;
 pub mod kv;

@@ -46,6 +46,8 @@ struct QueryTemplateJson<'a> {
 #[serde(rename_all = "PascalCase")]
 struct ServiceQueryJson<'a> {
     service: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    sameness_group: &'a str,
     failover: QueryFailoverJson<'a>,
     only_passing: bool,
     #[serde(rename = "IgnoreCheckIDs")]
@@ -62,6 +64,15 @@ struct ServiceQueryJson<'a> {
 struct QueryFailoverJson<'a> {
     nearest_n: u64,
     datacenters: Option<&'a [String]>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    targets: Vec<FailoverTargetJson<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FailoverTargetJson<'a> {
+    peer: &'a str,
+    datacenter: &'a str,
 }
 
 /// DNS options of a query.
@@ -118,13 +129,6 @@ pub struct QueryExplainResponse<'a> {
     pub meta: QueryMeta,
 }
 
-impl QueryExecuteResponse {
-    /// Returns whether no instance was found.
-    pub fn is_empty(&self) -> bool {
-        self.nodes.get().split_ascii_whitespace().eq(["[]"]) || self.nodes.get() == "null"
-    }
-}
-
 impl<'a> PreparedQueryJson<'a> {
     /// Represents a stored query. Its token is shown only to callers with unrestricted access.
     pub fn from_stored(stored: &'a Versioned<PreparedQueryDefinition>, shows_token: bool) -> Self {
@@ -144,6 +148,8 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
         });
         let service = &query.service;
         let list = |list: &'a [String]| (!list.is_empty()).then_some(list);
+        let targets =
+            service.targets.iter().map(|it| FailoverTargetJson { peer: &it.peer, datacenter: &it.datacenter });
         Self {
             id: &query.id,
             name: &query.name,
@@ -152,7 +158,12 @@ impl<'a> From<&'a PreparedQueryDefinition> for PreparedQueryJson<'a> {
             template: template.unwrap_or_default(),
             service: ServiceQueryJson {
                 service: &service.service,
-                failover: QueryFailoverJson { nearest_n: service.nearest_n, datacenters: list(&service.datacenters) },
+                sameness_group: &service.sameness_group,
+                failover: QueryFailoverJson {
+                    nearest_n: service.nearest_n,
+                    datacenters: list(&service.datacenters),
+                    targets: targets.collect(),
+                },
                 only_passing: service.only_passing,
                 ignore_check_ids: list(&service.ignore_check_ids),
                 near: &service.near,

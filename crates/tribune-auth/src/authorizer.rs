@@ -64,7 +64,7 @@ impl CatalogAuthorizer {
     /// Returns the state once the first token has been created. Fails with a retryable error if the deadline passes
     /// first.
     async fn wait_for_first_token(&self, mut state: Arc<State>, deadline: Instant) -> Result<Arc<State>, CallError> {
-        while state.acl().bootstrapped() == Index(0) {
+        while state.awaits_initial_token() {
             let seen = state.index_of(&Topic::Acl);
             state = self.wait_for_acl_change(seen, deadline.saturating_duration_since(Instant::now())).await?;
             if state.index_of(&Topic::Acl) == seen {

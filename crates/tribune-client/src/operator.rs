@@ -8,6 +8,7 @@ pub use tribune_api::operator::{
     RaftServerBody,
 };
 
+use tribune_api::headers::SKIPPED_DATACENTERS;
 use tribune_api::operator::KeyringRequest;
 
 use crate::api_query::ApiQuery;
@@ -94,8 +95,15 @@ impl Client {
         self.send_change_and_decode(&request.in_datacenter(datacenter)).await
     }
 
-    /// Changes the gossip keyring on all members of all pools. The key is given in base64.
-    pub async fn change_keyring(&self, change: KeyringChange, key: &str, relay_factor: u8) -> Result<(), Error> {
+    /// Changes the gossip keyring on all members of this or another datacenter. The key is given in base64. Returns the
+    /// datacenters that the change did not cover.
+    pub async fn change_keyring(
+        &self,
+        change: KeyringChange,
+        key: &str,
+        relay_factor: u8,
+        datacenter: Option<&str>,
+    ) -> Result<Vec<String>, Error> {
         let method = match change {
             KeyringChange::Install => Method::POST,
             KeyringChange::Use => Method::PUT,
@@ -103,7 +111,10 @@ impl Client {
         };
         let request =
             ApiRequest::new(method, &["operator", "keyring"]).with_json(&KeyringRequest { key: key.to_owned() })?;
-        self.send_change(&with_relay_factor(request, relay_factor)).await
+        let response =
+            self.send_with_retries(&with_relay_factor(request, relay_factor).in_datacenter(datacenter)).await?;
+        let skipped = response.headers.get(SKIPPED_DATACENTERS).and_then(|names| names.to_str().ok());
+        Ok(skipped.into_iter().flat_map(|names| names.split(',')).map(str::to_owned).collect())
     }
 }
 

@@ -13,6 +13,7 @@ use crate::authority::Authority;
 use crate::call_error::CallError;
 use crate::command::CommandOutcome;
 use crate::dns::DnsSubject;
+use crate::federation::{FederatedRecords, ServiceSearch};
 use crate::ids::{DatacenterName, Index};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic};
@@ -188,6 +189,12 @@ pub trait RemoteLookup: Send + Sync + 'static {
         origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError>;
+
+    /// Returns the cached result of [`RemoteLookup::search`] without blocking.
+    fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords>;
+
+    /// Looks up a service across datacenters. Returns [`CallError::Refused`] if the sameness group does not exist.
+    async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError>;
 }
 
 /// Records of one datacenter.
@@ -203,4 +210,17 @@ pub struct FoundRecords {
     /// The rendered prepared query that produced the records. `None` if the query does not exist or the lookup was of
     /// another kind.
     pub query: Option<Arc<PreparedQueryDefinition>>,
+    /// The time since the records were last confirmed, if their datacenter is unreachable or has no leader. A response
+    /// that uses them must be marked as stale.
+    pub age: Option<Duration>,
+    /// A cache key for responses: on one node, equal versions of one datacenter and subject have the same visible
+    /// records. `None` if responses must not be cached.
+    pub version: Option<u64>,
+}
+
+impl FoundRecords {
+    /// Creates current records without a prepared query or a version.
+    pub fn new(datacenter: DatacenterName, state: Arc<State>, authority: Authority) -> Self {
+        Self { datacenter, state, authority, query: None, age: None, version: None }
+    }
 }

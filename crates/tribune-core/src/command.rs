@@ -7,8 +7,10 @@ use smol_str::SmolStr;
 
 use crate::acl::{AclChange, AclRefusal};
 use crate::autopilot;
+use crate::config_entry::{ConfigChange, ConfigRefusal};
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
+use crate::federation::FederationChange;
 use crate::ids::{CheckId, DatacenterName, Index, InstanceId, NodeName};
 use crate::kv::{KvChange, KvKey, KvRefusal};
 use crate::model::{Check, Node, ServiceInstance};
@@ -60,6 +62,10 @@ pub enum Command {
     },
     /// Writes only those checks that worsen the health of an existing node's services.
     Degrade(Box<Registration>),
+    /// Changes what this datacenter records about the federation.
+    Federation(Box<FederationChange>),
+    /// Changes configuration entries.
+    Config(Box<ConfigChange>),
 }
 
 impl Command {
@@ -97,6 +103,12 @@ impl Registration {
 impl From<Registration> for Command {
     fn from(registration: Registration) -> Self {
         Self::Register(Box::new(registration))
+    }
+}
+
+impl From<FederationChange> for Command {
+    fn from(change: FederationChange) -> Self {
+        Self::Federation(Box::new(change))
     }
 }
 
@@ -183,4 +195,6 @@ pub enum CommandRefusal {
     Query(QueryRefusal),
     /// An ACL change was rejected.
     Acl(AclRefusal),
+    /// A change to the configuration entries was rejected.
+    Config(ConfigRefusal),
 }

@@ -12,8 +12,11 @@ mod answer;
 mod answer_draft;
 mod domain_name;
 mod encoded_draft;
+mod extended_error;
+mod failover;
 mod lookup;
 mod record;
+mod remote_draft;
 mod subject;
 mod zone;
 
@@ -23,14 +26,19 @@ pub use answer::{DnsAnswer, DnsRequest, DnsTransport, Edns, UDP_BYTES_MAX};
 pub use answer_draft::{AnswerDraft, COPIED_RECORDS_MAX, DraftDependencies, MessageSection, RecordBundle};
 pub use domain_name::{DomainName, NAME_WIRE_BYTES_MAX};
 pub use encoded_draft::EncodedDraft;
+pub use extended_error::ExtendedDnsError;
 pub use lookup::ALIAS_DEPTH_MAX;
 pub use record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode, SoaData};
+pub use remote_draft::draft_from_records;
 pub use subject::DnsSubject;
 pub use zone::{ServiceTtls, SoaTimes, Zone};
 
 use lookup::{AliasBudget, DnsLookup};
+use subject::SubjectLocation;
 
 use crate::authority::Authority;
+use crate::config_entry::SERVER_SERVICE;
+use crate::federation::ServiceSearch;
 use crate::ids::{DatacenterName, FoldedName};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::state::{State, Topic, View};
@@ -49,15 +57,11 @@ pub struct DnsQuestion {
 pub enum DnsResolution {
     /// Answered from the local state.
     Answer(AnswerDraft),
-    /// Requires another datacenter's data. The caller fetches a slice of its state and builds the answer with
-    /// [`draft_from_slice`].
-    AskDatacenter {
-        /// The datacenter to query. The local datacenter denotes a prepared query that has no local results and may
-        /// fail over.
-        datacenter: DatacenterName,
-        /// The subject to fetch.
-        subject: DnsSubject,
-        /// The answer to use if the datacenter is unknown.
+    /// Requires a [`RemoteLookup`](crate::RemoteLookup). The caller builds the answer with [`draft_from_records`].
+    AskRemote {
+        /// The records to look up.
+        target: RemoteDnsTarget,
+        /// The answer to use if the datacenter or sameness group is unknown.
         unknown: AnswerDraft,
     },
     /// A reverse lookup for an address that is not in the catalog. The draft is the fallback if no recursors are
@@ -67,6 +71,21 @@ pub enum DnsResolution {
     OutsideZone,
     /// A zone transfer, which is not supported.
     NotImplemented,
+}
+
+/// The records that a remote lookup must provide.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemoteDnsTarget {
+    /// A subject in one datacenter.
+    Datacenter {
+        /// The datacenter to query. The local datacenter denotes a prepared query that must be executed, and may fail
+        /// over.
+        datacenter: DatacenterName,
+        /// The subject to fetch.
+        subject: DnsSubject,
+    },
+    /// A service in a sameness group or in all datacenters.
+    Search(ServiceSearch),
 }
 
 /// Resolves `question` against `view`, the state of the zone's datacenter.
@@ -90,7 +109,7 @@ pub fn reverse_address(question: &DnsQuestion) -> Option<IpAddr> {
 /// Returns the topic that a client agent, which has no catalog, needs to answer `question` for the local datacenter.
 /// `None` if the answer needs no records or cannot be produced locally.
 pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
-    let servers = || Some(Topic::Service(FoldedName::new(lookup::SERVER_SERVICE)));
+    let servers = || Some(Topic::Service(FoldedName::new(SERVER_SERVICE)));
     let Some((_, labels)) = zone.split_name(&question.name) else {
         return reverse_address(question).map(|_| Topic::Nodes);
     };
@@ -99,8 +118,7 @@ pub fn needed_topic(question: &DnsQuestion, zone: &Zone) -> Option<Topic> {
         RecordType::SOA | RecordType::NS => servers(),
         kind => {
             let target = subject::parse_subject(&labels, kind)?;
-            let is_here = |dc: &str| dc.eq_ignore_ascii_case(zone.datacenter.as_str());
-            target.subject.topic().filter(|_| target.datacenter.is_none_or(|dc| is_here(&dc)))
+            target.subject.topic().filter(|_| target.location.is_local(&zone.datacenter))
         }
     }
 }
@@ -114,20 +132,22 @@ pub fn resolve_prepared_query(question: &DnsQuestion, zone: &Zone) -> Option<Dns
     }
     let target = subject::parse_subject(&labels, question.record_type)
         .filter(|it| matches!(it.subject, DnsSubject::Query(_)))?;
-    let datacenter = match target.datacenter {
-        Some(named) => DatacenterName::new(named).ok()?,
-        None => zone.datacenter.clone(),
+    let datacenter = match target.location {
+        SubjectLocation::Datacenter(named) => DatacenterName::new(named).ok()?,
+        SubjectLocation::Default => zone.datacenter.clone(),
+        SubjectLocation::Search(_) => return None,
     };
     let nothing = State::default();
     let everyone = Authority::unrestricted();
     let lookup = DnsLookup { question, domain, zone, view: nothing.view(&everyone), depth: 0, budget: None };
     let unknown = lookup.nx_domain(DraftDependencies::Topics(Vec::new()));
-    Some(DnsResolution::AskDatacenter { datacenter, subject: target.subject, unknown })
+    let target = RemoteDnsTarget::Datacenter { datacenter, subject: target.subject };
+    Some(DnsResolution::AskRemote { target, unknown })
 }
 
-/// Builds a draft from the slice fetched for [`DnsResolution::AskDatacenter`], using the zone of the responding
-/// datacenter regardless of the one in the name. For a prepared query, `query` is its definition and `client` is the
-/// address to sort by for `_ip`. Returns `None` if such a question never needs a slice.
+/// Builds a draft from the slice of one datacenter, using the zone of that datacenter regardless of the one in the
+/// name. For a prepared query, `query` is its definition and `client` is the address to sort by for `_ip`. Returns
+/// `None` if such a question never needs a slice.
 pub fn draft_from_slice(
     question: &DnsQuestion,
     query: Option<&PreparedQueryDefinition>,
@@ -168,18 +188,17 @@ fn resolve_at_depth(
     let Some(target) = subject::parse_subject(&labels, question.record_type) else {
         return DnsResolution::Answer(unknown());
     };
-    let elsewhere = target.datacenter.filter(|dc| !dc.eq_ignore_ascii_case(zone.datacenter.as_str()));
-    let is_here = matches!(target.subject, DnsSubject::Address(_) | DnsSubject::Unsupported);
-    if let Some(dc) = elsewhere.filter(|_| !is_here) {
-        let Ok(datacenter) = DatacenterName::new(dc) else { return DnsResolution::Answer(unknown()) };
-        return DnsResolution::AskDatacenter { datacenter, subject: target.subject, unknown: unknown() };
+    let (subject, is_local) = (target.subject, target.location.is_local(&zone.datacenter));
+    let needs_no_records = matches!(subject, DnsSubject::Address(_) | DnsSubject::Unsupported);
+    match target.location {
+        SubjectLocation::Default => lookup.resolve_with_failover(subject),
+        SubjectLocation::Search(scope) => lookup.resolve_by_search(subject, scope, unknown()),
+        SubjectLocation::Datacenter(_) if is_local || needs_no_records => lookup.resolve_locally(subject),
+        SubjectLocation::Datacenter(name) => {
+            let Ok(datacenter) = DatacenterName::new(name) else { return DnsResolution::Answer(unknown()) };
+            DnsResolution::AskRemote { target: RemoteDnsTarget::Datacenter { datacenter, subject }, unknown: unknown() }
+        }
     }
-    let draft = lookup.answer_subject(&target.subject);
-    if draft.code == ResponseCode::NxDomain && lookup.needs_execution(&target.subject) {
-        let datacenter = zone.datacenter.clone();
-        return DnsResolution::AskDatacenter { datacenter, subject: target.subject, unknown: draft };
-    }
-    DnsResolution::Answer(draft)
 }
 
 /// Answers reverse lookups, always in the primary domain.

@@ -46,8 +46,10 @@ impl FeatureLevel {
     /// Adds [`Command::Degrade`].
     pub const DEGRADATIONS: Self = Self(6);
 
+    /// Adds the directory of datacenters, promotions, configuration entries, and sameness groups in prepared queries.
+    pub const FEDERATION: Self = Self(7);
     /// The level of this build. Level 2 adds [`Command::RaiseFeatureLevel`]; the constants above describe the others.
-    pub const CURRENT: Self = Self(6);
+    pub const CURRENT: Self = Self(7);
 
     /// Parses the level that a server advertises, capped at [`FeatureLevel::CURRENT`]. A server that advertises none
     /// predates feature levels.
@@ -110,6 +112,7 @@ impl Command {
         match self {
             Self::Register(registration) => level_of_services(registration.service.as_ref()),
             Self::Transaction(transaction) => level_of_services(transaction.written_services()),
+            Self::PutQuery { query, .. } if query.service.uses_sameness_fields() => FeatureLevel::FEDERATION,
             Self::Deregister(_)
             | Self::SetAutopilot { .. }
             | Self::Kv(_)
@@ -117,6 +120,7 @@ impl Command {
             | Self::PutCoordinates(_)
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => FeatureLevel::FIRST,
+            Self::Federation(_) | Self::Config(_) => FeatureLevel::FEDERATION,
             Self::Degrade(_) => FeatureLevel::DEGRADATIONS,
             Self::Acl(change) => change.feature_level(),
             Self::SetDatacenterLink { .. } => FeatureLevel::DATACENTER_LINKS,
@@ -214,6 +218,6 @@ mod tests {
     #[test]
     fn a_newer_level_is_refused_with_a_reason() {
         let error = FeatureLevel::try_from(9).unwrap_err().to_string();
-        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 6");
+        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 7");
     }
 }

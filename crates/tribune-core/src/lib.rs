@@ -14,6 +14,7 @@ mod log_throttle;
 mod secret;
 
 mod model;
+mod wan_address;
 
 mod kv;
 mod session;
@@ -51,6 +52,9 @@ pub mod event;
 
 pub mod prepared_query;
 
+pub mod config_entry;
+pub mod federation;
+
 pub mod dns;
 
 mod access;
@@ -87,6 +91,7 @@ pub use txn::{
     CatalogItem, CatalogOp, KvRead, NodeReference, TXN_RESULTS_BYTES_MAX, Transaction, TxnError, TxnOp, TxnRefusal,
     TxnResult,
 };
+pub use wan_address::WanAddressUse;
 pub use watch::{Watch, WatchOutcome, WatchedTopics, reauthorize_after};
 
 #[cfg(test)]

@@ -92,6 +92,22 @@ pub struct ServiceQuery {
     pub service_meta: SmallMap,
     /// Only instances that support the service mesh's protocol natively.
     pub connect: bool,
+    /// The sameness group whose members are tried in order, or empty. Excludes the other failover settings.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub sameness_group: String,
+    /// The datacenters of `Failover.Targets`, in order. Excludes the other failover settings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<FailoverTarget>,
+}
+
+/// One entry of `Failover.Targets`. Both fields name a datacenter, and exactly one is set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailoverTarget {
+    /// `Peer`.
+    pub peer: String,
+    /// `Datacenter`.
+    pub datacenter: String,
 }
 
 /// The reason a prepared query was rejected.
@@ -129,7 +145,12 @@ pub enum QueryRefusal {
 impl ServiceQuery {
     /// Returns whether the query fails over to other datacenters.
     pub fn fails_over(&self) -> bool {
-        self.nearest_n > 0 || !self.datacenters.is_empty()
+        self.nearest_n > 0 || !self.datacenters.is_empty() || self.uses_sameness_fields()
+    }
+
+    /// Returns whether the query names a sameness group or failover targets.
+    pub fn uses_sameness_fields(&self) -> bool {
+        !self.sameness_group.is_empty() || !self.targets.is_empty()
     }
 
     /// Whether critical instances may be returned, because checks are ignored.
@@ -154,6 +175,8 @@ impl PreparedQueryDefinition {
     pub fn text_bytes(&self) -> usize {
         let service = &self.service;
         let lists = [&service.datacenters, &service.ignore_check_ids, &service.tags].into_iter().flatten();
+        let targets = service.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
+        let lists = lists.chain(targets).chain([&service.sameness_group]);
         let pairs = [&service.node_meta, &service.service_meta].into_iter().flat_map(SmallMap::iter);
         let expression = self.template.as_ref().map_or(0, |template| template.regexp.len());
         let single = self.name.len() + service.service.len() + service.near.len() + expression;

@@ -11,13 +11,15 @@ mod catalog;
 mod change_recorder;
 mod command_permissions;
 mod comparison;
+mod config_entries;
 mod coordinate;
 mod degradation;
 mod departed_nodes;
-mod instance_counts;
+mod federation;
 mod kv;
 mod prepared_query;
 mod preview;
+mod service_summary;
 mod session;
 mod size_estimate;
 mod slice;
@@ -42,7 +44,8 @@ pub use acl::{
 };
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;
-pub use instance_counts::{InstanceCountChanges, InstanceCounts};
+pub use federation::FederationTable;
+pub use service_summary::{InstanceCounts, NodeRecords, ServiceSummary, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
 pub use view::{CheckView, InstanceView, NodeView, ServiceView, View};
@@ -75,6 +78,8 @@ pub struct State {
     acl: AclTable,
     /// The remote datacenters that are unreachable.
     cut_links: imbl::OrdSet<DatacenterName>,
+    federation: FederationTable,
+    config: config_entries::ConfigTable,
 }
 
 /// The effect of one command: its outcome, the affected topics and the change events.
@@ -125,6 +130,11 @@ impl State {
                 return self.apply_transaction(index, transaction, &Authority::Unrestricted, recorder);
             }
             Command::Acl(acl) => change.change_acl(acl).err().map(crate::command::CommandRefusal::Acl),
+            Command::Federation(federation) => {
+                change.change_federation(federation);
+                None
+            }
+            Command::Config(config) => change.change_config(config).err().map(crate::command::CommandRefusal::Config),
             Command::RaiseFeatureLevel(level) => return self.raise_feature_level(*level),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };

@@ -190,6 +190,8 @@ fn visible_topic<'a>(topic: &'a Topic, view: View<'_>) -> &'a Topic {
         | Topic::Queries
         | Topic::Acl
         | Topic::Sessions
-        | Topic::Leases => topic,
+        | Topic::Leases
+        | Topic::Federation
+        | Topic::Config => topic,
     }
 }

@@ -1,16 +1,20 @@
 //! A cache of encoded drafts, keyed by question. Each worker and each TCP connection has its own, so queries never
 //! contend.
 //!
-//! An entry stays valid until one of the topics that it depends on changes. Two generations bound the memory: a full
-//! young generation becomes the old one, and entries are promoted back on a hit. The evicted generation is freed
-//! incrementally, because freeing thousands of entries at once would delay the next query by milliseconds.
+//! An entry stays valid until one of the topics that it depends on changes or, if it was built from remote records,
+//! until their versions or reachability change.
+//!
+//! Two generations bound the memory: a full young generation becomes the old one, and entries are promoted back on a
+//! hit. The evicted generation is freed incrementally, because freeing thousands of entries at once would delay the
+//! next query by milliseconds.
 
 use std::collections::{HashMap, hash_map};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use tribune_core::dns::{DraftDependencies, EncodedDraft, NAME_WIRE_BYTES_MAX, RecordType};
-use tribune_core::{FoldedName, Index, State};
+use tribune_core::federation::FederatedRecords;
+use tribune_core::{DatacenterName, FoldedName, FoundRecords, Index, State};
 
 use crate::config::Config;
 
@@ -47,15 +51,57 @@ pub(crate) struct DnsAnswerCache {
 #[derive(Debug)]
 pub(crate) struct DnsCacheEntry {
     pub(crate) prepared: Arc<EncodedDraft>,
-    depends: DraftDependencies,
-    /// The newest state in which the entry is known to be valid.
-    valid_at: Index,
+    validity: DraftValidity,
     /// The number of hits since the last report, and the time of that report in seconds.
     uncounted: u32,
     counted_at: u32,
 }
 
+/// The inputs of a cached draft.
+#[derive(Debug)]
+enum DraftValidity {
+    /// The local datacenter's state.
+    Local {
+        depends: DraftDependencies,
+        /// The newest state in which the entry is known to be valid.
+        valid_at: Index,
+    },
+    /// The result of a remote lookup. State indexes do not identify it, because different states can have equal ones.
+    Remote { parts: Vec<RemotePartVersion>, has_unreachable: bool },
+}
+
+/// The identity of one datacenter's records in a cached draft.
+#[derive(Debug)]
+struct RemotePartVersion {
+    datacenter: DatacenterName,
+    version: u64,
+    is_stale: bool,
+}
+
+impl RemotePartVersion {
+    fn of(part: &FoundRecords) -> Option<Self> {
+        Some(Self { datacenter: part.datacenter.clone(), version: part.version?, is_stale: part.age.is_some() })
+    }
+
+    fn identifies(&self, part: &FoundRecords) -> bool {
+        part.version == Some(self.version) && part.age.is_some() == self.is_stale && part.datacenter == self.datacenter
+    }
+}
+
 impl DnsCacheEntry {
+    fn new(prepared: Arc<EncodedDraft>, validity: DraftValidity) -> Self {
+        Self { prepared, validity, uncounted: 0, counted_at: 0 }
+    }
+
+    /// Returns the approximate memory usage in bytes, without the key.
+    fn memory_bytes(&self) -> usize {
+        let versions = match &self.validity {
+            DraftValidity::Local { .. } => 0,
+            DraftValidity::Remote { parts, .. } => size_of_val(parts.as_slice()),
+        };
+        ENTRY_BYTES + versions + self.prepared.memory_bytes()
+    }
+
     /// Counts a query. At most once per second, returns the queried service and the number of queries since the last
     /// report.
     pub(crate) fn count_question(&mut self, now: u32) -> Option<(&FoldedName, u32)> {
@@ -64,7 +110,8 @@ impl DnsCacheEntry {
             return None;
         }
         self.counted_at = now;
-        Some((self.depends.service()?, std::mem::take(&mut self.uncounted)))
+        let DraftValidity::Local { depends, .. } = &self.validity else { return None };
+        Some((depends.service()?, std::mem::take(&mut self.uncounted)))
     }
 }
 
@@ -131,18 +178,25 @@ impl DnsAnswerCache {
 
     /// The prepared answer, if it is still valid in `state`.
     pub(crate) fn get(&mut self, key: &DnsCacheKey, state: &State) -> Option<&mut DnsCacheEntry> {
-        if !self.young.contains_key(key.as_slice()) {
-            let (key, entry) = self.old.remove_entry(key.as_slice())?;
-            self.store_entry(key, entry);
-        }
-        let entry = self.young.get_mut(key.as_slice())?;
-        if entry.valid_at != state.index() {
-            if !entry.depends.holds_in(state) {
+        let entry = self.promote(key)?;
+        let DraftValidity::Local { depends, valid_at } = &mut entry.validity else { return None };
+        if *valid_at != state.index() {
+            if !depends.holds_in(state) {
                 return None;
             }
-            entry.valid_at = state.index();
+            *valid_at = state.index();
         }
         Some(entry)
+    }
+
+    /// The prepared answer, if it was built from records that are equivalent to `records`.
+    pub(crate) fn get_remote(&mut self, key: &DnsCacheKey, records: &FederatedRecords) -> Option<&EncodedDraft> {
+        let entry = &*self.promote(key)?;
+        let DraftValidity::Remote { parts, has_unreachable } = &entry.validity else { return None };
+        let is_valid = *has_unreachable != records.unreachable.is_empty()
+            && parts.len() == records.parts.len()
+            && parts.iter().zip(&records.parts).all(|(held, part)| held.identifies(part));
+        is_valid.then_some(&*entry.prepared)
     }
 
     /// Caches a prepared answer that was built from `state`.
@@ -153,12 +207,28 @@ impl DnsAnswerCache {
         depends: DraftDependencies,
         state: &State,
     ) {
-        let entry = DnsCacheEntry { prepared, depends, valid_at: state.index(), uncounted: 0, counted_at: 0 };
-        self.store_entry(key.as_slice().into(), entry);
+        let validity = DraftValidity::Local { depends, valid_at: state.index() };
+        self.store_entry(key.as_slice().into(), DnsCacheEntry::new(prepared, validity));
+    }
+
+    /// Caches a prepared answer that was built from `records`, unless one of their parts has no version.
+    pub(crate) fn insert_remote(&mut self, key: &DnsCacheKey, prepared: Arc<EncodedDraft>, records: &FederatedRecords) {
+        let Some(parts) = records.parts.iter().map(RemotePartVersion::of).collect::<Option<Vec<_>>>() else { return };
+        let validity = DraftValidity::Remote { parts, has_unreachable: !records.unreachable.is_empty() };
+        self.store_entry(key.as_slice().into(), DnsCacheEntry::new(prepared, validity));
+    }
+
+    /// Returns the entry for `key`, after moving it to the young generation.
+    fn promote(&mut self, key: &DnsCacheKey) -> Option<&mut DnsCacheEntry> {
+        if !self.young.contains_key(key.as_slice()) {
+            let (key, entry) = self.old.remove_entry(key.as_slice())?;
+            self.store_entry(key, entry);
+        }
+        self.young.get_mut(key.as_slice())
     }
 
     fn store_entry(&mut self, key: Box<[u8]>, entry: DnsCacheEntry) {
-        let bytes = ENTRY_BYTES + key.len() + entry.prepared.memory_bytes();
+        let bytes = key.len() + entry.memory_bytes();
         if self.young_bytes + bytes > self.bytes_max || self.young.len() >= GENERATION_ENTRIES_MAX {
             self.freeing = std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_iter();
             self.young_bytes = 0;
@@ -167,8 +237,7 @@ impl DnsAnswerCache {
         self.young_bytes += bytes;
         let key_bytes = key.len();
         if let Some(replaced) = self.young.insert(key, entry) {
-            let bytes = ENTRY_BYTES + key_bytes + replaced.prepared.memory_bytes();
-            self.young_bytes = self.young_bytes.saturating_sub(bytes);
+            self.young_bytes = self.young_bytes.saturating_sub(key_bytes + replaced.memory_bytes());
         }
     }
 }

@@ -32,6 +32,9 @@ pub struct Config {
     pub rate_limit: DnsRateLimit,
     /// Whether answers about other datacenters give addresses tagged `wan` (`translate_wan_addrs`; default no).
     pub translate_wan_addrs: bool,
+    /// Maximum age of the cached records of an unreachable datacenter. Older ones are not served (`max_stale`; default
+    /// none, which serves whatever is cached).
+    pub max_stale: Option<Duration>,
     /// Maximum number of concurrent TCP connections (default 256, a quarter of the usual file descriptor limit). At the
     /// limit, the client with the most connections loses its longest-idle one.
     pub tcp_connections_max: usize,
@@ -86,6 +89,7 @@ impl Config {
             recursion_allowed: private_networks(),
             rate_limit: DnsRateLimit::default(),
             translate_wan_addrs: false,
+            max_stale: None,
             tcp_connections_max: 256,
             tcp_idle: Duration::from_secs(10),
         }

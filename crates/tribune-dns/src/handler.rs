@@ -2,6 +2,7 @@
 //! a [`DeferredQuery`] for the caller to run outside its read loop.
 
 mod aliases;
+mod remote;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use metrics::Histogram;
 use tokio::time::{Instant, timeout, timeout_at};
 use tribune_core::dns::{
-    AnswerDraft, DnsAnswer, DnsQuestion, DnsResolution, DnsSubject, DnsTransport, DomainName, DraftDependencies,
-    EncodedDraft, RecordType, ResponseCode, Zone, draft_from_slice, needed_topic, resolve_from_slice,
-    resolve_prepared_query, resolve_question, reverse_address,
+    AnswerDraft, DnsAnswer, DnsQuestion, DnsResolution, DnsTransport, DomainName, DraftDependencies, EncodedDraft,
+    ExtendedDnsError, RecordType, ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query,
+    resolve_question, reverse_address,
 };
-use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords, ReadConsistency, State, Timestamp, Topic};
+use tribune_core::{FoldedName, ReadConsistency, State, Timestamp, Topic};
 
 use self::aliases::{is_required, resolvable_names};
+use self::remote::RemoteDnsQuestion;
 use crate::cache::{DnsAnswerCache, DnsCacheKey, DnsCacheSlot};
 use crate::config::{Config, LiveDnsConfig};
 use crate::convert::{DnsQuery, UnreadableQuery, unreadable_request};
@@ -95,8 +96,8 @@ enum DeferredLookup {
     Forward,
     /// Query the local datacenter's servers.
     AskServers { question: DnsQuestion, topic: Topic },
-    /// Query another datacenter, or execute a prepared query.
-    AskDatacenter { question: DnsQuestion, datacenter: DatacenterName, subject: DnsSubject, unknown: AnswerDraft },
+    /// Query other datacenters, or execute a prepared query.
+    AskRemote(RemoteDnsQuestion),
     /// Resolve the host names in a draft: through recursors, or from other slices if they are in the zone.
     ResolveNames { draft: AnswerDraft, names: Vec<DomainName>, kind: RecordType },
 }
@@ -281,7 +282,7 @@ impl DnsHandler {
         state: &State,
         out: &mut Vec<u8>,
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let (context, recurses) = (reply.context, reply.recurses());
+        let recurses = reply.recurses();
         match plan {
             DnsResolution::Answer(mut draft) => {
                 if let Some(service) = draft.dependencies.service() {
@@ -290,15 +291,12 @@ impl DnsHandler {
                 if !self.sources.has_whole_catalog {
                     draft.dependencies = SLICE_DEPENDENCIES;
                 }
-                reply.write_draft(draft, question.record_type, Some((slot.cache, slot.key, state)), out)
+                reply.write_draft(draft, question.record_type, out, |prepared, depends| {
+                    slot.cache.insert(slot.key, prepared, depends, state);
+                })
             }
-            DnsResolution::AskDatacenter { datacenter, subject, unknown } => {
-                let Config { zone, authority, .. } = &*context.config;
-                let origin = query_origin(zone, &datacenter, reply.source());
-                let Some(found) = self.sources.remote.cached(&datacenter, &subject, &origin, authority) else {
-                    return Err(Box::new(DeferredLookup::AskDatacenter { question, datacenter, subject, unknown }));
-                };
-                self.answer_from_fetched(reply, slot, question, &subject, &found, out)
+            DnsResolution::AskRemote { target, unknown } => {
+                self.answer_from_remote(reply, slot, RemoteDnsQuestion { question, target, unknown }, out)
             }
             DnsResolution::UnknownAddress(_)
                 if !self.sources.has_whole_catalog && reverse_address(&question).is_some() =>
@@ -315,31 +313,6 @@ impl DnsHandler {
             }
             DnsResolution::NotImplemented => Ok(reply.write_code(ResponseCode::NotImp, out)),
         }
-    }
-
-    /// Answers from remotely fetched records.
-    fn answer_from_fetched(
-        &self,
-        reply: &DnsReply<'_>,
-        slot: DnsCacheSlot<'_>,
-        question: DnsQuestion,
-        subject: &DnsSubject,
-        found: &FoundRecords,
-        out: &mut Vec<u8>,
-    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
-        let config = &reply.context.config;
-        // A prepared query's result depends on more than one state: on the query, and on which datacenters have
-        // instances.
-        let is_kept = !matches!(subject, DnsSubject::Query(_));
-        let (cache, key) = (slot.cache, slot.key.for_other_datacenter());
-        if is_kept && let Some(cached) = cache.get(&key, &found.state) {
-            return Ok(reply.write_prepared(&cached.prepared, out));
-        }
-        let Some(draft) = draft_from_fetched(config, &question, found, reply.source()) else {
-            return Ok(reply.write_code(ResponseCode::ServFail, out));
-        };
-        let draft = AnswerDraft { dependencies: SLICE_DEPENDENCIES, ..draft };
-        reply.write_draft(draft, question.record_type, is_kept.then_some((cache, &key, &*found.state)), out)
     }
 
     /// Runs a deferred query to completion. Returns `None` if the packet cannot be answered.
@@ -370,19 +343,8 @@ impl DnsHandler {
         match &deferred.lookup {
             DeferredLookup::Forward => self.forward_packet(deferred).await,
             DeferredLookup::AskServers { question, topic } => self.ask_servers(deferred, question, topic).await,
-            DeferredLookup::AskDatacenter { question, datacenter, subject, unknown } => {
-                match self.ask_datacenter(deferred, question, datacenter, subject).await {
-                    Ok(Some(draft)) => finish_or_resolve(deferred, draft, question.record_type),
-                    Ok(None) => DeferredOutcome::Failed,
-                    // The datacenter is unknown.
-                    Err(CallError::Refused(_)) => DeferredOutcome::Draft(unknown.clone()),
-                    Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
-                        if matches!(subject, DnsSubject::Query(_)) {
-                            metrics::counter!("dns.queries_unanswered").increment(1);
-                        }
-                        DeferredOutcome::Failed
-                    }
-                }
+            DeferredLookup::AskRemote(asked) => {
+                finish_or_resolve(deferred, self.ask_remote(deferred, asked).await, asked.question.record_type)
             }
             DeferredLookup::ResolveNames { draft, names, kind } => {
                 self.resolve_names(deferred, draft.clone(), names, *kind).await
@@ -403,20 +365,6 @@ impl DnsHandler {
                 DeferredOutcome::Failed
             }
         }
-    }
-
-    /// Drafts the answer from the records that a datacenter returns for `subject`.
-    async fn ask_datacenter(
-        &self,
-        deferred: &DeferredQuery,
-        question: &DnsQuestion,
-        datacenter: &DatacenterName,
-        subject: &DnsSubject,
-    ) -> Result<Option<AnswerDraft>, CallError> {
-        let config = &deferred.config;
-        let origin = query_origin(&config.zone, datacenter, deferred.source);
-        let found = self.sources.remote.fetch(datacenter, subject, &origin, &config.authority).await?;
-        Ok(draft_from_fetched(config, question, &found, deferred.source))
     }
 
     /// Answers from a slice fetched from a server in the local datacenter.
@@ -441,9 +389,12 @@ impl DnsHandler {
                 DeferredOutcome::Recurse(Box::new(DeferredLookup::Forward))
             }
             DnsResolution::UnknownAddress(draft) => DeferredOutcome::Draft(draft),
-            DnsResolution::AskDatacenter { .. } | DnsResolution::OutsideZone | DnsResolution::NotImplemented => {
-                DeferredOutcome::Failed
+            // The service fails over.
+            DnsResolution::AskRemote { target, unknown } => {
+                let asked = RemoteDnsQuestion { question: question.clone(), target, unknown };
+                finish_or_resolve(deferred, self.ask_remote(deferred, &asked).await, question.record_type)
             }
+            DnsResolution::OutsideZone | DnsResolution::NotImplemented => DeferredOutcome::Failed,
         }
     }
 
@@ -483,9 +434,14 @@ impl DeferredLookup {
     fn fallback_answer(&self, zone: &Zone) -> EncodedDraft {
         match self {
             Self::ResolveNames { draft, names, kind } if !names.iter().any(|name| is_required(name, *kind, zone)) => {
-                EncodedDraft::from(draft)
+                let mut draft = draft.clone();
+                if names.iter().any(|name| zone.contains(name)) {
+                    draft.mark(ExtendedDnsError::NoReachableAuthority);
+                }
+                EncodedDraft::from(&draft)
             }
-            _ => EncodedDraft::from_code(ResponseCode::ServFail),
+            Self::ResolveNames { .. } | Self::AskRemote(_) => EncodedDraft::from(&AnswerDraft::unreachable()),
+            Self::Forward | Self::AskServers { .. } => EncodedDraft::from_code(ResponseCode::ServFail),
         }
     }
 }
@@ -497,27 +453,6 @@ fn finish_or_resolve(deferred: &DeferredQuery, draft: AnswerDraft, kind: RecordT
         return DeferredOutcome::Draft(draft);
     }
     DeferredOutcome::Recurse(Box::new(DeferredLookup::resolve_names(draft, kind, zone, recurses)))
-}
-
-/// The origin of a question from `client`, for a prepared query that `datacenter` executes.
-fn query_origin(zone: &Zone, datacenter: &DatacenterName, client: IpAddr) -> QueryOrigin {
-    QueryOrigin { node: zone.node.clone().filter(|_| *datacenter == zone.datacenter), client: Some(client) }
-}
-
-/// Builds a draft from fetched records, using their datacenter's zone so that names in the answer refer to it.
-fn draft_from_fetched(
-    config: &Config,
-    question: &DnsQuestion,
-    found: &FoundRecords,
-    client: IpAddr,
-) -> Option<AnswerDraft> {
-    let view = found.state.view(&found.authority);
-    if found.datacenter == config.zone.datacenter {
-        return draft_from_slice(question, found.query.as_deref(), view, &config.zone, client);
-    }
-    let (datacenter, prefers_wan) = (found.datacenter.clone(), config.translate_wan_addrs);
-    let zone = Zone { datacenter, node: None, prefers_wan, ..config.zone.clone() };
-    draft_from_slice(question, found.query.as_deref(), view, &zone, client)
 }
 
 /// One question and the context in which its answer is written.
@@ -540,14 +475,14 @@ impl DnsReply<'_> {
         self.query.subnet_address().unwrap_or(self.client).to_canonical()
     }
 
-    /// Writes the answer for a draft, or returns the lookup needed for its names. The draft is stored in `cache`, tied
-    /// to that state, if no client would need such a lookup.
+    /// Writes the answer for a draft, or returns the lookup needed for its names. Calls `store` to cache the draft if
+    /// no client would need such a lookup.
     fn write_draft(
         &self,
         draft: AnswerDraft,
         kind: RecordType,
-        cache: Option<(&mut DnsAnswerCache, &DnsCacheKey, &State)>,
         out: &mut Vec<u8>,
+        store: impl FnOnce(Arc<EncodedDraft>, DraftDependencies),
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let Config { zone, recursors, .. } = &*self.context.config;
         let is_complete = resolvable_names(&draft, zone, !recursors.is_empty()).is_empty();
@@ -555,8 +490,8 @@ impl DnsReply<'_> {
             return Err(Box::new(DeferredLookup::resolve_names(draft, kind, zone, self.recurses())));
         }
         let prepared = Arc::new(EncodedDraft::from(&draft));
-        if let Some((cache, key, state)) = cache.filter(|_| is_complete) {
-            cache.insert(key, prepared.clone(), draft.dependencies, state);
+        if is_complete {
+            store(prepared.clone(), draft.dependencies);
         }
         Ok(self.write_prepared(&prepared, out))
     }

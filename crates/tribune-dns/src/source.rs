@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tribune_core::dns::DnsSubject;
+use tribune_core::federation::{FederatedRecords, ServiceSearch};
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, RemoteLookup, Timestamp};
 
@@ -15,7 +16,7 @@ pub struct DnsSources {
     pub catalog: Arc<dyn Catalog>,
     /// Whether this node has the whole catalog, as servers do. Client agents fetch it by topic.
     pub has_whole_catalog: bool,
-    /// Lookups in other datacenters and prepared query execution.
+    /// Lookups in other datacenters, searches across datacenters, and prepared query execution.
     pub remote: Arc<dyn RemoteLookup>,
     /// Called for queries about a service of the local datacenter.
     pub on_service_query: Option<ServiceQueryObserver>,
@@ -42,6 +43,14 @@ impl RemoteLookup for NoOtherDatacenters {
         _: &QueryOrigin,
         _: &Authority,
     ) -> Result<FoundRecords, CallError> {
+        Err(CallError::Refused("there are no other datacenters".to_owned()))
+    }
+
+    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
+        None
+    }
+
+    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
         Err(CallError::Refused("there are no other datacenters".to_owned()))
     }
 }

@@ -15,6 +15,7 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, RecordType};
 use socket2::{Domain, Socket, Type};
 use tribune_core::dns::DnsSubject;
+use tribune_core::federation::{FederatedRecords, ServiceSearch};
 use tribune_core::prepared_query::QueryOrigin;
 use tribune_core::{Authority, CallError, Catalog as _, DatacenterName, FoundRecords, RemoteLookup};
 use tribune_dns::{DnsRateLimit, NoOtherDatacenters};
@@ -492,11 +493,19 @@ impl RemoteLookup for Elsewhere {
                 catalog.register("far", 1, "10.7.0.1");
                 let state = catalog.cached(&subject.topic().unwrap(), authority).unwrap();
                 let authority = tribune_core::Authority::anonymous();
-                Ok(FoundRecords { datacenter: datacenter.clone(), state, authority, query: None })
+                Ok(FoundRecords::new(datacenter.clone(), state, authority))
             }
             "dc3" => Err(CallError::Unknown("no answer".to_owned())),
             _ => Err(CallError::Refused("no such datacenter".to_owned())),
         }
+    }
+
+    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
+        None
+    }
+
+    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
+        Err(CallError::Refused("no such sameness group".to_owned()))
     }
 }
 

@@ -38,7 +38,7 @@ impl AllowedNetworks {
     }
 
     /// Returns the rejection reason, or `None` if the address is allowed.
-    pub(crate) fn refusal(&self, address: IpAddr) -> Option<String> {
+    pub fn refusal(&self, address: IpAddr) -> Option<String> {
         (!self.admits(address)).then(|| format!("{address} is outside {}: add its network there", self.setting))
     }
 

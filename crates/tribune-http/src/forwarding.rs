@@ -1,7 +1,9 @@
 //! Request forwarding to the leader or to the datacenter named in the request body.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use http::{HeaderValue, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use serde::de::DeserializeOwned;
 use tribune_api::ApiError;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
@@ -19,14 +21,58 @@ const FOR_PRIMARY: &str = "for-primary";
 /// Makes a server respond from its own data without querying other servers.
 const LOCAL_ONLY: &str = "local-only";
 
+/// Makes `/v1/acl/replication` compare the replica with the primary before it responds.
+pub(crate) const SYNC_REPLICA: &str = "sync";
+
+/// Time after which a forwarded ACL write stops waiting for its replication. It is below the timeout of an agent that
+/// has forwarded the write, which would report an error.
+const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// Pause before the leader is asked again to replicate, during an election.
+const REPLICATION_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
 /// Prefix of errors from forwarded calls.
 const CALL_FAILED: &str = "rpc error making call: ";
 
 impl Authorized<ServerContext> {
     /// Forwards a write of ACL data that all datacenters share to the primary datacenter, unless that is this one. The
-    /// response from there ends the request as [`Error::Answered`].
-    pub(crate) async fn forward_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
-        let (own, primary) = (&self.dc.config.name, &self.dc.config.primary_datacenter);
+    /// response from there ends the request as [`Error::Answered`], once the write has been replicated to this server.
+    pub(crate) async fn forward_unless_primary(&self, call: ForwardedCall) -> Result<(), Error> {
+        let sync = ForwardedCall {
+            method: Method::GET,
+            path_and_query: format!("/v1/acl/replication?{SYNC_REPLICA}"),
+            headers: HeaderMap::from_iter([(HeaderName::from_static(FOR_LEADER), HeaderValue::from_static("1"))]),
+            body: Bytes::new(),
+            ..call.clone()
+        };
+        let deadline = tokio::time::Instant::now() + REPLICATION_WAIT_MAX;
+        let forwarded = self.ask_unless_primary(call).await;
+        if matches!(&forwarded, Err(Error::Answered(response)) if response.status().is_success()) {
+            // The write has succeeded even if it arrives later.
+            let _ = tokio::time::timeout_at(deadline, Box::pin(self.wait_for_replication(sync))).await;
+        }
+        forwarded
+    }
+
+    /// Has the leader compare its replica with the primary, and waits until this server has applied the result.
+    async fn wait_for_replication(&self, sync: ForwardedCall) {
+        loop {
+            let is_done = match self.server.is_leader() {
+                true => self.server.sync_acl_replica().await,
+                false => {
+                    self.server.forward_to_leader(sync.clone()).await.is_ok_and(|it| !it.status().is_server_error())
+                }
+            };
+            if is_done && self.dc.replica.confirmed_state().await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(REPLICATION_RETRY_PAUSE).await;
+        }
+    }
+
+    /// Like [`Self::forward_unless_primary`], but does not wait for replication. For reads.
+    pub(crate) async fn ask_unless_primary(&self, mut call: ForwardedCall) -> Result<(), Error> {
+        let (own, primary) = (&self.dc.config.name, &self.primary_datacenter());
         if own != primary && call.received_query.has_flag(FOR_PRIMARY) {
             let from =
                 String::from_utf8_lossy(call.headers.get(VIA).map_or(b"another datacenter", HeaderValue::as_bytes));

@@ -56,8 +56,8 @@ use read::blocking::DatacenterContext;
 use read::options::WaitJitter;
 use routes::agent::AgentContext;
 use routes::{
-    acl, agent, catalog, clients, coordinate, event, health, history, kv, mesh, operator, query, session, snapshot,
-    status, summary, txn, unsupported,
+    acl, agent, catalog, clients, coordinate, datacenters, event, federation, health, history, kv, mesh, operator,
+    query, session, snapshot, status, summary, txn, unsupported,
 };
 use server_context::ServerContext;
 
@@ -98,8 +98,11 @@ pub fn datacenter_router(
         .merge(query::routes())
         .merge(acl::routes())
         .merge(coordinate::routes())
+        .merge(datacenters::routes())
         .merge(history::routes())
+        .merge(federation::routes())
         .merge(operator::routes())
+        .merge(routes::config_entry::routes())
         .merge(mesh::datacenter_routes())
         .merge(unsupported::datacenter_routes())
         .merge(kv::routes())

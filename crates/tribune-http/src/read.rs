@@ -2,8 +2,11 @@
 
 pub(crate) mod blocking;
 pub(crate) mod cacheable_query;
+pub(crate) mod content_index;
 pub(crate) mod datacenter_read;
 pub(crate) mod fair_queue;
+pub(crate) mod federated;
+pub(crate) mod federated_wait;
 pub(crate) mod options;
 pub(crate) mod plan;
 pub(crate) mod plan_cache;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
-use tribune_core::{Authority, Command, CommandOutcome, FeatureLevel, State};
+use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, FeatureLevel, State};
 
 use crate::error::Error;
 use crate::extract::Authorized;
@@ -19,14 +19,25 @@ pub(crate) struct ServerContext {
     pub(crate) server: Arc<dyn ServerOperations>,
 }
 
+impl ServerContext {
+    /// Returns the primary datacenter: the promoted one, or else the configured one.
+    pub(crate) fn primary_datacenter(&self) -> DatacenterName {
+        self.dc.replica.state().federation().primary(&self.dc.config.primary_datacenter).clone()
+    }
+
+    /// Returns whether this is the primary datacenter.
+    pub(crate) fn is_primary(&self) -> bool {
+        self.primary_datacenter() == self.dc.config.name
+    }
+}
+
 impl Authorized<ServerContext> {
     /// Returns whether the caller may see secrets that are also valid in other datacenters. In a secondary datacenter
     /// this requires a global token, because a local token would otherwise gain access to all the others. A token that
     /// no longer exists does not qualify.
     pub(crate) fn may_see_shared_secrets(&self) -> bool {
-        let config = &self.dc.config;
         match &self.authority {
-            Authority::Token(token) if config.name != config.primary_datacenter => {
+            Authority::Token(token) if !self.is_primary() => {
                 let accessor = token.accessor.clone().unwrap_or(ANONYMOUS_TOKEN);
                 self.dc.replica.state().acl().token(&accessor).is_some_and(|token| !token.is_local)
             }

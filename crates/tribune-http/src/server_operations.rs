@@ -1,6 +1,6 @@
 //! The operations that the API needs from a server: forwarding, Raft membership, autopilot and gossip keyrings.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::AutopilotReport;
+use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::{DatacenterName, Index};
 
 use crate::agent_operations::{AgentCaWatch, OperationError};
@@ -41,16 +42,18 @@ pub trait ServerOperations: Send + Sync + 'static {
         call: ForwardedCall,
     ) -> Result<Response<Bytes>, OperationError>;
 
-    /// Returns all known datacenters including this one, nearest first, each with the median round-trip time to its
-    /// servers (zero for this one). Datacenters without a measurement come last.
-    fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)>;
+    /// Returns the access to the services of other datacenters, or `None` if this server cannot federate.
+    fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>>;
 
-    /// Returns whether another datacenter is known to have no passing or warning instance of a service. Returns `false`
-    /// if that is uncertain.
-    fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool;
+    /// Returns the status of all datacenters, after checking the links that have been quiet for a few seconds.
+    async fn federation_status(&self) -> FederationStatus;
 
     /// Returns the status of ACL replication, or `None` in the primary datacenter or if ACLs are disabled. Leader only.
     fn acl_replication(&self) -> Option<AclReplicationStatus>;
+
+    /// Waits until the ACL replica has everything that the primary had before this call, or replication is refused.
+    /// Returns `false` if this server is not the one that replicates, or stops being it. The caller bounds the wait.
+    async fn sync_acl_replica(&self) -> bool;
 
     /// Returns the Raft membership as known to this server.
     fn raft_membership(&self) -> RaftConfigurationBody;

@@ -175,6 +175,7 @@ impl Acceptor {
         });
         let arrivals = AcceptLoop {
             listener: self.listener,
+            tcp_keep_alive: self.limits.tcp_keep_alive,
             limiter: self.limiter,
             refusal_permits: Arc::new(Semaphore::new(refusal::REFUSALS_MAX)),
             failure_log: RefusalLog::default(),
@@ -206,6 +207,7 @@ impl Acceptor {
 /// The accept loop's state. Each connection is served or rejected in a task that is awaited at shutdown.
 struct AcceptLoop {
     listener: Listener,
+    tcp_keep_alive: Duration,
     limiter: ConnectionLimiter,
     refusal_permits: Arc<Semaphore>,
     failure_log: RefusalLog,
@@ -217,7 +219,7 @@ impl AcceptLoop {
     async fn accept_next(&self) -> (AcceptedStream, IpAddr) {
         use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
         loop {
-            let error = match self.listener.accept().await {
+            let error = match self.listener.accept(self.tcp_keep_alive).await {
                 Ok(accepted) => return accepted,
                 Err(error) => error,
             };
@@ -430,7 +432,8 @@ impl ConnectionServer {
         // Mark the connection as active, although the peer sends no requests on it.
         let _in_use = permit.activity.start_request();
         let enough = self.wait_until_over(changes, Some(identity.clone()), &permit);
-        let asked = run_reverse_connection(stream, identity.clone(), client, transport, enough);
+        let ping_interval = self.limits.keep_alive_interval;
+        let asked = run_reverse_connection(stream, identity.clone(), client, transport, ping_interval, enough);
         if let Err(error) = Box::pin(asked).await {
             debug!(%client, %error, "reverse tunnel failed");
         }

@@ -14,6 +14,7 @@ mod discovery;
 
 mod connection_tasks;
 mod protocol_sniffer;
+mod read_clock;
 mod remote_body;
 
 mod http_connection;
@@ -28,6 +29,7 @@ mod transport;
 
 mod endpoint_health;
 mod response_markers;
+mod silence;
 mod timeout_grace;
 
 mod balancer;
@@ -43,4 +45,5 @@ pub use response_markers::{
 };
 pub use reverse_tunnel::ReverseTunnel;
 pub(crate) use reverse_tunnel::run_reverse_connection;
+pub use silence::{WAN_SILENCE_MAX, wait_for_silence};
 pub use transport::{ANSWER_BYTES_MAX, NodeTransport, TwoWayTransport};

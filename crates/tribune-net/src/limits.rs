@@ -3,13 +3,21 @@
 use std::time::Duration;
 
 /// Idle time before the kernel sends a TCP keep-alive probe.
-pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+/// The same between datacenters. It exceeds the interval of the dialing side's pings, so only dead peers are probed.
+pub(crate) const DATACENTER_TCP_KEEPALIVE: Duration = Duration::from_secs(150);
+/// Idle time before the accepting side pings another datacenter. The dialing side keeps the connection alive, and TCP
+/// keep-alive detects a dead host, so this only finds a peer that hangs.
+const DATACENTER_PING_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Maximum total connections: 100,000 watchers with one each, plus headroom.
 const CONNECTIONS_MAX: usize = 128 * 1024;
 /// Maximum concurrent requests on one HTTP/2 connection, as in Go's servers.
 const HTTP2_STREAMS_MAX: u32 = 250;
 /// Maximum concurrent requests from another node, which multiplexes all its clients and their watches.
 const NODE_STREAMS_MAX: u32 = 16 * 1024;
+/// Maximum concurrent requests from a server of another datacenter. It exceeds the sum of the gateway's limits, because
+/// a client queues all further requests, even pings, behind its blocking queries once it has reached this one.
+const DATACENTER_STREAMS_MAX: u32 = 256 * 1024;
 /// HTTP/2 connection flow-control window in bytes. For nodes it is many times the stream window, so that a large unread
 /// body does not block other requests.
 const HTTP2_WINDOW: u32 = 1 << 20;
@@ -23,6 +31,9 @@ const HTTP2_HEADER_BYTES_MAX: usize = 16 * 1024;
 const MEMORY_PER_CLIENT_BYTES_MAX: usize = 320 << 20;
 /// Memory budget for all clients together.
 const MEMORY_BYTES_MAX: usize = 640 << 20;
+/// Memory budget for a server of another datacenter: the gateway's budget for blocking queries, on top of the usual
+/// one. Blocking queries thus cannot exhaust it.
+const DATACENTER_MEMORY_BYTES_MAX: usize = MEMORY_BYTES_MAX + (1 << 30);
 
 /// Resource limits for an acceptor's clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +65,8 @@ pub struct AcceptorLimits {
     pub http2_window: u32,
     /// Idle time before an HTTP/2 keep-alive ping is sent.
     pub keep_alive_interval: Duration,
+    /// Idle time before the kernel sends a TCP keep-alive probe.
+    pub tcp_keep_alive: Duration,
     /// Timeout for the TLS handshake.
     pub handshake_timeout: Duration,
     /// Memory budget per client, in bytes.
@@ -83,6 +96,7 @@ impl AcceptorLimits {
             http2_streams_max: HTTP2_STREAMS_MAX,
             http2_window: HTTP2_WINDOW,
             keep_alive_interval: TCP_KEEPALIVE,
+            tcp_keep_alive: TCP_KEEPALIVE,
             handshake_timeout: Duration::from_secs(5),
             memory_per_client_bytes_max: MEMORY_PER_CLIENT_BYTES_MAX,
             memory_bytes_max: MEMORY_BYTES_MAX,
@@ -104,6 +118,21 @@ impl AcceptorLimits {
             // Bodies share a connection, and a large one may delay the others.
             upload_interval: Duration::from_secs(30),
             ..Self::new("too many connections from your address; multiplex requests over one connection")
+        }
+    }
+
+    /// Adapts the limits for nodes to the servers of other datacenters: idle connections carry no traffic from this
+    /// side, and one connection can hold all of a datacenter's blocking queries.
+    #[must_use]
+    pub fn for_datacenters(self) -> Self {
+        Self {
+            http2_streams_max: DATACENTER_STREAMS_MAX,
+            keep_alive_interval: DATACENTER_PING_INTERVAL,
+            tcp_keep_alive: DATACENTER_TCP_KEEPALIVE,
+            memory_bytes_max: DATACENTER_MEMORY_BYTES_MAX,
+            // The gateway's limit for blocking queries must be reached first, because it spares other requests.
+            memory_per_client_bytes_max: self.memory_per_client_bytes_max.saturating_add(1 << 30),
+            ..self
         }
     }
 }

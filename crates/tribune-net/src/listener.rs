@@ -8,7 +8,6 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 use tracing::debug;
 
-use crate::limits::TCP_KEEPALIVE;
 use crate::socket;
 
 /// Maximum time that a client may leave data unacknowledged, or its window closed, before it is disconnected.
@@ -36,11 +35,11 @@ impl Listener {
     }
 
     /// Accepts the next connection and returns it with the client's address.
-    pub(crate) async fn accept(&self) -> io::Result<(AcceptedStream, IpAddr)> {
+    pub(crate) async fn accept(&self, tcp_keep_alive: Duration) -> io::Result<(AcceptedStream, IpAddr)> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, client) = listener.accept().await?;
-                if let Err(error) = socket::tune(&stream, TCP_KEEPALIVE, UNACKNOWLEDGED_MAX) {
+                if let Err(error) = socket::tune(&stream, tcp_keep_alive, UNACKNOWLEDGED_MAX) {
                     debug!(%client, %error, "failed to set socket options");
                 }
                 Ok((Either::Left(stream), client.ip()))

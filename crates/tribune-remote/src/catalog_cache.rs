@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
@@ -16,7 +15,7 @@ use tokio::time::Instant;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{NEAR_CLIENT, QueryOrigin};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, RemoteLookup, State, Topic};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
 
 use crate::forward::cache_refresher::{BACKOFF_MAX, BACKOFF_MIN, QUERY_WAIT, UPDATE_INTERVAL_MIN};
 use crate::forward::error::ForwardError;
@@ -75,12 +74,10 @@ pub(crate) struct CatalogSlice {
     bytes: usize,
 }
 
-/// Records from the cache.
-#[derive(Debug, Clone)]
-pub(crate) struct CachedRecords {
-    pub(crate) records: FoundRecords,
-    /// Whether the remote side is believed to be reachable.
-    pub(crate) is_current: bool,
+impl CatalogSlice {
+    fn has_nodes(&self) -> bool {
+        self.records.state.view(&Authority::Unrestricted).nodes().next().is_some()
+    }
 }
 
 /// A slice's subject and the caller's authority. Callers with different tokens never share a slice, because a token's
@@ -175,10 +172,14 @@ impl SliceTable {
     }
 
     /// Evicts least recently used slices until the limits hold. Per-client slices go first, because a client chooses
-    /// its address and must not be able to evict slices that others need during an outage.
+    /// its address and must not be able to evict slices that others need during an outage. Names that do not exist go
+    /// next, for the same reason.
     fn make_room(&mut self) {
         while self.bytes > self.config.bytes_max || self.entries.len() > self.config.entries_max {
-            let oldest = self.entries.iter().min_by_key(|(key, entry)| (key.is_shared(), entry.last_use));
+            let oldest = self
+                .entries
+                .iter()
+                .min_by_key(|(key, entry)| (key.is_shared(), entry.slice.has_nodes(), entry.last_use));
             let Some(oldest) = oldest.map(|(key, _)| key.clone()) else { break };
             self.remove(&oldest);
         }
@@ -217,18 +218,19 @@ impl SliceTable {
         Some((entry.slice.index, entry.slice.version.clone()))
     }
 
-    fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<CachedRecords> {
+    fn peek(&mut self, key: &SliceKey, now: Instant) -> Option<FoundRecords> {
         let entry = self.entries.get_mut(key)?;
         entry.last_use = now;
-        let age = now.saturating_duration_since(entry.confirmed_at);
-        if age > UNCONFIRMED_MAX {
-            if age > self.config.stale_max {
+        let (age, mut records) = (now.saturating_duration_since(entry.confirmed_at), entry.slice.records.clone());
+        if entry.is_lost || age > UNCONFIRMED_MAX || records.age.is_some() {
+            // A server that executed a query may have used stale records itself.
+            records.age = Some(age + records.age.unwrap_or_default());
+            if age >= self.config.stale_max {
                 return None;
             }
             metrics::counter!("tribune.wan.stale_slices").increment(1);
         }
-        let is_current = age <= UNCONFIRMED_MAX && !entry.is_lost;
-        Some(CachedRecords { records: entry.slice.records.clone(), is_current })
+        Some(records)
     }
 }
 
@@ -256,14 +258,14 @@ impl CatalogCache {
     }
 
     /// Returns the cached records without blocking, or `None` if they are missing or too old.
-    pub(crate) fn peek(&self, key: &SliceKey) -> Option<CachedRecords> {
+    pub(crate) fn peek(&self, key: &SliceKey) -> Option<FoundRecords> {
         self.0.table.lock().peek(key, Instant::now())
     }
 
     /// Returns the records, fetching them on a miss. Concurrent callers share one fetch.
     pub(crate) async fn get(&self, key: SliceKey) -> Result<FoundRecords, CallError> {
         if let Some(cached) = self.peek(&key) {
-            return Ok(cached.records);
+            return Ok(cached);
         }
         let (inner, wanted) = (Arc::downgrade(&self.0), key.clone());
         let call = move || async move {
@@ -284,9 +286,9 @@ impl CatalogCache {
     }
 }
 
-#[async_trait]
-impl RemoteLookup for CatalogCache {
-    fn cached(
+impl CatalogCache {
+    /// Returns the cached result of [`CatalogCache::fetch`] without blocking.
+    pub fn cached(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
@@ -294,15 +296,15 @@ impl RemoteLookup for CatalogCache {
         authority: &Authority,
     ) -> Option<FoundRecords> {
         let key = SliceKey::of_subject(datacenter, subject, origin, authority)?;
-        let shared = self.peek(&key)?.records;
+        let shared = self.peek(&key)?;
         match key.for_client(&shared, origin) {
-            Some(own) => Some(self.peek(&own)?.records),
+            Some(own) => self.peek(&own),
             None => Some(shared),
         }
     }
 
-    /// A server of `datacenter` executes a prepared query, which may fail over to other datacenters.
-    async fn fetch(
+    /// Returns the records for a DNS subject. A server of `datacenter` executes a prepared query, which may fail over.
+    pub async fn fetch(
         &self,
         datacenter: &DatacenterName,
         subject: &DnsSubject,
@@ -311,7 +313,7 @@ impl RemoteLookup for CatalogCache {
     ) -> Result<FoundRecords, CallError> {
         let Some(key) = SliceKey::of_subject(datacenter, subject, origin, authority) else {
             let (datacenter, authority) = (datacenter.clone(), authority.clone());
-            return Ok(FoundRecords { datacenter, state: Arc::default(), authority, query: None });
+            return Ok(FoundRecords::new(datacenter, Arc::default(), authority));
         };
         let shared = self.get(key.clone()).await?;
         let Some(own) = key.for_client(&shared, origin) else { return Ok(shared) };
@@ -376,6 +378,11 @@ async fn follow_slice(transport: Arc<dyn DatacenterTransport>, table: Arc<Mutex<
                 table.lock().remove(&key);
                 return;
             }
+            // The server no longer has the instances that are cached, and cannot tell whether there are others.
+            Ok(Err(CallError::Unknown(_))) if matches!(key.subject, SliceSubject::Query(..)) => {
+                table.lock().remove(&key);
+                return;
+            }
             Ok(Err(_)) | Err(_) => {
                 table.lock().mark_lost(&key);
                 tokio::time::sleep(pause).await;
@@ -418,14 +425,21 @@ pub(crate) async fn request_slice(
     if !topic.is_of_catalog() {
         return Ok(Err(CallError::Refused(format!("a slice contains only nodes, services and checks, not {topic:?}"))));
     }
-    let question =
-        SliceRequest { topic: topic.clone(), index: after, wait_ms: rpc::wait_ms(wait), fresh, address: None };
+    let question = SliceRequest {
+        topic: topic.clone(),
+        index: after,
+        wait_ms: rpc::wait_ms(wait),
+        fresh,
+        address: None,
+        with_failover_group: true,
+    };
     let kind = if after > Index(0) { RequestKind::Wait(wait) } else { RequestKind::Read };
     let called = rpc::call_server(transport, datacenter, NodeCall::Slice, &question, kind, authority).await?;
     let (answer, bytes): (Result<SliceResponse, CallErrorMessage>, _) = called;
     Ok(answer.map_err(CallError::from).and_then(|answer| {
         let (datacenter, state) = (datacenter.clone(), state_from_records(answer.records)?);
-        let records = FoundRecords { datacenter, state, authority: authority.clone(), query: None };
+        let records =
+            FoundRecords { version: Some(rand::random()), ..FoundRecords::new(datacenter, state, authority.clone()) };
         Ok(CatalogSlice { index: answer.index, records, version: None, bytes })
     }))
 }
@@ -444,9 +458,10 @@ async fn request_query(
     let called = rpc::call_server(transport, datacenter, NodeCall::Query, &question, kind, authority).await?;
     let (answer, bytes): (Result<PreparedQueryResponse, CallErrorMessage>, _) = called;
     Ok(answer.map_err(CallError::from).and_then(|answer| {
-        let PreparedQueryResponse { mark, query, datacenter, records } = answer;
+        let PreparedQueryResponse { mark, query, datacenter, records, age } = answer;
         let (state, authority) = (state_from_records(records)?, authority.clone());
-        let records = FoundRecords { datacenter, state, authority, query: query.map(Arc::new) };
+        let records =
+            FoundRecords { query: query.map(Arc::new), age, ..FoundRecords::new(datacenter, state, authority) };
         Ok(CatalogSlice { index: mark.index, records, version: Some(mark), bytes })
     }))
 }
@@ -470,7 +485,7 @@ mod tests {
             let origin = QueryOrigin { node: None, client: Some([10, 0, 0, last].into()) };
             SliceKey { subject: SliceSubject::Query(FoldedName::new("near"), origin), ..shared.clone() }
         };
-        let records = FoundRecords { datacenter, state: Arc::default(), authority, query: None };
+        let records = FoundRecords::new(datacenter, Arc::default(), authority);
         let mut now = Instant::now();
         for key in [shared.clone()].into_iter().chain((0..10).map(of_client)) {
             let slice = CatalogSlice { index: Index(1), records: records.clone(), version: None, bytes: 0 };

@@ -40,5 +40,9 @@ pub use wan::acl_digests::{AclDigests, RedactedTokens};
 pub use wan::dc_layer::DcLayer;
 pub use wan::forwarder::Forwarder;
 pub use wan::gateway::Gateway;
+pub use wan::links::{
+    FederationLog, InboundTunnels, LinkTransports, Links, LinksConfig, WanAddressFilter, WanJoinError,
+};
+pub use wan::mirror::{CatalogMirror, MirrorConfig, MirrorStore};
 pub use wan::query_failover::PreparedQueryExecutor;
-pub use wan::service_summary::{ServicePresence, ServiceSummaries};
+pub use wan::topology::{WanRoute, WanTopology};

@@ -35,11 +35,11 @@ impl RemoteCatalog {
 #[async_trait]
 impl Catalog for RemoteCatalog {
     fn cached(&self, topic: &Topic, authority: &Authority) -> Option<Arc<State>> {
-        Some(self.cache.peek(&self.key(topic, authority))?.records.state)
+        Some(self.cache.peek(&self.key(topic, authority))?.state)
     }
 
     fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
-        self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.is_current)
+        self.cache.peek(&self.key(topic, authority)).is_some_and(|cached| cached.age.is_none())
     }
 
     async fn read(
@@ -90,7 +90,14 @@ impl Catalog for RemoteCatalog {
     async fn read_address(&self, address: IpAddr, authority: &Authority) -> Result<Arc<State>, CallError> {
         // A server of an earlier version ignores the address and returns this topic's slice, which is empty.
         let topic = Topic::Service(FoldedName::new(""));
-        let request = SliceRequest { topic, index: Index(0), wait_ms: 0, fresh: false, address: Some(address) };
+        let request = SliceRequest {
+            topic,
+            index: Index(0),
+            wait_ms: 0,
+            fresh: false,
+            address: Some(address),
+            with_failover_group: false,
+        };
         let (transport, kind) = (self.cache.transport(), RequestKind::Read);
         let called = rpc::call_server(transport, &self.datacenter, NodeCall::Slice, &request, kind, authority).await?;
         let (response, _): (Result<SliceResponse, CallErrorMessage>, _) = called;

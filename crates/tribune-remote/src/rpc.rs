@@ -1,4 +1,4 @@
-//! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, service summaries,
+//! Node-to-node calls outside the HTTP API: state slices, prepared query results, write proposals, change feeds,
 //! token resolution, ACL replication and pings. Bodies are MessagePack.
 //!
 //! `messages` defines the requests and responses, `client` sends them, and `server` authorizes and dispatches them.
@@ -10,6 +10,8 @@ mod server;
 mod acl_replication;
 mod admission;
 mod call_kind;
+mod feed;
+mod lookup;
 mod slice;
 
 use std::time::Duration;
@@ -18,15 +20,19 @@ pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::call_kind;
 pub(crate) use client::{call_server, send_call, wait_ms};
+pub(crate) use feed::{
+    FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX,
+};
+pub(crate) use lookup::{LookupRequest, LookupResponse, LookupSubject};
 pub(crate) use messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
-    SliceResponse, SummaryRequest, SummaryResponse, decode_message, encode_message, leaderless_error,
+    SliceResponse, decode_message, encode_message, leaderless_error,
 };
 pub use server::RpcService;
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+pub(crate) const ANSWER_BYTES_MAX: usize = 32 << 20;
 /// Timeout for receiving a complete response body.
-const COLLECT_MAX: Duration = Duration::from_secs(30);
+pub(crate) const COLLECT_MAX: Duration = Duration::from_secs(30);
 /// Maximum wait of a blocking call.
 const WAIT_MAX: Duration = Duration::from_secs(60);

@@ -1,6 +1,7 @@
 //! A client agent's access to the servers of its datacenter.
 
 pub(crate) mod authorizer;
+mod lookup_cache;
 mod server_transport;
 mod token_aware_transport;
 
@@ -10,7 +11,8 @@ use std::time::Duration;
 use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
-use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName};
+use tribune_core::federation::ALL_DATACENTERS;
+use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
 use tribune_net::{EndpointDiscovery, NodeTransport};
 
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
@@ -20,6 +22,7 @@ use crate::forward::request;
 use crate::forward::response_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
+use crate::uplink::lookup_cache::LookupCache;
 use crate::uplink::server_transport::ServerTransport;
 use crate::uplink::token_aware_transport::TokenAwareTransport;
 use crate::wan::dc_layer::remote_datacenter;
@@ -90,7 +93,9 @@ impl Uplink {
         B: Body<Data = bytes::Bytes>,
         B::Error: std::error::Error + 'static,
     {
+        // The servers of this datacenter combine the data of all others.
         let named = remote_datacenter(&self.transport.own, request.uri());
+        let named = named.filter(|name| !name.eq_ignore_ascii_case(ALL_DATACENTERS));
         let forwarded = match request::from_client_request(request).await {
             Ok(forwarded) => forwarded.resolve_near_agent(Some(self.node.as_str())),
             Err(failure) => return failure.to_response(),
@@ -107,7 +112,12 @@ impl Uplink {
         self.catalogs.catalog(self.transport.own.clone())
     }
 
-    /// Returns the catalog cache for all datacenters, for DNS.
+    /// Creates the lookup for DNS questions about other datacenters and prepared queries.
+    pub fn remote_lookup(&self) -> Arc<dyn RemoteLookup> {
+        Arc::new(LookupCache::new(self.transport.own.clone(), self.catalogs.clone()))
+    }
+
+    /// Returns the cache of catalog slices.
     pub fn catalog_cache(&self) -> CatalogCache {
         self.catalogs.clone()
     }

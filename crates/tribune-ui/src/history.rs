@@ -1,7 +1,5 @@
 //! The change history, newest first, optionally filtered by service, node or key.
 
-use std::collections::HashMap;
-
 use axum::response::Response;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -145,19 +143,6 @@ pub(crate) async fn recent_of_service(visit: &PageRequest, name: &str, nodes: &[
     changes.sort_by_key(|change| std::cmp::Reverse(change.time));
     changes.truncate(RECENT_LINES);
     changes
-}
-
-/// Returns the time at which each partitioned datacenter became unreachable, keyed by name.
-pub(crate) async fn cut_since(api: &ApiSession) -> HashMap<String, Timestamp> {
-    let path = with_filters(newest(PAGE_LINES), &[("kind", "datacenter")]);
-    let page: PastChanges = api.get_or_default(path).await;
-    // Changes are sorted newest first, so the first entry per datacenter wins.
-    let mut last: HashMap<String, ChangeEntry> = HashMap::new();
-    for change in page.changes {
-        last.entry(change.datacenter.clone()).or_insert(change);
-    }
-    last.retain(|_, change| change.what == "unreachable");
-    last.into_iter().filter_map(|(datacenter, change)| Some((datacenter, change.time?))).collect()
 }
 
 /// Renders the history section of a page, with a link to the full history.

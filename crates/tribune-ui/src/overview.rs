@@ -1,22 +1,18 @@
 //! The overview page: current problems, connectivity to other datacenters, and recent changes.
 
 mod causes;
+mod datacenters;
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use axum::response::Response;
-use futures::future::join_all;
-use jiff::Timestamp;
 use maud::{Markup, html};
-use tribune_api::agent::MemberBody;
 use tribune_api::operator::AutopilotState;
 use tribune_api::summary::ServiceSummary;
 
 use crate::Site;
-use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
+use crate::api::{ApiFailure, ApiTarget, escape};
 use crate::components::{Condition, counted, grouped, lasting};
 use crate::health::CheckEntry;
 use crate::history;
@@ -25,16 +21,12 @@ use crate::page_request::{PageRequest, see_other};
 use crate::services;
 
 use causes::{Causes, UnhealthyNode};
+use datacenters::FederationOverview;
 
 /// Maximum number of unhealthy services shown. The services page lists the rest.
 const UNHEALTHY_MAX: usize = 10;
-/// Timeout for probing a datacenter, so that an unreachable one does not delay the page.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of one-second polls for changes before the browser must send a new request.
 const LOOKS_MAX: usize = 45;
-/// The gossip status of a live member.
-const ALIVE: u8 = 1;
-const LEFT: u8 = 3;
 
 /// The top-level pages of a datacenter.
 const SECTIONS: [&str; 6] = ["services", "nodes", "kv", "history", "servers", "access"];
@@ -56,18 +48,16 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 
 /// The data used to detect changes. It is small, so that an open page costs almost nothing.
 struct Signs {
-    links: Vec<ReachedDatacenter>,
+    federation: FederationOverview,
     changes: Vec<history::ChangeEntry>,
     version: String,
 }
 
 impl Signs {
     async fn read(visit: &PageRequest) -> Self {
-        let (links, changes) = tokio::join!(datacenter_links(visit), history::recent(visit, &[]));
-        let states: Vec<_> =
-            links.iter().map(|link| format!("{}{}", link.condition().name(), link.servers_alive)).collect();
-        let version = format!("{}/{}", last_cursor(&changes), states.join(","));
-        Self { links, changes, version }
+        let (federation, changes) = tokio::join!(FederationOverview::load(visit), history::recent(visit, &[]));
+        let version = format!("{}/{}", last_cursor(&changes), federation.version());
+        Self { federation, changes, version }
     }
 }
 
@@ -100,8 +90,8 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Signs) -> Markup {
-    let Signs { links, changes, .. } = signs;
-    let (causes, cuts) = tokio::join!(Causes::load(&visit.api), cut_since(visit, &links));
+    let Signs { federation, changes, .. } = signs;
+    let causes = Causes::load(&visit.api).await;
     let tolerance = failure_tolerance(visit, &causes).await;
     services::sort(&mut services, "");
     let all_unhealthy = services.iter().filter(|it| services::condition_of(it) != Condition::Passing);
@@ -109,7 +99,7 @@ async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Sig
     let instances: usize = services.iter().map(ServiceSummary::instances).sum();
     html! {
         div.heading {
-            (headline(&troubles(visit, &unhealthy, &causes, tolerance, &links, &cuts)))
+            (headline(&troubles(visit, &unhealthy, &causes, tolerance, &federation)))
             p.muted {
                 a href=(visit.link(&["services"])) { (counted(services.len(), "service", "services")) }
                 " with " (counted(instances, "instance", "instances"))
@@ -119,7 +109,7 @@ async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Sig
             div {
                 @if !unhealthy.is_empty() || !causes.nodes.is_empty() { (unhealthy_list(visit, &unhealthy, &causes, &services)) }
                 @if services.is_empty() { (services::nothing(visit, 0)) }
-                @if links.len() > 1 { (map(visit, &links)) }
+                (federation.section(visit))
             }
             div { (history::section(visit, &changes, &[])) }
         }
@@ -138,8 +128,7 @@ fn troubles(
     unhealthy: &[&ServiceSummary],
     causes: &Causes,
     tolerance: Option<usize>,
-    links: &[ReachedDatacenter],
-    cuts: &HashMap<String, Timestamp>,
+    federation: &FederationOverview,
 ) -> Vec<Trouble> {
     let mut troubles = Vec::new();
     let mut add = |condition, words| troubles.push(Trouble { condition, words });
@@ -170,14 +159,7 @@ fn troubles(
         ([node], 1) => add(worst, html! { "Node " (node.node()) " needs attention" }),
         (_, all) => add(worst, html! { (grouped(all)) " nodes need attention" }),
     }
-    for link in links.iter().filter(|link| link.round_trip.is_none()) {
-        if link.name == visit.site.config.datacenter {
-            add(Condition::Critical, html! { (link.name) " has no leader" });
-            continue;
-        }
-        let since = cuts.get(&link.name).map(|since| html! { " for " (lasting(*since, visit.now)) });
-        add(Condition::Warning, html! { (link.name) " unreachable" (since.unwrap_or_default()) });
-    }
+    troubles.extend(federation.troubles(visit));
     troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.condition));
     troubles
 }
@@ -274,95 +256,5 @@ fn unhealthy_node(visit: &PageRequest, node: &UnhealthyNode, services: &[Service
                 }
             }
         }
-    }
-}
-
-/// Returns when each unreachable datacenter became unreachable, as far as the history records it.
-async fn cut_since(visit: &PageRequest, links: &[ReachedDatacenter]) -> HashMap<String, Timestamp> {
-    if links.iter().all(|link| link.round_trip.is_some()) {
-        return HashMap::new();
-    }
-    history::cut_since(&visit.own_api()).await
-}
-
-/// A datacenter's reachability from this agent.
-#[derive(Debug)]
-struct ReachedDatacenter {
-    name: String,
-    servers: usize,
-    servers_alive: usize,
-    /// Round-trip time of a request, or `None` if there was no response.
-    round_trip: Option<Duration>,
-}
-
-impl ReachedDatacenter {
-    fn condition(&self) -> Condition {
-        match (self.round_trip, self.servers_alive == self.servers) {
-            (None, _) => Condition::Critical,
-            (Some(_), false) => Condition::Warning,
-            (Some(_), true) => Condition::Passing,
-        }
-    }
-}
-
-async fn datacenter_links(visit: &PageRequest) -> Vec<ReachedDatacenter> {
-    let path = ApiTarget::new("/v1/agent/members").parameter("wan", "1");
-    let own = visit.own_api();
-    let (members, names) = tokio::join!(own.get_or_default::<Vec<MemberBody>>(path), visit.datacenters());
-    let mut servers: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    for member in members.iter().filter(|member| member.status != LEFT) {
-        let Some(datacenter) = member.tags.get("dc") else { continue };
-        let count = servers.entry(datacenter).or_default();
-        count.0 += 1;
-        count.1 += usize::from(member.status == ALIVE);
-    }
-    for datacenter in &names {
-        servers.entry(datacenter).or_default();
-    }
-    let links = servers.into_iter().map(|(name, (servers, servers_alive))| async move {
-        let is_remote = name != visit.site.config.datacenter;
-        let session = ApiSession { datacenter: name.to_owned(), is_remote, ..visit.api.clone() };
-        let begun = Instant::now();
-        let leader = tokio::time::timeout(ANSWER_TIMEOUT, session.ask_leader()).await;
-        let round_trip = leader.is_ok_and(|has_leader| has_leader).then(|| begun.elapsed());
-        ReachedDatacenter { name: name.to_owned(), servers, servers_alive, round_trip }
-    });
-    let mut links = join_all(links).await;
-    // The local datacenter comes first. The rest stay sorted by name, so that the order is stable across updates.
-    links.sort_by_key(|link| link.name != visit.site.config.datacenter);
-    links
-}
-
-/// Renders the datacenters and the link to each.
-fn map(visit: &PageRequest, links: &[ReachedDatacenter]) -> Markup {
-    let own = &visit.site.config.datacenter;
-    html! {
-        section {
-            h2 { "Datacenters" }
-            ul.map {
-                @for link in links {
-                    li.(link.condition().class()) data-key={ "datacenter " (link.name) } {
-                        (link.condition().sign())
-                        a href=(visit.link_in(&link.name, &[])) { (link.name) }
-                        span.line aria-hidden="true" {}
-                        span.distance { (distance(link, own)) }
-                        span.muted {
-                            @if link.servers_alive < link.servers { (link.servers_alive) " of " }
-                            (counted(link.servers, "server", "servers"))
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
-fn distance(link: &ReachedDatacenter, own: &str) -> String {
-    match link.round_trip {
-        None if link.name == *own => "no leader".to_owned(),
-        None => "unreachable".to_owned(),
-        Some(_) if link.name == *own => "local".to_owned(),
-        Some(time) if time < Duration::from_millis(10) => format!("{:.1} ms", time.as_secs_f64() * 1000.0),
-        Some(time) => format!("{} ms", time.as_millis()),
     }
 }

@@ -94,6 +94,10 @@ const HOSTILE_AGENT: Answers = &[
     ("/v1/status/leader", || json!("10.0.0.1:8300")),
     ("/v1/tribune/services", || json!([{"Name": HOSTILE, "Tags": [HOSTILE], "Critical": 1}])),
     ("/v1/tribune/instances", || json!([{"Service": "x", "ServiceID": HOSTILE, "Node": HOSTILE, "Address": HOSTILE}])),
+    ("/v1/tribune/datacenters", || {
+        json!({"Problems": [HOSTILE], "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
+            "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1}]})
+    }),
     ("/v1/tribune/nodes", || json!([{"Node": HOSTILE, "Address": HOSTILE, "Status": HOSTILE}])),
     ("/v1/tribune/history", || {
         json!({"Cursor": "1.0", "Older": HOSTILE, "Changes": [
@@ -350,14 +354,21 @@ async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
     const ANSWERS: Answers = &[
         ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 1}])),
         ("/v1/catalog/datacenters", || json!(["dc1", "dc2"])),
-        // Only the own datacenter is asked this way.
-        ("/v1/status/leader?stale", || json!("10.0.0.1:8300")),
-        ("/v1/tribune/history?reverse&limit=100&kind=datacenter", || {
-            json!({"Changes": [{"Kind": "datacenter", "What": "unreachable", "Datacenter": "dc2", "Time": "2026-12-20T08:31:07Z"},
-                {"Kind": "datacenter", "What": "reachable", "Datacenter": "dc2", "Time": "2026-12-20T08:30:07Z"}]})
+        ("/v1/status/leader", || json!("10.0.0.1:8300")),
+        ("/v1/tribune/datacenters", || {
+            json!({"Problems": ["Check the network."], "Datacenters": [{"Name": "dc1", "State": "local"},
+                {"Name": "dc2", "State": "unreachable", "Since": "2026-12-20T08:31:07Z", "Reason": "timed out",
+                 "Primary": "dc1", "Version": "0.1.0", "ClusterID": "x"}]})
         }),
     ];
-    let page = Site::over(ANSWERS).get("/ui/dc1").await;
+    let site = Site::over(ANSWERS);
+    let page = site.get("/ui/dc1").await;
+    assert!(
+        ["Check the network.", "timed out", "primary dc1"].iter().all(|it| page.text.contains(it)),
+        "{}",
+        page.text
+    );
+    assert!(!site.asked.lock().unwrap().iter().any(|(_, path, ..)| path.contains("dc=dc2")));
     assert!(read_text(&page).starts_with("dc2 unreachable for"), "{}", page.text);
     assert!(page.text.contains("<time datetime=\"2026-12-20T08:31:07Z\""), "{}", page.text);
 }

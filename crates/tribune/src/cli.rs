@@ -13,9 +13,11 @@ mod acl;
 mod agent;
 mod catalog;
 mod completion;
+mod config;
 mod debug;
 mod demo;
 mod event;
+mod federation;
 mod force_leave;
 mod history;
 mod info;
@@ -68,9 +70,12 @@ enum TribuneCommand {
     #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
     Completion(completion::CompletionArguments),
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
     Debug(debug::DebugArguments),
     Demo(demo::DemoArguments),
     Event(event::EventArguments),
+    Federation(federation::FederationArguments),
     ForceLeave(force_leave::ForceLeaveArguments),
     History(history::HistoryArguments),
     /// Prints the agent's statistics.
@@ -115,9 +120,11 @@ impl TribuneCommand {
             Self::Agent(arguments) => agent::run(arguments),
             Self::Catalog(command) => catalog::run(&command),
             Self::Completion(arguments) => completion::run(&arguments, build_command_tree()),
+            Self::Config(command) => config::run(&command),
             Self::Debug(arguments) => debug::run(&arguments),
             Self::Demo(arguments) => demo::run(&arguments),
             Self::Event(arguments) => event::run(&arguments),
+            Self::Federation(arguments) => federation::run(&arguments),
             Self::ForceLeave(arguments) => force_leave::run(&arguments),
             Self::History(arguments) => history::run(&arguments),
             Self::Info(connection) => info::run(&connection),

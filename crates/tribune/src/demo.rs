@@ -120,6 +120,7 @@ async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
         match key {
             'w' => tour::toggle_link(demo).await?,
             'i' => tour::toggle_instance(demo).await?,
+            'f' => tour::toggle_failover(demo).await?,
             'l' => tour::kill_leader(demo).await?,
             'h' | '?' => show_guide(demo, &keys),
             'q' => return Ok(()),

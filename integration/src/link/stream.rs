@@ -1,6 +1,6 @@
 //! TCP forwarding for a link.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -36,7 +36,7 @@ pub(super) async fn forward(
     let mut connections = JoinSet::new();
     let (mut applied, mut epoch) = (0, states.borrow().epoch);
     loop {
-        let state = *states.borrow_and_update();
+        let state = states.borrow_and_update().clone();
         if state.condition == LinkCondition::Refused {
             listener = None;
         } else if listener.is_none() {
@@ -81,9 +81,10 @@ async fn connection(
     mut states: watch::Receiver<LinkState>,
     counters: Arc<LinkCounters>,
 ) {
+    let Ok(source) = stream.peer_addr().map(|peer| peer.ip()) else { return };
+    counters.count_dial(source);
     // While the link is silent, do not connect to the target yet.
-    let reaches = |state: &LinkState| matches!(state.condition, LinkCondition::Open | LinkCondition::OnlyToTarget);
-    if states.wait_for(reaches).await.is_err() {
+    if states.wait_for(|state| state.passes_for(source, Direction::ToTarget)).await.is_err() {
         return;
     }
     let Ok(target) = TcpStream::connect(to).await else { return };
@@ -92,8 +93,8 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ = target.set_nodelay(true);
     let ((client_read, client_write), (target_read, target_write)) = (stream.into_split(), target.into_split());
-    let to_target = copy_delayed(client_read, target_write, Direction::ToTarget, states.clone(), &counters);
-    let from_target = copy_delayed(target_read, client_write, Direction::FromTarget, states.clone(), &counters);
+    let to_target = copy_delayed(client_read, target_write, source, Direction::ToTarget, states.clone(), &counters);
+    let from_target = copy_delayed(target_read, client_write, source, Direction::FromTarget, states.clone(), &counters);
     tokio::join!(to_target, from_target);
 }
 
@@ -101,6 +102,7 @@ async fn connection(
 async fn copy_delayed(
     mut reader: OwnedReadHalf,
     mut writer: OwnedWriteHalf,
+    source: IpAddr,
     direction: Direction,
     mut states: watch::Receiver<LinkState>,
     counters: &LinkCounters,
@@ -120,7 +122,7 @@ async fn copy_delayed(
     let write = async move {
         while let Some((due, part)) = parts.recv().await {
             tokio::time::sleep_until(due).await;
-            if states.wait_for(|state| state.passes(direction)).await.is_err() {
+            if states.wait_for(|state| state.passes_for(source, direction)).await.is_err() {
                 return;
             }
             counters.count(direction, part.len());

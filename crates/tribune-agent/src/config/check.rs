@@ -12,6 +12,11 @@ impl Config {
         self.refusals.push(Diagnostic { place, text: format!("{key} {why}") });
     }
 
+    /// Records an error at the location of `node`.
+    pub(crate) fn refuse_node(&mut self, node: &ConfigNode, text: String) {
+        self.refusals.push(node.diagnostic(text));
+    }
+
     /// Records an error that affects only one definition. `effect` describes the consequence.
     pub(crate) fn report_invalid_definition(&mut self, fault: Diagnostic, effect: &'static str) {
         self.faults.push((fault, effect));

@@ -28,11 +28,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
         "disable_anonymous_signature disable_host_node_id disable_remote_exec disable_update_check \
          dns_config.allow_stale dns_config.use_cache",
     ),
-    (
-        Silent,
-        DURATION,
-        "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age dns_config.max_stale performance.leave_drain_time",
-    ),
+    (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age performance.leave_drain_time"),
     // 0 stands for the default.
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
     (AlwaysTrue(ALWAYS_ENCRYPTED), BOOL, "encrypt_verify_incoming encrypt_verify_outgoing"),
@@ -84,7 +80,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (
         Unsupported(""),
         |_| Ok(()),
-        "acl.tokens.managed_service_provider acl_enforce_version_8 audit auto_config cache cloud config_entries connect \
+        "acl.tokens.managed_service_provider acl_enforce_version_8 audit auto_config cache cloud connect \
          limits.request_limits locality peering raft_logstore reporting rpc segments snapshot_agent tls.grpc \
          ui_config.dashboard_url_templates ui_config.dir ui_config.metrics_provider ui_config.metrics_provider_files \
          ui_config.metrics_provider_options_json ui_config.metrics_proxy xds",

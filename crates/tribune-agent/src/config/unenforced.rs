@@ -24,7 +24,7 @@ const UNENFORCED_KEYS: &[(&str, AsksForProtection, &str)] = &[
     ("audit.enabled", IS_TRUE, "no audit log is written"),
     ("auto_config.enabled", IS_TRUE, CONFIGURE),
     ("cloud.resource_id", IS_NAMED, CONFIGURE),
-    ("config_entries", |value| value.to_string().contains("\"service-intentions\""), NO_INTENTIONS),
+    ("config_entries.bootstrap", |value| value.to_string().contains("\"service-intentions\""), NO_INTENTIONS),
     ("default_intention_policy", |value| *value == "deny", NO_INTENTIONS),
     ("limits.request_limits.mode", |value| *value == "enforcing", NO_RATE_LIMIT),
     ("limits.rpc_rate", |value| value.as_f64().is_some_and(|rate| rate > 0.0), NO_RATE_LIMIT),
@@ -44,7 +44,7 @@ impl Config {
             });
             let requests: Vec<bool> = values.map(|value| asks_for_protection(&value)).collect();
             // These keys are merged across files. For other keys the last file wins.
-            let is_merged = ["config_entries", "segments"].contains(key);
+            let is_merged = ["config_entries.bootstrap", "segments"].contains(key);
             if requests.last() == Some(&true) || (is_merged && requests.contains(&true)) {
                 self.refuse(key, &format!("cannot be enforced by this version, remove it: {advice}"));
             }

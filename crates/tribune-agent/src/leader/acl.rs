@@ -1,5 +1,5 @@
-//! The leader's ACL tasks: creating the built-in objects and deleting expired tokens. In a secondary datacenter, the
-//! leader also replaces the secrets of global tokens with hashes.
+//! The leader's ACL tasks: creating the built-in objects and deleting expired tokens. In the primary datacenter, the
+//! leader also records the ACL origin. In a secondary, it replaces the secrets of global tokens with hashes.
 //!
 //! Also handles the reset file, which lets an operator with write access to the leader's disk bootstrap ACLs again.
 
@@ -13,11 +13,13 @@ use tribune_api::acl::{NewTokenIds, anonymous_token, builtin_policies, managemen
 use tribune_core::acl::{
     ANONYMOUS_TOKEN, AclChange, AclId, AclKey, AclObject, AclPolicy, DatacenterAdmission, TokenSecret,
 };
+use tribune_core::federation::FederationChange;
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, Index, Timestamp, Topic};
+use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, Index, State, Timestamp, Topic};
 use tribune_raft::{Error, RaftRole, Replica};
 use uuid::Uuid;
 
+use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;
 
 /// Maximum number of expired tokens deleted per log entry, so that one entry does not delay the others.
@@ -34,12 +36,12 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 const BOOTSTRAP_RESET_FILE: &str = "acl-bootstrap-reset";
 
 /// Configuration of the leader's ACL tasks.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct AclDutiesConfig {
-    /// Whether this datacenter replicates policies and global tokens from the primary instead of creating them.
-    pub(crate) copies_primary: bool,
-    /// The name of this datacenter, if it is the primary.
-    pub(crate) primary: Option<DatacenterName>,
+    /// The name of this datacenter.
+    pub(crate) own: DatacenterName,
+    /// The datacenter that creates policies and global tokens, until a promotion overrides it.
+    pub(crate) configured_primary: DatacenterName,
     /// Secret of the initial management token, if configured (`acl.tokens.initial_management`).
     pub(crate) initial_management: Option<TokenSecret>,
 }
@@ -58,33 +60,59 @@ impl AclDuties {
 
     /// Runs the tasks whenever this server is the leader, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            let rounds = async {
-                match current {
-                    RaftRole::Leader { term } => {
-                        tokio::join!(self.run_rounds(term), self.hash_global_secrets(term));
-                    }
-                    RaftRole::Other => std::future::pending().await,
+        let run_as = |role, primary| self.run_as(role, primary);
+        run_for_each_primary(&self.replica, &self.config.configured_primary, stop, run_as).await;
+    }
+
+    async fn run_as(&self, role: RaftRole, primary: DatacenterName) {
+        let configured = &self.config.configured_primary;
+        if primary != *configured {
+            warn!(%primary, %configured, "a promotion overrides primary_datacenter: update the configuration");
+        }
+        let RaftRole::Leader { term } = role else { return };
+        if primary == self.config.own {
+            self.require_admissions(term).await;
+            tokio::join!(self.run_rounds(term), self.record_origin(term));
+        } else {
+            tokio::join!(self.run_rounds(term), self.hash_global_secrets(term));
+        }
+    }
+
+    fn is_primary(&self, state: &State) -> bool {
+        *state.federation().primary(&self.config.configured_primary) == self.config.own
+    }
+
+    /// Records this cluster as the origin of its ACLs once it has an identity, unless they came from another one.
+    async fn record_origin(&self, term: u64) {
+        loop {
+            let state = self.replica.state();
+            let (federation, seen) = (state.federation(), state.index_of(&Topic::Federation));
+            let due = federation.identity(&self.config.own).filter(|_| federation.acl_origin().is_none()).cloned();
+            drop(state);
+            let Some(origin) = due else {
+                let state = self.replica.changed(&Topic::Federation, seen, Instant::now() + ROUND_INTERVAL).await;
+                if state.index_of(&Topic::Federation) == seen {
+                    drop(state);
+                    tokio::time::sleep(ROUND_PAUSE).await;
                 }
+                continue;
             };
-            role = tokio::select! {
-                () = stop.cancelled() => None,
-                next = leadership.next_role() => next,
-                () = rounds => role,
-            };
+            let origin = origin.acl_origin(rand::random());
+            let command = Command::Federation(Box::new(FederationChange::SetAclOrigin(origin)));
+            if let Err(error) = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
+                debug!(%error, "failed to record the ACL origin; retrying");
+                tokio::time::sleep(ROUND_PAUSE).await;
+            }
         }
     }
 
     async fn run_rounds(&self, term: u64) {
         let mut pause = ROUND_PAUSE;
-        self.require_admissions(term).await;
         loop {
             let state = self.replica.state();
             let seen = state.index_of(&Topic::Acl);
             let now = current_timestamp();
-            let changes = self.due_changes(state.acl(), now);
+            let changes = self.due_changes(&state, now);
             let until_expiry = state.acl().next_expiry().map_or(ROUND_INTERVAL, |expiry| expiry.duration_since(now));
             drop(state);
             let mut has_failed = false;
@@ -107,10 +135,8 @@ impl AclDuties {
     /// Admits a primary datacenter itself before its first ACL objects are created, so that it never sends tokens to a
     /// datacenter that it has not admitted. Existing federations have no admissions yet, and are left as they are.
     async fn require_admissions(&self, term: u64) {
-        let Some(primary) = &self.config.primary else { return };
         while self.replica.state().acl().objects().next().is_none() {
-            let admission = DatacenterAdmission { datacenter: primary.clone(), token: None };
-            let command = Command::Acl(Box::new(AclChange::Admit { primary: primary.clone(), admission }));
+            let command = Command::Acl(Box::new(self.own_admission()));
             match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
                 Ok(_) | Err(Error::NotUnderstood { .. }) => return,
                 Err(error) => debug!(%error, "failed to admit the primary datacenter; retrying"),
@@ -119,13 +145,18 @@ impl AclDuties {
         }
     }
 
-    /// Removes the plaintext secrets that a secondary datacenter has from an older version. This does not need the
-    /// primary to be reachable. A datacenter that has been a primary may only be misconfigured, so it waits until it
-    /// has replicated once.
-    async fn hash_global_secrets(&self, term: u64) {
-        if !self.config.copies_primary {
-            return;
+    fn own_admission(&self) -> AclChange {
+        let own = &self.config.own;
+        AclChange::Admit {
+            primary: own.clone(),
+            admission: DatacenterAdmission { datacenter: own.clone(), token: None },
         }
+    }
+
+    /// Removes the plaintext secrets that a secondary datacenter has from an older version, or from a time as promoted
+    /// primary. This does not need the primary to be reachable. A datacenter that was bootstrapped itself may only be
+    /// misconfigured, so it waits until it has replicated once.
+    async fn hash_global_secrets(&self, term: u64) {
         let mut is_reported = false;
         loop {
             let is_due = |acl: &AclTable| acl.secrets_hashed().is_none() && acl.bootstrapped() == Index(0);
@@ -145,18 +176,23 @@ impl AclDuties {
     }
 
     /// Returns the changes that create missing objects and delete expired tokens.
-    fn due_changes(&self, acl: &AclTable, now: Timestamp) -> Vec<AclChange> {
+    fn due_changes(&self, state: &State, now: Timestamp) -> Vec<AclChange> {
+        let (acl, is_primary) = (state.acl(), self.is_primary(state));
         let mut changes = Vec::new();
-        if !self.config.copies_primary {
+        if is_primary {
+            // A promoted datacenter may be admitted only through a replication token, which can be deleted.
+            let is_admitted = acl.admission(&self.config.own).is_some_and(|admission| admission.token.is_none());
+            if !is_admitted && acl.admissions().next().is_some() {
+                changes.push(self.own_admission());
+            }
             changes.extend(builtin_policies().into_iter().filter_map(|policy| restore_policy(policy, acl)));
             if acl.token(&ANONYMOUS_TOKEN).is_none() {
                 changes.push(AclChange::Put { object: AclObject::Token(anonymous_token(now)), is_new: true });
             }
-            changes.extend(self.first_token(acl, now));
+            changes.extend(self.first_token(state, now));
         }
         // Replicated tokens are deleted when their originals are.
-        let is_own =
-            |accessor: &&AclId| !self.config.copies_primary || acl.token(accessor).is_some_and(|token| token.is_local);
+        let is_own = |accessor: &&AclId| is_primary || acl.token(accessor).is_some_and(|token| token.is_local);
         let expired = acl.expired_tokens(now).filter(is_own).take(EXPIRED_TOKENS_MAX);
         let expired: Vec<_> = expired.cloned().map(AclKey::Token).collect();
         if !expired.is_empty() {
@@ -165,9 +201,10 @@ impl AclDuties {
         changes
     }
 
-    /// Returns the change that creates the configured initial token, unless ACLs are already bootstrapped.
-    fn first_token(&self, acl: &AclTable, now: Timestamp) -> Option<AclChange> {
-        let secret = self.config.initial_management.clone().filter(|_| acl.bootstrapped() == Index(0))?;
+    /// Returns the change that creates the configured initial token, unless ACLs are already bootstrapped or were
+    /// replicated.
+    fn first_token(&self, state: &State, now: Timestamp) -> Option<AclChange> {
+        let secret = self.config.initial_management.clone().filter(|_| state.awaits_initial_token())?;
         let accessor = AclId::from_bytes(Uuid::new_v4().into_bytes());
         let token = management_token(NewTokenIds { accessor, secret }, "Initial Management Token", now);
         Some(AclChange::Bootstrap { token, reset: None })
@@ -178,6 +215,7 @@ impl AclDuties {
         let what = match &change {
             AclChange::Put { .. } => "created a built-in ACL object",
             AclChange::Bootstrap { .. } => "created the configured initial management token",
+            AclChange::Admit { .. } => "admitted this datacenter as the primary",
             _ => "deleted expired tokens",
         };
         match self.replica.propose_as_leader(term, &Authority::unrestricted(), Command::Acl(Box::new(change))).await {
@@ -225,6 +263,7 @@ pub(crate) async fn remove_bootstrap_reset(data_dir: &Path) {
 mod tests {
     use tribune_auth::CatalogAuthorizer;
     use tribune_core::acl::{DefaultPolicy, GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY};
+    use tribune_core::federation::{ClusterId, DatacenterIdentity, Promotion};
     use tribune_core::state::AccessScope;
     use tribune_core::{AuthorizeError, Authorizer, CommonFeatureLevel, DatacenterName, FeatureLevel, NodeName};
     use tribune_raft::{Config, ReplicaStorage, ServerInfo};
@@ -232,6 +271,15 @@ mod tests {
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(30);
+
+    fn primary() -> AclDutiesConfig {
+        let own = DatacenterName::new("dc1").unwrap();
+        AclDutiesConfig { configured_primary: own.clone(), own, initial_management: None }
+    }
+
+    fn secondary() -> AclDutiesConfig {
+        AclDutiesConfig { configured_primary: DatacenterName::new("dc0").unwrap(), ..primary() }
+    }
 
     async fn lead(config: AclDutiesConfig) -> (Replica, CancellationToken) {
         let (replica, stop) = (start_leader().await, CancellationToken::new());
@@ -272,22 +320,22 @@ mod tests {
     #[tokio::test]
     async fn a_leader_makes_what_must_be_there_once() {
         let secret = TokenSecret::new("first");
-        let config = AclDutiesConfig { initial_management: Some(secret.clone()), ..AclDutiesConfig::default() };
+        let config = AclDutiesConfig { initial_management: Some(secret.clone()), ..primary() };
         let (replica, stop) = lead(config).await;
         wait_until(&replica, |acl| acl.token_by_secret(&secret).is_some()).await;
         let state = replica.state();
         let acl = state.acl();
         assert!([GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY].iter().all(|id| acl.policy(id).is_some()));
         assert!(acl.token(&ANONYMOUS_TOKEN).is_some() && acl.bootstrapped() != Index(0));
-        let duties = AclDuties::new(replica.clone(), AclDutiesConfig::default());
-        assert_eq!(duties.due_changes(acl, Timestamp(0)), []);
+        let duties = AclDuties::new(replica.clone(), primary());
+        assert_eq!(duties.due_changes(&state, Timestamp(0)), []);
         stop.cancel();
     }
 
     #[tokio::test]
     async fn a_new_primary_trusts_no_other_datacenter() {
         let [own, edge] = ["dc1", "edge"].map(|name| DatacenterName::new(name).unwrap());
-        let (replica, stop) = lead(AclDutiesConfig { primary: Some(own.clone()), ..AclDutiesConfig::default() }).await;
+        let (replica, stop) = lead(primary()).await;
         wait_until(&replica, |acl| acl.token(&ANONYMOUS_TOKEN).is_some()).await;
         assert!(replica.state().acl().trusts(&own) && !replica.state().acl().trusts(&edge));
         stop.cancel();
@@ -295,13 +343,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_primary_that_is_misconfigured_as_a_secondary_keeps_its_secrets() {
-        let config =
-            AclDutiesConfig { initial_management: Some(TokenSecret::new("first")), ..AclDutiesConfig::default() };
+        let config = AclDutiesConfig { initial_management: Some(TokenSecret::new("first")), ..primary() };
         let (replica, stop) = lead(config).await;
         wait_until(&replica, |acl| acl.bootstrapped() != Index(0)).await;
         stop.cancel();
-        let duties =
-            AclDuties::new(replica.clone(), AclDutiesConfig { copies_primary: true, ..AclDutiesConfig::default() });
+        let duties = AclDuties::new(replica.clone(), secondary());
         // Covers two rounds.
         let _ = tokio::time::timeout(ROUND_PAUSE * 3 / 2, duties.hash_global_secrets(replica.cluster().term)).await;
         assert_eq!(replica.state().acl().secrets_hashed(), None);
@@ -320,7 +366,7 @@ mod tests {
         let mut asked = std::pin::pin!(authorizer.authorize(&first));
         let at_once = tokio::time::timeout(Duration::from_millis(100), &mut asked).await;
         assert!(at_once.is_err(), "answered before there is a token");
-        let config = AclDutiesConfig { initial_management: Some(first.clone()), ..AclDutiesConfig::default() };
+        let config = AclDutiesConfig { initial_management: Some(first.clone()), ..primary() };
         let stop = CancellationToken::new();
         tokio::spawn(AclDuties::new(replica.clone(), config).run(stop.clone()));
         assert!(asked.await.is_ok());
@@ -329,7 +375,7 @@ mod tests {
 
     #[tokio::test]
     async fn expired_tokens_are_removed_and_copies_left_to_the_primary() {
-        let (replica, stop) = lead(AclDutiesConfig::default()).await;
+        let (replica, stop) = lead(primary()).await;
         let expiring = |last: char, is_local| {
             let accessor = AclId::new(&format!("6ba7b810-9dad-11d1-80b4-00c04fd430c{last}")).unwrap();
             let ids = NewTokenIds { accessor, secret: TokenSecret::new(last.to_string()) };
@@ -345,9 +391,41 @@ mod tests {
             replica.propose(&Authority::unrestricted(), put).await.unwrap();
         }
         wait_until(&replica, |acl| acl.next_expiry().is_none()).await;
-        let copying = AclDutiesConfig { copies_primary: true, ..AclDutiesConfig::default() };
-        let due = AclDuties::new(replica.clone(), copying).due_changes(acl.acl(), Timestamp(2));
+        let copying = secondary();
+        let due = AclDuties::new(replica.clone(), copying).due_changes(&acl, Timestamp(2));
         assert_eq!(due, [AclChange::Remove(vec![AclKey::Token(expiring('1', true).accessor)])]);
+        stop.cancel();
+    }
+
+    async fn change_federation(replica: &Replica, change: FederationChange) {
+        replica.propose(&Authority::unrestricted(), Command::Federation(Box::new(change))).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_primary_records_its_identity_as_the_origin() {
+        let (replica, stop) = lead(primary()).await;
+        let identity = DatacenterIdentity { datacenter: primary().own, cluster: ClusterId("first".into()) };
+        change_federation(&replica, FederationChange::Identify(identity.clone())).await;
+        let until = Instant::now() + PATIENCE;
+        while !replica.state().federation().acl_origin().is_some_and(|origin| identity.cluster.has_created(origin)) {
+            assert!(Instant::now() < until);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_promoted_datacenter_admits_itself_and_creates_no_initial_token() {
+        let config = AclDutiesConfig { initial_management: Some(TokenSecret::new("revoked")), ..secondary() };
+        let (replica, stop) = lead(config.clone()).await;
+        let admission = DatacenterAdmission { datacenter: config.configured_primary.clone(), token: None };
+        let copy = AclChange::Copy { put: vec![AclObject::Admission(admission)], removed: Vec::new() };
+        replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(copy))).await.unwrap();
+        let promotion = Promotion { generation: 1, datacenter: config.own.clone(), origin: ClusterId("first".into()) };
+        change_federation(&replica, FederationChange::Promote(promotion)).await;
+        wait_until(&replica, |acl| acl.admission(&config.own).is_some() && acl.token(&ANONYMOUS_TOKEN).is_some()).await;
+        assert_eq!(AclDuties::new(replica.clone(), config).due_changes(&replica.state(), Timestamp(0)), []);
+        assert!(!replica.state().acl().has_tokens());
         stop.cancel();
     }
 

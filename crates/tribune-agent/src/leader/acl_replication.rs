@@ -2,35 +2,43 @@
 //! storing secrets as hashes.
 //!
 //! ```text
-//!  leader ─▶ fetch differences ─▶ write ─▶ wait for changes ─▶ write ─▶ …
-//!                    ▲                            │ no response
-//!                    └───────── backoff ◀─────────┘
+//!  leader ─▶ compare digests ─▶ check origin ─▶ write ─▶ wait for a change or a request ─▶ compare digests ─▶ …
+//!                  ▲                 │ refused                  │ no response
+//!                  └──── backoff ◀───┴──────────────────────────┘
 //! ```
 //!
-//! While the primary datacenter is unreachable, the replicated data stays in effect.
+//! While the primary datacenter is unreachable, or its data has another origin, the replicated data stays in effect.
+
+mod status;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
-use arc_swap::ArcSwap;
+use anyhow::{anyhow, bail};
 use async_trait::async_trait;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclReplicationStatus, AclToken, TokenSecret};
+use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, Topic};
+use tribune_core::{Authority, CallError, Command, CommandOutcome, DatacenterName, FeatureLevel, Index, State, Topic};
 use tribune_raft::{Error, RaftRole, Replica};
-use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder};
+use tribune_remote::{AclCopyRequest, AclDigests, AclUpdate, AdmissionWriter, Forwarder, WanTopology};
 
+use super::acl_primary::run_for_each_primary;
 use super::current_timestamp;
 
-/// Wait time of the blocking query to the primary. It also bounds how long local divergence persists, and the age of
-/// the last success while replication is healthy.
-const QUERY_WAIT: Duration = Duration::from_secs(10);
+pub(crate) use status::{SharedReplicationStatus, record_replication_gauges};
 
-/// Minimum time between updates. More frequent changes are batched.
+/// Minimum wait time of the blocking query to the primary. It grows with the heartbeat interval of the links, and
+/// bounds the age of the last success while replication is healthy.
+const QUERY_WAIT_MIN: Duration = Duration::from_secs(10);
+
+/// Interval between checks whether the local data has diverged, for example through a restore. They cause no traffic.
+const DIVERGENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Minimum time between updates that no write is waiting for. More frequent changes are batched.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 /// Initial backoff after a failure. Doubles with each further failure.
@@ -42,44 +50,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Returns the current replication token, if any (`acl.tokens.replication`). It can change at any time.
 pub(crate) type ReplicationToken = Arc<dyn Fn() -> Option<TokenSecret> + Send + Sync>;
 
-/// The replication status, shared between clones.
-#[derive(Clone)]
-pub(crate) struct SharedReplicationStatus(Arc<ArcSwap<AclReplicationStatus>>);
-
-impl SharedReplicationStatus {
-    /// Creates the status of a replication that has not started.
-    pub(crate) fn new(primary: DatacenterName) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(AclReplicationStatus::new(primary))))
-    }
-
-    /// Returns the current status.
-    pub(crate) fn load(&self) -> AclReplicationStatus {
-        AclReplicationStatus::clone(&self.0.load())
-    }
-
-    fn update(&self, change: impl FnOnce(&mut AclReplicationStatus)) {
-        let mut status = self.load();
-        change(&mut status);
-        self.0.store(Arc::new(status));
-    }
-}
-
-/// Records the replication gauges. All kinds of objects are replicated together, but Consul has gauges for each.
-pub(crate) fn record_replication_gauges(status: &AclReplicationStatus) {
-    let is_healthy = status.last_success.is_some() && status.current_error().is_none();
-    for kind in ["acl-policies", "acl-roles", "acl-tokens"] {
-        metrics::gauge!(format!("leader.replication.{kind}.status")).set(f64::from(u8::from(is_healthy)));
-        metrics::gauge!(format!("leader.replication.{kind}.index")).set(status.index.0 as f64);
-    }
-    let age = status.last_success.map(|success| current_timestamp().duration_since(success).as_secs_f64());
-    metrics::gauge!("tribune.acl.replication_age_seconds").set(age.unwrap_or(f64::NAN));
-}
-
-/// Replicates ACLs from the primary datacenter while this server is the leader.
+/// Replicates ACLs from the primary datacenter while this server is the leader of a secondary.
 pub(crate) struct AclReplicator {
     pub(crate) replica: Replica,
     pub(crate) forwarder: Forwarder,
-    pub(crate) primary: DatacenterName,
+    pub(crate) topology: Arc<dyn WanTopology>,
+    pub(crate) own: DatacenterName,
+    /// The primary until a promotion overrides it.
+    pub(crate) configured_primary: DatacenterName,
     pub(crate) token: ReplicationToken,
     pub(crate) status: SharedReplicationStatus,
 }
@@ -104,55 +82,113 @@ struct SyncPoint {
     digests: AclDigests,
 }
 
+/// Replication from one primary during one term of leadership.
+struct ReplicationRun<'a> {
+    replicator: &'a AclReplicator,
+    replica: &'a Replica,
+    primary: DatacenterName,
+    term: u64,
+}
+
 impl AclReplicator {
-    /// Replicates whenever this server is the leader, until `stop`.
+    /// Replicates whenever this server is the leader and another datacenter is the primary, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut role = leadership.next_role().await;
-        while let Some(current) = role {
-            self.status.update(|status| status.is_running = current != RaftRole::Other);
-            let copying = async {
-                match current {
-                    RaftRole::Leader { term } => self.follow_primary(term).await,
-                    RaftRole::Other => std::future::pending().await,
+        let replicate = |role, primary| self.replicate(role, primary);
+        run_for_each_primary(&self.replica, &self.configured_primary, stop, replicate).await;
+        self.status.update(|status| status.is_running = false);
+    }
+
+    async fn replicate(&self, role: RaftRole, primary: DatacenterName) {
+        let is_secondary = primary != self.own;
+        self.status.update(|status| {
+            if status.source != primary {
+                *status = AclReplicationStatus::new(primary.clone());
+            }
+            status.is_running = is_secondary && role != RaftRole::Other;
+        });
+        if is_secondary && let RaftRole::Leader { term } = role {
+            ReplicationRun { replicator: self, replica: &self.replica, primary, term }.follow_primary().await;
+        }
+    }
+}
+
+impl ReplicationRun<'_> {
+    /// Never returns.
+    async fn follow_primary(&self) {
+        let status = &self.replicator.status;
+        let (mut synced, mut pause) = (None, BACKOFF_MIN);
+        loop {
+            let request = status.latest_request();
+            let error = match self.copy_changes(synced.as_ref()).await {
+                Ok(point) => {
+                    self.note_success(point.index);
+                    status.serve_requests_up_to(request);
+                    pause = BACKOFF_MIN;
+                    match self.wait_until_due(synced.insert(point), request).await {
+                        Ok(()) => continue,
+                        Err(error) => error,
+                    }
                 }
+                Err(error) => error,
             };
-            role = tokio::select! {
-                () = stop.cancelled() => None,
-                next = leadership.next_role() => next,
-                () = copying => role,
-            };
+            self.note_failure(&format!("{error:#}"));
+            // A write waits for a lost connection to recover, but not for an operator.
+            if !matches!(error.downcast_ref::<CallError>(), Some(CallError::NotSent(_) | CallError::Unknown(_))) {
+                status.serve_requests_up_to(request);
+            }
+            synced = None;
+            sleep(UPDATE_INTERVAL_MIN).await;
+            let rest = pause.saturating_sub(UPDATE_INTERVAL_MIN);
+            let _ = tokio::time::timeout(rest, status.wait_for_request_after(request)).await;
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Replicates as the leader of `term`. Never returns.
-    async fn follow_primary(&self, term: u64) {
-        let (mut synced, mut pause) = (None, BACKOFF_MIN);
+    /// Waits until either side has changed since `synced`, or a comparison is requested after `request`.
+    async fn wait_until_due(&self, synced: &SyncPoint, request: u64) -> anyhow::Result<()> {
+        tokio::select! {
+            () = self.replicator.status.wait_for_request_after(request) => Ok(()),
+            changed = self.wait_for_primary(synced.index) => changed,
+            diverged = self.wait_for_divergence(synced) => diverged,
+        }
+    }
+
+    async fn wait_for_primary(&self, known: Index) -> anyhow::Result<()> {
         loop {
-            match self.copy_changes(term, synced.as_ref()).await {
-                Ok(point) => {
-                    self.note_success(point.index);
-                    (synced, pause) = (Some(point), BACKOFF_MIN);
-                    sleep(UPDATE_INTERVAL_MIN).await;
+            sleep(UPDATE_INTERVAL_MIN).await;
+            let wait = self.replicator.topology.heartbeat_interval().max(QUERY_WAIT_MIN);
+            if self.ask_primary(&AclCopyRequest::index_only(known, wait)).await?.index != known {
+                return Ok(());
+            }
+            self.note_success(known);
+        }
+    }
+
+    async fn wait_for_divergence(&self, synced: &SyncPoint) -> anyhow::Result<()> {
+        let mut checked = synced.own_index;
+        loop {
+            sleep(DIVERGENCE_CHECK_INTERVAL).await;
+            // The feature level allows hashing once the last server has been upgraded.
+            let can_hash = self.replica.state().feature_level() >= FeatureLevel::HASHED_SECRETS;
+            if can_hash && is_former_primary(self.replica.state().acl()) {
+                return Ok(());
+            }
+            if self.replica.state().index_of(&Topic::Acl) != checked {
+                let (index, digests) = self.own_digests(None).await?;
+                if digests != synced.digests {
+                    return Ok(());
                 }
-                Err(error) => {
-                    self.note_failure(&format!("{error:#}"));
-                    // Make the next query non-blocking, so that recovery is detected immediately.
-                    synced = None;
-                    sleep(pause).await;
-                    pause = (pause * 2).min(BACKOFF_MAX);
-                }
+                checked = index;
             }
         }
     }
 
-    /// Fetches the differences from the primary, blocking if there are none, and writes them.
-    async fn copy_changes(&self, term: u64, synced: Option<&SyncPoint>) -> anyhow::Result<SyncPoint> {
+    /// Fetches the differences from the primary without blocking, and writes them.
+    async fn copy_changes(&self, synced: Option<&SyncPoint>) -> anyhow::Result<SyncPoint> {
         let (_, digests) = self.own_digests(synced).await?;
-        // If the local ACLs have diverged, do not block, so that they are repaired immediately.
+        // Unless the local ACLs have diverged, a primary that has not changed need not compare anything.
         let known = synced.filter(|point| point.digests == digests).map_or(Index(0), |point| point.index);
-        let wait_ms = u64::try_from(QUERY_WAIT.as_millis())?;
-        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms, accepts_hashes: true };
+        let mut question = AclCopyRequest { known, first: 0, digests, wait_ms: 0, accepts_hashes: true };
         let mut update = self.ask_primary(&question).await?;
         // Any change made while the remaining pages are fetched has a higher index.
         let index = update.index;
@@ -160,19 +196,17 @@ impl AclReplicator {
         loop {
             let changes = update.changes(self.replica.state().acl(), current_timestamp())?;
             for change in changes {
-                held_back = self.write_change(term, change).await?.or(held_back);
+                held_back = self.write_change(change).await?.or(held_back);
             }
             let Some(next) = update.next else { break };
             (question.known, question.first) = (Index(0), next);
             update = self.ask_primary(&question).await?;
         }
-        let is_former_primary = |acl: &AclTable| acl.bootstrapped() > Index(0) && acl.secrets_hashed().is_none();
         if is_former_primary(self.replica.state().acl()) {
-            let command = Command::Acl(Box::new(AclChange::HashGlobalSecrets));
-            match self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await {
-                // Tried again after the next replication.
-                Ok(_) | Err(Error::NotUnderstood { .. }) => {}
-                Err(error) => return Err(error.into()),
+            match self.propose(Command::Acl(Box::new(AclChange::HashGlobalSecrets))).await {
+                // An upgrade that is still incomplete is not an error. Tried again after the next comparison.
+                Err(error) if !awaits_upgrade(&error) => return Err(error),
+                _ => {}
             }
         }
         if let Some(servers) = held_back {
@@ -182,9 +216,62 @@ impl AclReplicator {
         Ok(SyncPoint { index, own_index, digests })
     }
 
-    async fn ask_primary(&self, question: &AclCopyRequest) -> Result<AclUpdate, CallError> {
-        let authority = (self.token)().map_or(Authority::Unrestricted, Authority::Bearer);
-        self.forwarder.fetch_acl_update(&self.primary, question, &authority).await
+    /// Returns a response of the primary if its origin is acceptable, after recording that origin.
+    async fn ask_primary(&self, question: &AclCopyRequest) -> anyhow::Result<AclUpdate> {
+        let AclReplicator { forwarder, token, status, .. } = self.replicator;
+        let authority = token().map_or(Authority::Unrestricted, Authority::Bearer);
+        let response = forwarder.fetch_acl_update(&self.primary, question, &authority).await;
+        status.update(|status| status.source_origin = response.as_ref().ok().and_then(|it| it.origin.clone()));
+        let update = response.map_err(|error| self.explain_call_error(error))?;
+        self.adopt_origin(update.origin.as_ref()).await?;
+        Ok(update)
+    }
+
+    /// Adds advice if the link has rejected the primary because another cluster has taken its name.
+    fn explain_call_error(&self, error: CallError) -> anyhow::Error {
+        if error.reason().contains(&format!("two datacenters are called '{}'", self.primary)) {
+            return anyhow!("{}; {}", error.reason(), self.advice(&self.replica.state()));
+        }
+        error.into()
+    }
+
+    async fn adopt_origin(&self, offered: Option<&ClusterId>) -> anyhow::Result<()> {
+        let state = self.replica.state();
+        if !state.accepts_acl_origin(offered) {
+            let (primary, advice) = (&self.primary, self.advice(&state));
+            match offered {
+                Some(origin) => bail!("the ACLs of {primary} come from another cluster ({origin}): {advice}"),
+                None => bail!("{primary} does not report where its ACLs come from: upgrade it, then {advice}"),
+            }
+        }
+        let Some(origin) = offered.filter(|_| state.federation().acl_origin() != offered) else { return Ok(()) };
+        match self.propose(Command::Federation(Box::new(FederationChange::SetAclOrigin(origin.clone())))).await {
+            // During a rolling upgrade. Tried again with the next response.
+            Err(error) if awaits_upgrade(&error) => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
+    fn advice(&self, state: &State) -> String {
+        let (own, primary) = (&self.replicator.own, &self.primary);
+        if state.has_own_acl_data(own) {
+            return format!(
+                "to replace the policies, roles and global tokens of {own} with those of the primary, run \
+                 `tribune federation admit {primary}`"
+            );
+        }
+        format!(
+            "promote this datacenter with `tribune federation primary {own}`, restore the primary's snapshot, or \
+             discard this replica with `tribune federation admit {primary} -replace-acls`"
+        )
+    }
+
+    /// Proposes a command, unless a promotion has replaced the primary while this server waited.
+    async fn propose(&self, command: Command) -> anyhow::Result<CommandOutcome> {
+        if *self.replica.state().federation().primary(&self.replicator.configured_primary) != self.primary {
+            bail!("{} is no longer the primary datacenter", self.primary);
+        }
+        Ok(self.replica.propose_as_leader(self.term, &Authority::unrestricted(), command).await?)
     }
 
     /// Returns the index and digests of the local ACLs, recomputing the digests only after a change.
@@ -199,10 +286,10 @@ impl AclReplicator {
 
     /// Writes a change with hashed secrets. While some servers cannot store those, it writes as much as they can, and
     /// returns their names if something was left out.
-    async fn write_change(&self, term: u64, change: AclChange) -> anyhow::Result<Option<String>> {
+    async fn write_change(&self, change: AclChange) -> anyhow::Result<Option<String>> {
         let AclChange::Copy { put: received, mut removed } = change else { bail!("unexpected change: {change:?}") };
         let put = received.iter().map(|object| object.with_hashed_secret().into_owned()).collect();
-        let held_back_by = match self.propose_copy(term, put, removed.clone()).await.map_err(anyhow::Error::downcast) {
+        let held_back_by = match self.propose_copy(put, removed.clone()).await.map_err(anyhow::Error::downcast) {
             Ok(()) => return Ok(None),
             Err(Ok(Error::NotUnderstood { held_back_by, .. })) => held_back_by,
             Err(Ok(error)) => return Err(error.into()),
@@ -219,16 +306,15 @@ impl AclReplicator {
             put.extend(storable);
         }
         if !put.is_empty() || !removed.is_empty() {
-            self.propose_copy(term, put, removed).await?;
+            self.propose_copy(put, removed).await?;
         }
         Ok((!is_complete).then_some(held_back_by))
     }
 
-    async fn propose_copy(&self, term: u64, put: Vec<AclObject>, removed: Vec<AclKey>) -> anyhow::Result<()> {
+    async fn propose_copy(&self, put: Vec<AclObject>, removed: Vec<AclKey>) -> anyhow::Result<()> {
         let counts = (put.len(), removed.len());
         let command = Command::Acl(Box::new(AclChange::Copy { put, removed }));
-        let outcome = self.replica.propose_as_leader(term, &Authority::unrestricted(), command).await?;
-        if let CommandOutcome::Refused(refusal) = outcome {
+        if let CommandOutcome::Refused(refusal) = self.propose(command).await? {
             bail!("local state rejected the replicated ACLs: {refusal:?}");
         }
         info!(from = %self.primary, changed = counts.0, removed = counts.1, "replicated ACL changes");
@@ -236,18 +322,30 @@ impl AclReplicator {
     }
 
     fn note_success(&self, index: Index) {
-        if self.status.load().current_error().is_some() {
+        if self.replicator.status.load().current_error().is_some() {
             info!(from = %self.primary, "ACL replication recovered");
         }
-        self.status.update(|status| (status.index, status.last_success) = (index, Some(current_timestamp())));
+        self.replicator
+            .status
+            .update(|status| (status.index, status.last_success) = (index, Some(current_timestamp())));
     }
 
     fn note_failure(&self, error: &str) {
-        if self.status.load().current_error() != Some(error) {
+        if self.replicator.status.load().current_error() != Some(error) {
             warn!(from = %self.primary, error, "ACL replication failed; previously replicated ACLs stay in effect");
         }
-        self.status.update(|status| status.last_error = Some((current_timestamp(), error.to_owned())));
+        self.replicator.status.update(|status| status.last_error = Some((current_timestamp(), error.to_owned())));
     }
+}
+
+/// Returns whether a proposal failed because some servers run an older version.
+fn awaits_upgrade(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<Error>(), Some(Error::NotUnderstood { .. }))
+}
+
+/// Returns whether a datacenter still has the plaintext secrets from its time as a primary.
+fn is_former_primary(acl: &AclTable) -> bool {
+    acl.bootstrapped() > Index(0) && acl.secrets_hashed().is_none()
 }
 
 /// Returns a received object in a form that servers of older versions can store, if there is one. A token that is

@@ -1,69 +1,66 @@
-//! Records in the history when a remote datacenter becomes unreachable and when it recovers.
+//! Records in the history when a remote datacenter becomes unreachable and when it recovers, and logs when datacenters
+//! disagree about the primary. It reads the state of the links, and causes no traffic.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::body::Body;
-use futures::future::join_all;
-use http::Request;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::sleep;
 use tracing::{info, warn};
+use tribune_api::federation::primary_disagreement;
+use tribune_core::federation::{FederationStatus, LinkState};
 use tribune_core::{Authority, Command, DatacenterName};
 use tribune_raft::Replica;
-use tribune_remote::Forwarder;
+use tribune_remote::Links;
 
-/// Interval at which the leader probes each datacenter.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between looks at the links.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Duration from which a partition is recorded.
+const PARTITION_MIN: Duration = Duration::from_secs(10);
+/// Number of rounds for which a disagreement must last. A promotion causes a brief one.
+const DISAGREEMENT_ROUNDS: u32 = 3;
 
-/// Probe timeout. Covers any intercontinental round trip and failover to another remote server.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Consecutive failed probes before a datacenter counts as unreachable. A single probe may coincide with an election.
-const FAILURES_MIN: u32 = 2;
-
-/// Monitors the links of datacenter `own` while this server is its leader, until `stop`.
-pub(crate) async fn watch_datacenter_links(
-    own: DatacenterName,
-    replica: Replica,
-    forwarder: Forwarder,
-    stop: CancellationToken,
-) {
-    let mut failures: BTreeMap<DatacenterName, u32> = BTreeMap::new();
-    while stop.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
-        if !replica.cluster().is_leader {
-            failures.clear();
-            continue;
+/// Monitors the links. Only the leader writes the history. Never returns.
+pub(crate) async fn watch_datacenter_links(replica: &Replica, links: &Links) {
+    let (mut disagreement, mut rounds, mut logged) = (None, 0_u32, None);
+    loop {
+        sleep(INTERVAL).await;
+        let status = links.status();
+        let current = primary_disagreement(&status);
+        rounds = if current == disagreement { rounds.saturating_add(1) } else { 1 };
+        disagreement = current;
+        if rounds == DISAGREEMENT_ROUNDS && logged != disagreement {
+            match &disagreement {
+                Some(problem) => warn!("{problem}"),
+                None => info!("the reachable datacenters agree about the primary"),
+            }
+            logged.clone_from(&disagreement);
         }
-        let others = forwarder.datacenters().into_iter().filter(|datacenter| *datacenter != own);
-        let asking = join_all(others.map(async |datacenter| (is_reached(&forwarder, &datacenter).await, datacenter)));
-        for (is_reached, datacenter) in stop.run_until_cancelled(asking).await.unwrap_or_default() {
-            let failures = failures.entry(datacenter.clone()).or_default();
-            *failures = if is_reached { 0 } else { *failures + 1 };
-            if is_reached || *failures >= FAILURES_MIN {
-                note_link(&replica, datacenter, !is_reached).await;
+        if replica.cluster().is_leader {
+            for (datacenter, is_cut) in link_changes(replica, links, &status) {
+                let command = Command::SetDatacenterLink { datacenter, is_cut };
+                if let Err(error) = replica.propose(&Authority::Unrestricted, command).await {
+                    warn!(%error, "failed to record datacenter link change");
+                    break;
+                }
             }
         }
     }
 }
 
-async fn is_reached(forwarder: &Forwarder, datacenter: &DatacenterName) -> bool {
-    let Ok(request) = Request::get("/v1/status/leader").body(Body::empty()) else { return false };
-    let answer = timeout(ANSWER_TIMEOUT, forwarder.answer(datacenter, request)).await;
-    answer.is_ok_and(|answer| answer.status().is_success())
-}
-
-async fn note_link(replica: &Replica, datacenter: DatacenterName, is_cut: bool) {
-    if replica.state().is_cut_off(&datacenter) == is_cut {
-        return;
+/// Logs and returns the datacenters whose recorded state is outdated, each with whether it is cut off.
+fn link_changes(replica: &Replica, links: &Links, status: &FederationStatus) -> Vec<(DatacenterName, bool)> {
+    let (state, mut changes) = (replica.state(), Vec::new());
+    for other in status.datacenters.iter().filter(|it| it.state != LinkState::Local && it.entry.is_member()) {
+        let (datacenter, was_cut) = (&other.entry.name, state.is_cut_off(&other.entry.name));
+        if was_cut && other.state.is_reachable() {
+            info!(%datacenter, "remote datacenter reachable again");
+            changes.push((datacenter.clone(), false));
+        } else if !was_cut && links.lost_for(datacenter).is_some_and(|time| time >= PARTITION_MIN) {
+            warn!(%datacenter, reason = other.reason, "remote datacenter unreachable");
+            changes.push((datacenter.clone(), true));
+        }
     }
-    if is_cut {
-        warn!(%datacenter, "remote datacenter unreachable: no server responded");
-    } else {
-        info!(%datacenter, "remote datacenter reachable again");
-    }
-    let command = Command::SetDatacenterLink { datacenter, is_cut };
-    if let Err(error) = replica.propose(&Authority::Unrestricted, command).await {
-        warn!(%error, "failed to record datacenter link change");
-    }
+    let is_gone = |name: &DatacenterName| links.entry(name).is_some_and(|entry| !entry.is_member());
+    let recorded = state.federation().datacenters().map(|entry| &entry.name);
+    changes.extend(recorded.filter(|name| state.is_cut_off(name) && is_gone(name)).map(|name| (name.clone(), false)));
+    changes
 }

@@ -66,6 +66,7 @@ async fn start_leader_loop(replica: &Replica, info: &ServerInfo) -> (LeaderLoop,
             authority,
             restored_node_timeout,
             has_access_control: false,
+            bootstrap_entries: Vec::new(),
         },
         running,
     )

@@ -13,7 +13,7 @@ use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
 use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
 use tribune_core::coordinate::Coordinate as Place;
-use tribune_gossip::{GossipPool, MemberStatus};
+use tribune_gossip::{GossipMember, MemberStatus};
 use tribune_local::{ScriptPolicy, SyncToken};
 use tribune_raft::ClusterView;
 
@@ -29,7 +29,7 @@ pub(super) fn describe_agent(node: &RunningNode) -> AgentSelf {
     AgentSelf {
         config: AgentSelfConfig {
             datacenter: settings.datacenter.to_string(),
-            primary_datacenter: settings.primary_datacenter.to_string(),
+            primary_datacenter: node.primary_datacenter().to_string(),
             node_name: record.name.to_string(),
             node_id: record.id.to_string(),
             revision: version::REVISION.to_owned(),
@@ -161,7 +161,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         agent_section(node),
         named_section("build", build),
         runtime_section(),
-        pool_section("serf_lan", &node.parts.lan_pool),
+        pool_section("serf_lan", &node.parts.lan_pool.members(), node.parts.lan_pool.is_encrypted()),
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
     let refusals = node.parts.security.refusals.current();
@@ -181,7 +181,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
             let cluster = server.replica.cluster();
             let known = federation.as_ref().map_or(1, |it| it.forwarder.datacenters().len());
             stats.extend([server_section(settings, &cluster, known), raft_section(&cluster)]);
-            stats.extend(federation.as_ref().map(|it| pool_section("serf_wan", &it.pool)));
+            stats.extend(federation.as_ref().map(|it| pool_section("serf_wan", &it.members(), false)));
             stats.extend(federation.as_deref().into_iter().flat_map(link_sections));
         }
         RunningRole::Client(uplink) => {
@@ -196,11 +196,10 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
     stats
 }
 
-fn pool_section(name: &str, pool: &GossipPool) -> (String, StatsSection) {
-    let members = pool.members();
+fn pool_section(name: &str, members: &[GossipMember], has_keyring: bool) -> (String, StatsSection) {
     let count = |status| members.iter().filter(|member| member.status == status).count().to_string();
     let entries = [
-        ("encrypted", pool.is_encrypted().to_string()),
+        ("encrypted", has_keyring.to_string()),
         ("failed", count(MemberStatus::Failed)),
         ("left", count(MemberStatus::Left)),
         ("members", members.len().to_string()),
@@ -231,9 +230,9 @@ fn services_without_token(node: &RunningNode, settings: &Settings) -> StatsSecti
     without.map(|service| (service.instance.id.to_string(), service.instance.name.to_string())).collect()
 }
 
-/// The state of the links to each other datacenter; the round trip is that to its nearest gateway.
+/// The state of the links to each other datacenter.
 fn link_sections(federation: &Federation) -> Vec<(String, StatsSection)> {
-    let others = federation.datacenter_links();
+    let others = federation.link_statistics();
     let sections = others.iter().map(|link| {
         let last = link.last_answer.map_or("never".to_owned(), |last| go_duration(last.elapsed()));
         let entries = [

@@ -21,6 +21,7 @@ use tribune_net::{CertificateNamePolicy, ClientAddress, TlsCredentials};
 
 use super::RunningNode;
 use super::agent_ca_store::AgentCaStore;
+use super::federation::Federation;
 use super::role::RunningRole;
 use super::rpc_server::{RpcRefusal, encode_message, read_body};
 use crate::membership;
@@ -69,7 +70,7 @@ pub(crate) struct CertificateIssuer {
     credentials: TlsCredentials,
     authorizer: Arc<dyn Authorizer>,
     lan_pool: GossipPool,
-    wan_pool: Option<GossipPool>,
+    federation: Option<Box<Federation>>,
     settings: Arc<Settings>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
 }
@@ -92,7 +93,7 @@ impl CertificateIssuer {
             credentials: node.parts.security.issuer(&settings)?,
             authorizer: server.authorizer.clone(),
             lan_pool: node.parts.lan_pool.clone(),
-            wan_pool: federation.as_ref().map(|federation| federation.pool.clone()),
+            federation: federation.clone(),
             settings,
             refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
         })
@@ -179,7 +180,7 @@ impl CertificateIssuer {
                 names.extend([member.name.clone(), member.address.ip().to_string()]);
             }
         }
-        for member in self.wan_pool.iter().flat_map(|pool| pool.members().to_vec()) {
+        for member in self.federation.iter().flat_map(|federation| federation.members()) {
             let name = member.name.rsplit_once('.').map_or(member.name.as_str(), |(node, _datacenter)| node);
             names.extend([name.to_owned(), member.address.ip().to_string()]);
         }

@@ -1,165 +1,182 @@
-//! A server's role as a gateway of its datacenter: the WAN pool, and the port for calls from other datacenters. All
-//! traffic uses mTLS.
+//! A server's role as a gateway of its datacenter: the links to other datacenters, the cache of their services, and the
+//! port for their calls. All traffic uses mTLS.
 
+mod cache_files;
+mod description;
+mod gossip_bridge;
+mod gossip_transport;
+mod joiner;
+mod members;
+mod replica_log;
+
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
+use anyhow::Context as _;
+use arc_swap::ArcSwapOption;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tribune_core::{CallError, Catalog, DatacenterName};
-use tribune_gossip::{ConsulAgentFound, GossipPool, GossipTasks, GossipTransport, MemberAddress, is_consul_agent};
-use tribune_net::{
-    Acceptor, ClientAuth, DiscoveredEndpoint, EndpointDiscovery, NodeClient, NodeEndpoint, NodeTransport,
-    TlsCredentials, TwoWayTransport,
-};
+use tracing::warn;
+use tribune_core::{Catalog, DatacenterName};
+use tribune_gossip::{AllowedNetworks, GossipPool};
+use tribune_net::{Acceptor, ClientAuth, NodeClient, TlsCredentials, TwoWayTransport};
 use tribune_raft::Replica;
-use tribune_remote::{CatalogCacheConfig, Forwarder, ForwardingConfig, PreparedQueryExecutor, ServiceSummaries};
+use tribune_remote::{
+    CatalogMirror, Forwarder, ForwardingConfig, LinkTransports, Links, LinksConfig, MirrorConfig, MirrorStore,
+    PreparedQueryExecutor, WanAddressFilter,
+};
 
 use super::connection_limits::{WAN_SIXTEENTHS, share_open_files};
 use super::listener_context::NodeListenerContext;
-use super::reverse_tunnels::{LastContacts, ReverseTunnels};
+use super::reverse_tunnels::ReverseTunnels;
 use super::security::NodeSecurity;
+use super::server_agent::ServerAgent;
 use super::start::StartContext;
 use super::{gossip_pools, wan_service};
 use crate::leader::{AclReplicator, ReplicationToken, SharedReplicationStatus, watch_datacenter_links};
+use cache_files::CacheFiles;
+use description::ServerDescriber;
+use gossip_transport::WanGossipTransport;
+use replica_log::ReplicaFederationLog;
 
-/// Request paths for the pool's gossip packets and push-pull exchanges.
-pub(crate) const GOSSIP_PACKET_PATH: &str = "/gossip/packet";
-pub(crate) const GOSSIP_EXCHANGE_PATH: &str = "/gossip/exchange";
+pub(super) use gossip_bridge::GossipBridge;
+pub(super) use gossip_transport::{GOSSIP_EXCHANGE_PATH, GOSSIP_PACKET_PATH};
+pub(crate) use joiner::WanJoiner;
+pub(super) use members::local_status;
 
-/// Timeout for sending a packet. The pool considers it lost by then.
-const PACKET_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for an exchange. The pool applies a tighter one.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The state of the links to one datacenter.
-pub(crate) struct DatacenterLink {
-    pub(crate) datacenter: DatacenterName,
-    /// Number of gateways, and how many of them respond.
-    pub(crate) gateways: usize,
-    pub(crate) gateways_up: usize,
-    /// The shortest round trip to a responding gateway.
-    pub(crate) round_trip: Option<Duration>,
-    /// Time of the last response from that datacenter.
-    pub(crate) last_answer: Option<Instant>,
-}
+/// The data directory's subdirectory for the cached services of other datacenters.
+const CACHE_FOLDER: &str = "federation";
+/// Maximum time for which shutdown waits for the cache to be written.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This server as a member of the federation of datacenters.
 #[derive(Clone)]
 pub(crate) struct Federation {
-    pub(crate) pool: GossipPool,
     pub(crate) own_datacenter: DatacenterName,
+    pub(crate) links: Links,
     pub(crate) forwarder: Forwarder,
-    /// Executes prepared queries for DNS, and caches parts of other datacenters' catalogs.
+    /// The cached services of other datacenters.
+    pub(crate) mirror: CatalogMirror,
+    /// Executes prepared queries, and looks up other datacenters for DNS.
     pub(crate) query_executor: PreparedQueryExecutor,
-    /// Summaries of the services that have healthy instances in each datacenter.
-    pub(crate) summaries: ServiceSummaries,
     /// Status of ACL replication from the primary datacenter.
     pub(crate) acl_replication: SharedReplicationStatus,
+    /// The runtime that serves requests from clients and other datacenters.
+    pub(crate) request_runtime: Handle,
+    pub(super) gossip: Arc<GossipBridge>,
+    describer: Arc<ServerDescriber>,
+    /// The last error of `retry_join_wan`.
+    join_failure: Arc<ArcSwapOption<String>>,
     /// Also uses the reverse tunnels that servers of other datacenters opened.
     transport: TwoWayTransport,
     client: NodeClient,
-    /// The runtime that serves requests from clients and other datacenters.
-    pub(crate) request_runtime: Handle,
 }
 
 impl Federation {
-    /// Starts the WAN pool and the transport to other datacenters, without joining yet.
-    pub(crate) async fn start(
+    /// Assembles the components and loads the cache. Nothing connects until [`Federation::spawn_tasks`].
+    pub(crate) async fn new(
         context: &StartContext<'_>,
         lan: &GossipPool,
-        catalog: Arc<dyn Catalog>,
+        server: &ServerAgent,
         security: &NodeSecurity,
         tls: TlsCredentials,
-    ) -> anyhow::Result<(Self, GossipTasks)> {
-        let settings = context.settings;
-        let client = security.wan_client(tls.clone(), true);
+    ) -> anyhow::Result<Self> {
+        let (settings, replica) = (context.settings, &server.replica);
+        let (own, catalog): (_, Arc<dyn Catalog>) = (settings.datacenter.clone(), Arc::new(replica.clone()));
+        let (client, unverified) = (security.wan_client(tls.clone(), true), security.wan_client(tls, false));
         let transport = TwoWayTransport::new(client.clone());
-        let gossip_transport = WanGossipTransport {
-            transport: transport.clone(),
-            any_datacenter_client: security.wan_client(tls, false),
-            own_datacenter: settings.datacenter.clone(),
+        let transports = LinkTransports {
+            requests: Arc::new(transport.clone()),
+            direct: Arc::new(client.clone()),
+            unverified: Arc::new(unverified.clone()),
+            tunnels: Arc::new(transport.clone()),
         };
-        let (pool, running) = gossip_pools::start_wan_pool(context, lan, Arc::new(gossip_transport)).await?;
-        let discovery = Arc::new(WanDiscovery { pool: pool.clone(), own_datacenter: settings.datacenter.clone() });
-        let own_datacenter = settings.datacenter.clone();
+        let config = LinksConfig {
+            datacenter: own.clone(),
+            primary: settings.primary_datacenter.clone(),
+            via: settings.federation.via.clone(),
+            seed: rand::random(),
+            address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),
+        };
+        let links = Links::new(config, catalog.clone(), Arc::new(ReplicaFederationLog(replica.clone())), transports);
+        links.set_restricted(settings.federation.restricted.clone());
+        let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
+        describer.describe_self();
+        let gossip_transport =
+            WanGossipTransport { transport: transport.clone(), unverified, links: links.clone(), own: own.clone() };
+        let gossip = Arc::new(GossipBridge::new(gossip_pools::wan_pool_config(context, lan)?, gossip_transport));
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
-        let forwarder =
-            Forwarder::new(own_datacenter.clone(), catalog.clone(), Arc::new(transport.clone()), discovery, config);
-        let summaries = ServiceSummaries::new(own_datacenter.clone(), catalog.clone(), forwarder.clone());
-        let query_executor = PreparedQueryExecutor::with_failover(
-            own_datacenter.clone(),
-            catalog,
-            forwarder.clone(),
-            forwarder.catalog_cache(CatalogCacheConfig::default()),
-            summaries.clone(),
-        );
-        let federation = Self {
-            pool,
-            own_datacenter,
+        let (requests, topology) = (Arc::new(transport.clone()), Arc::new(links.clone()));
+        let forwarder = Forwarder::new(own.clone(), catalog.clone(), requests, topology, config);
+        let mirror = load_mirror(context, server, forwarder.clone()).await?;
+        Ok(Self {
+            query_executor: PreparedQueryExecutor::with_failover(own.clone(), catalog, mirror.clone()),
+            own_datacenter: own,
+            links,
             forwarder,
-            query_executor,
-            summaries,
+            mirror,
             acl_replication: SharedReplicationStatus::new(settings.primary_datacenter.clone()),
+            request_runtime: context.request_runtime.clone(),
+            gossip,
+            describer,
+            join_failure: Arc::default(),
             transport,
             client,
-            request_runtime: context.request_runtime.clone(),
-        };
-        Ok((federation, running))
+        })
     }
 
-    /// Starts ACL replication on the leader until `stop`, unless this is the primary datacenter. Requests to the
-    /// primary carry `token`, if set.
+    /// Starts the links, the cache and the tasks that follow them, until `stop`.
+    pub(crate) fn spawn_tasks(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: &CancellationToken) {
+        let (links, describer, stopped) = (self.links.clone(), self.describer.clone(), stop.clone());
+        tasks.spawn(async move {
+            let linking =
+                async { tokio::join!(links.run(), describer.run(), watch_datacenter_links(&replica, &links)) };
+            stopped.run_until_cancelled(linking).await;
+            "the datacenter link task"
+        });
+        let (gossip, stopped) = (self.gossip.clone(), stop.clone());
+        tasks.spawn(async move {
+            gossip.run(stopped).await;
+            "the WAN gossip task"
+        });
+        let (mirror, stopped) = (self.mirror.clone(), stop.clone());
+        let mirroring = async move {
+            stopped.run_until_cancelled(mirror.run()).await;
+            if timeout(SAVE_TIMEOUT, mirror.save()).await.is_err() {
+                warn!("timed out saving the cached services of other datacenters");
+            }
+            "the remote service cache"
+        };
+        tasks.spawn_on(mirroring, &self.request_runtime);
+    }
+
+    /// Starts ACL replication, which runs on the leader whenever another datacenter is the primary, until `stop`.
+    /// Requests to the primary carry `token`, if set.
     pub(crate) fn replicate_acl(
         &self,
         replica: Replica,
+        configured_primary: DatacenterName,
         token: ReplicationToken,
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) {
         let (status, forwarder) = (self.acl_replication.clone(), self.forwarder.clone());
-        let primary = status.load().source;
-        if primary == self.own_datacenter {
-            return;
-        }
-        let replicator = AclReplicator { replica, forwarder, primary, token, status };
+        let (own, topology) = (self.own_datacenter.clone(), Arc::new(self.links.clone()));
+        let replicator = AclReplicator { replica, forwarder, topology, own, configured_primary, token, status };
         tasks.spawn(async move {
             replicator.run(stop).await;
             "the ACL replication task"
         });
     }
 
-    /// Starts monitoring the reachability of other datacenters on the leader, until `stop`.
-    pub(crate) fn watch_links(&self, replica: Replica, tasks: &mut JoinSet<&'static str>, stop: CancellationToken) {
-        let watching = watch_datacenter_links(self.own_datacenter.clone(), replica, self.forwarder.clone(), stop);
-        tasks.spawn(async move {
-            watching.await;
-            "the datacenter link monitor"
-        });
-    }
-
-    /// The state of the links to each other datacenter.
-    pub(crate) fn datacenter_links(&self) -> Vec<DatacenterLink> {
-        let known = self.forwarder.datacenters();
-        let others = known.into_iter().filter(|datacenter| *datacenter != self.own_datacenter);
-        let link = |datacenter: DatacenterName| {
-            let links = self.forwarder.gateway_statuses(&datacenter);
-            let answering = links.iter().filter(|link| link.is_available);
-            DatacenterLink {
-                gateways: links.len(),
-                gateways_up: answering.clone().count(),
-                round_trip: answering.filter_map(|link| link.round_trip).min(),
-                last_answer: self.forwarder.last_contact(&datacenter),
-                datacenter,
-            }
-        };
-        others.map(link).collect()
+    /// Tells the federation that this server leaves. Takes a few seconds at most.
+    pub(crate) async fn leave(&self) {
+        tokio::join!(self.describer.leave(), self.gossip.leave());
     }
 
     /// Serves calls from other datacenters until `stop`.
@@ -172,29 +189,14 @@ impl Federation {
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let NodeListenerContext { settings, frontend, rpc_service } = context;
-        let has_access_control = rpc_service.has_access_control();
-        let acceptor = Acceptor::new(listener, share_open_files(&settings.node_limits, WAN_SIXTEENTHS));
+        let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
-        let acceptor = acceptor.with_client_filter(move |client| networks.admits(client));
+        let acceptor = Acceptor::new(listener, limits).with_client_filter(move |client| networks.admits(client));
         // Peers must present a server certificate of their datacenter.
         let acceptor = acceptor.with_reverse(self.transport.clone()).with_tls(tls, ClientAuth::Server(None))?;
-        let (summaries, stopped) = (self.summaries.clone(), stop.clone());
-        let following = async move {
-            stopped.run_until_cancelled(summaries.follow(has_access_control)).await;
-            "the service summary task"
-        };
-        tasks.spawn_on(following, &self.request_runtime);
-        let last_contacts = LastContacts::default();
-        let own = settings.datacenter.clone();
-        let wan_service = wan_service::wan_router(own, frontend, rpc_service, self, last_contacts.clone());
-        let tunnels = ReverseTunnels {
-            own_datacenter: settings.datacenter.clone(),
-            pool: self.pool.clone(),
-            client: self.client.clone(),
-            last_contacts,
-            wan_service: wan_service.clone(),
-        };
-        let stopped = stop.clone();
+        let wan_service = wan_service::wan_router(frontend, rpc_service, self);
+        let (links, client) = (self.links.clone(), self.client.clone());
+        let (tunnels, stopped) = (ReverseTunnels { links, client, wan_service: wan_service.clone() }, stop.clone());
         tasks.spawn(async move {
             stopped.run_until_cancelled(tunnels.run()).await;
             "the reverse tunnel task"
@@ -207,75 +209,35 @@ impl Federation {
     }
 }
 
-/// Carries the gossip between servers of all datacenters over HTTP/2.
-struct WanGossipTransport {
-    /// For servers whose datacenter is known.
-    transport: TwoWayTransport,
-    /// For addresses whose datacenter is unknown. Accepts a server of any datacenter.
-    any_datacenter_client: NodeClient,
-    own_datacenter: DatacenterName,
-}
+/// The networks of `serf_wan_allowed_cidrs`.
+#[derive(Debug)]
+struct WanNetworks(AllowedNetworks);
 
-impl WanGossipTransport {
-    async fn post(
-        &self,
-        to: &MemberAddress,
-        path: &'static str,
-        bytes: Bytes,
-        time: Duration,
-    ) -> Result<Bytes, CallError> {
-        let transport: &dyn NodeTransport = match to.datacenter {
-            Some(_) => &self.transport,
-            None => &self.any_datacenter_client,
-        };
-        transport.post(&self.endpoint(to), path, bytes, Instant::now() + time).await
-    }
-
-    fn endpoint(&self, to: &MemberAddress) -> NodeEndpoint {
-        let datacenter = to.datacenter.as_ref().unwrap_or(&self.own_datacenter).clone();
-        NodeEndpoint { address: to.socket, datacenter }
+impl WanAddressFilter for WanNetworks {
+    fn rejection(&self, address: IpAddr) -> Option<String> {
+        self.0.refusal(address)
     }
 }
 
-#[async_trait]
-impl GossipTransport for WanGossipTransport {
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
-        if let Err(error) = self.post(to, GOSSIP_PACKET_PATH, bytes, PACKET_TIMEOUT).await {
-            tracing::trace!(to = %to.socket, %error, "failed to send WAN gossip packet");
-        }
-    }
-
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
-        match self.post(to, GOSSIP_EXCHANGE_PATH, bytes, EXCHANGE_TIMEOUT).await {
-            Err(_) if to.datacenter.is_none() && is_consul_agent(to.socket).await => {
-                Err(CallError::Refused(ConsulAgentFound.to_string()))
-            }
-            // The endpoint names our own datacenter only as a placeholder, so omit it from the error.
-            Err(error) if to.datacenter.is_none() => Err(error.without_peer(self.endpoint(to))),
-            answer => answer,
-        }
-    }
-}
-
-/// Finds the servers of other datacenters among the members of the pool.
-struct WanDiscovery {
-    pool: GossipPool,
-    own_datacenter: DatacenterName,
-}
-
-impl EndpointDiscovery for WanDiscovery {
-    fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
-        let to_gateway = |member: tribune_gossip::GossipMember| DiscoveredEndpoint {
-            name: member.name,
-            endpoint: NodeEndpoint { address: member.address, datacenter: member.datacenter },
-            round_trip: member.round_trip,
-        };
-        self.pool.members_in(datacenter).into_iter().map(to_gateway).collect()
-    }
-
-    fn datacenters(&self) -> Vec<DatacenterName> {
-        let mut all = self.pool.datacenters();
-        all.insert(self.own_datacenter.clone());
-        all.into_iter().collect()
-    }
+/// Creates the cache of remote services from its files, so that it can respond before there is a leader or a link.
+async fn load_mirror(
+    context: &StartContext<'_>,
+    server: &ServerAgent,
+    forwarder: Forwarder,
+) -> anyhow::Result<CatalogMirror> {
+    let settings = context.settings;
+    let defaults = MirrorConfig::new(settings.datacenter.clone());
+    let folder = context.data_dir.map(|data_dir| data_dir.create_folder(CACHE_FOLDER)).transpose()?;
+    // The limit applies to an estimate of the size in memory, so leave room for the encoding.
+    let bytes_max = (defaults.bytes_max as u64).saturating_mul(2);
+    let config = MirrorConfig {
+        default_policy: server.authorizer.default_policy(),
+        replicate_from: settings.federation.replicate_from.clone(),
+        max_stale: settings.federation.max_stale,
+        store: folder.map(|folder| Arc::new(CacheFiles { folder, bytes_max }) as Arc<dyn MirrorStore>),
+        ..defaults
+    };
+    let catalog = Arc::new(server.replica.clone());
+    let loading = tokio::task::spawn_blocking(move || CatalogMirror::new(config, catalog, forwarder));
+    loading.await.context("failed to load the cached services of other datacenters")
 }

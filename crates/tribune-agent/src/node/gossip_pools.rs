@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming, GossipTransport};
+use tribune_gossip::{CLUSTER_TAG, Config, GossipPool, GossipTasks, GossipTiming};
 
 use super::keyring_servers::TlsKeyringServers;
 use super::security::NodeSecurity;
@@ -48,12 +48,8 @@ pub(crate) async fn start_lan_pool(
     Ok(tribune_gossip::start_lan_pool(config, udp, tcp).await?)
 }
 
-/// Starts the WAN pool, which contains all servers of the federation.
-pub(crate) async fn start_wan_pool(
-    context: &StartContext<'_>,
-    lan_pool: &GossipPool,
-    transport: Arc<dyn GossipTransport>,
-) -> anyhow::Result<(GossipPool, GossipTasks)> {
+/// Returns the configuration of the WAN pool, through which servers of older versions federate.
+pub(super) fn wan_pool_config(context: &StartContext<'_>, lan_pool: &GossipPool) -> anyhow::Result<Config> {
     let StartContext { settings, id, advertised, data_dir, .. } = *context;
     let name = format!("{}.{}", settings.identity.name, settings.datacenter);
     let address = advertised.wan.unwrap_or(advertised.lan);
@@ -65,7 +61,7 @@ pub(crate) async fn start_wan_pool(
     config.lan_pool = Some(lan_pool.clone());
     config.timing = if settings.is_dev { GossipTiming::local() } else { GossipTiming::wan() };
     apply_join_settings(&mut config, &settings.cluster.wan, state_file_path(data_dir, "remote.snapshot")?);
-    Ok(tribune_gossip::start_wan_pool(config, transport).await?)
+    Ok(config)
 }
 
 /// Returns the cluster ID stored in a server's data directory.

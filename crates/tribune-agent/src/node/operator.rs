@@ -1,6 +1,7 @@
 //! Operator actions on a server: Raft, autopilot, gossip keys and other datacenters.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,12 +16,14 @@ use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
+use tribune_core::federation::{FederationStatus, RemoteCatalogs};
 use tribune_core::{DatacenterName, Index, Timestamp};
 use tribune_gossip::{GossipPool, KeyringError, KeyringReport};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
 use tribune_remote::write_origin;
 
+use super::federation::local_status;
 use super::server_agent::ServerAgent;
 use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
@@ -40,7 +43,16 @@ impl RunningNode {
         }
     }
 
-    fn federation(&self) -> Option<&Federation> {
+    /// Returns the primary datacenter. Only servers know of promotions.
+    pub(super) fn primary_datacenter(&self) -> DatacenterName {
+        let configured = self.settings.load().primary_datacenter.clone();
+        match self.require_server() {
+            Ok(server) => server.replica.state().federation().primary(&configured).clone(),
+            Err(_) => configured,
+        }
+    }
+
+    pub(super) fn federation(&self) -> Option<&Federation> {
         match &self.parts.role {
             RunningRole::Server(_, federation) => federation.as_deref(),
             RunningRole::Client(_) => None,
@@ -100,28 +112,38 @@ impl ServerOperations for RunningNode {
         answered.map_err(|_| host_error("the remote datacenter did not respond in time"))?
     }
 
-    fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
-        match self.federation() {
-            Some(federation) => federation.forwarder.distances(),
-            None => vec![(self.settings.load().datacenter.clone(), Some(Duration::ZERO))],
-        }
+    fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        Some(Arc::new(self.federation()?.mirror.clone()))
     }
 
-    fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool {
-        self.federation().is_some_and(|federation| federation.summaries.lacks(datacenter, service))
+    async fn federation_status(&self) -> FederationStatus {
+        let Some(federation) = self.federation() else {
+            let settings = self.settings.load();
+            let mut status = local_status(settings.datacenter.clone(), &self.parts.lan_pool, &self.record.id);
+            status.join_failure = (!settings.cluster.wan.retry_join.is_empty()).then(|| NO_FEDERATION.to_owned());
+            return status;
+        };
+        federation.links.check().await;
+        federation.status()
     }
 
     fn acl_replication(&self) -> Option<AclReplicationStatus> {
-        let settings = self.settings.load();
-        let primary = &settings.primary_datacenter;
-        if *primary == settings.datacenter || self.parts.authorizer.default_policy().is_none() {
+        let primary = self.primary_datacenter();
+        if primary == self.settings.load().datacenter || self.parts.authorizer.default_policy().is_none() {
             return None;
         }
         let status = self.federation().map(|federation| federation.acl_replication.load());
         Some(status.unwrap_or_else(|| AclReplicationStatus {
             last_error: Some((Timestamp(0), NO_FEDERATION.to_owned())),
-            ..AclReplicationStatus::new(primary.clone())
+            ..AclReplicationStatus::new(primary)
         }))
+    }
+
+    async fn sync_acl_replica(&self) -> bool {
+        match self.federation().filter(|_| self.acl_replication().is_some()) {
+            Some(federation) => federation.acl_replication.sync().await,
+            None => true,
+        }
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {
@@ -166,7 +188,7 @@ impl ServerOperations for RunningNode {
         }
     }
 
-    /// Applies only to the LAN pool. The WAN pool runs over mTLS and has no keys of its own.
+    /// Applies only to the LAN pool. Traffic between datacenters uses mTLS and has no keys of its own.
     async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
         let datacenter = self.settings.load().datacenter.to_string();
         match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
@@ -199,7 +221,7 @@ impl ServerOperations for RunningNode {
             let coordinate = member.round_trip.map_or_else(Coordinate::unknown, Coordinate::at_distance);
             (member.datacenter.clone(), entry(node, coordinate))
         };
-        federation.pool.members().iter().map(located).collect()
+        federation.members().iter().map(located).collect()
     }
 }
 

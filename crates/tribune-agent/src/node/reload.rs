@@ -45,6 +45,9 @@ impl RunningNode {
             .await
             .map_err(|error| anyhow!("failed to reload the configured services and checks: {error}"))?;
         self.settings.store(new.clone());
+        if let Some(federation) = self.federation() {
+            federation.links.set_restricted(new.federation.restricted.clone());
+        }
         self.parts.tokens.reconfigure(new.acl.tokens.clone());
         if new.named_recursors.is_empty() {
             self.parts.dns_config.replace(new.dns.clone());
@@ -69,7 +72,7 @@ impl RunningNode {
             services = new.definitions.services.len(),
             checks = new.definitions.checks.len(),
             "configuration reloaded: log level, services, checks, watches, tokens, node_meta, DNS and HTTP \
-             settings, metrics filter"
+             settings, federation.restricted, metrics filter"
         );
         Ok(())
     }

@@ -1,99 +1,86 @@
 //! Reverse tunnels for servers that can only dial out, such as behind NAT or a firewall. A connection that they open to
 //! another datacenter carries that datacenter's requests back to them.
 //!
-//! Datacenters that can reach each other gossip every few seconds. A silent datacenter may be unable to reach this
-//! server, so tunnels to its servers are opened and served for as long as they last.
+//! A datacenter that cannot connect to this server says so on the link. Tunnels to its servers are then opened, and
+//! served for as long as they last.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::Router;
-use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::{debug, info};
-use tribune_core::DatacenterName;
-use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_core::federation::WanServerStatus;
 use tribune_net::{NodeClient, NodeEndpoint};
+use tribune_remote::Links;
 
-/// Silence after which a datacenter is assumed unable to reach this server. Covers several gossip rounds.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Interval between checks for silent datacenters.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum delay before a tunnel is opened again. Jitter adds up to the same again.
+const RETRY_PAUSE: Duration = Duration::from_millis(750);
+/// Time that the peer needs to register a tunnel after the handshake.
+const REGISTRATION_TIME: Duration = Duration::from_millis(50);
 /// Maximum number of open tunnels.
 const TUNNELS_MAX: usize = 256;
 
-/// Time of the last inbound request from each datacenter.
-pub(crate) type LastContacts = Arc<Mutex<HashMap<DatacenterName, Instant>>>;
-
 /// Opens the tunnels and serves the requests that arrive through them.
+#[derive(Clone)]
 pub(crate) struct ReverseTunnels {
-    pub(crate) own_datacenter: DatacenterName,
-    pub(crate) pool: GossipPool,
+    pub(crate) links: Links,
     pub(crate) client: NodeClient,
     pub(crate) wan_service: Router,
-    pub(crate) last_contacts: LastContacts,
 }
 
 impl ReverseTunnels {
-    /// Opens tunnels to silent datacenters. Never returns; dropping the future closes them.
+    /// Opens tunnels to the servers that need one. Never returns; dropping the future closes them.
     pub(crate) async fn run(self) {
         let mut tunnels: HashMap<NodeEndpoint, AbortHandle> = HashMap::new();
-        let mut tasks = JoinSet::new();
-        let mut known_since: HashMap<DatacenterName, Instant> = HashMap::new();
+        let (mut tasks, mut changes) = (JoinSet::new(), self.links.changes());
         loop {
-            sleep(CHECK_INTERVAL).await;
-            while tasks.try_join_next().is_some() {}
-            let known = self.known_servers();
-            known_since.retain(|datacenter, _| known.iter().any(|it| it.datacenter == *datacenter));
             tunnels.retain(|endpoint, task| {
-                let stays = known.contains(endpoint);
+                // A tunnel rarely outlives its link, and would otherwise block its replacement until a ping fails.
+                let stays = self.links.lost_for(&endpoint.datacenter).is_none()
+                    && self.status_of(endpoint).is_some_and(|status| status != WanServerStatus::Left);
                 if !stays {
                     task.abort();
                 }
-                stays
+                stays && !task.is_finished()
             });
-            for endpoint in known {
-                let since = *known_since.entry(endpoint.datacenter.clone()).or_insert_with(Instant::now);
-                let last_contact = self.last_contacts.lock().get(&endpoint.datacenter).copied();
-                let last_contact = last_contact.map_or(since, |last| last.max(since));
-                let is_silent = last_contact.elapsed() >= SILENCE_MAX;
-                if is_silent && tunnels.len() < TUNNELS_MAX && !tunnels.contains_key(&endpoint) {
-                    let task =
-                        tasks.spawn(keep_tunnel_open(self.client.clone(), endpoint.clone(), self.wan_service.clone()));
-                    tunnels.insert(endpoint, task);
+            for endpoint in self.links.tunnel_targets() {
+                let is_missing = tunnels.len() < TUNNELS_MAX && !tunnels.contains_key(&endpoint);
+                if is_missing && self.status_of(&endpoint) == Some(WanServerStatus::Alive) {
+                    tunnels.insert(endpoint.clone(), tasks.spawn(self.clone().serve_tunnel(endpoint)));
                 }
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                Some(_) = tasks.join_next() => {}
             }
         }
     }
 
-    /// Returns the servers of other datacenters, including failed ones: a server that cannot respond to this server's
-    /// probes may still be reachable from here.
-    fn known_servers(&self) -> HashSet<NodeEndpoint> {
-        let members = self.pool.members();
-        let others = members.iter().filter(|member| {
-            member.datacenter != self.own_datacenter
-                && matches!(member.status, MemberStatus::Alive | MemberStatus::Failed)
-        });
-        let endpoint =
-            |member: &GossipMember| NodeEndpoint { address: member.address, datacenter: member.datacenter.clone() };
-        others.map(endpoint).collect()
+    /// Returns the best status among the servers at an address, which a replaced server shares with its successor.
+    fn status_of(&self, endpoint: &NodeEndpoint) -> Option<WanServerStatus> {
+        let servers = self.links.entry(&endpoint.datacenter)?.servers;
+        servers.values().filter(|server| server.address == endpoint.address).map(|server| server.status).min()
     }
-}
 
-/// Keeps a tunnel open; one that ends is opened again after a while.
-async fn keep_tunnel_open(client: NodeClient, endpoint: NodeEndpoint, wan_service: Router) {
-    loop {
-        match client.open_reverse(&endpoint).await {
+    /// Opens and serves one tunnel. Returns when the next may be opened.
+    async fn serve_tunnel(self, endpoint: NodeEndpoint) {
+        match self.client.open_reverse(&endpoint).await {
             Ok(tunnel) => {
-                info!(%endpoint, "remote datacenter cannot reach this server; opened a reverse tunnel to it");
-                if let Err(error) = tunnel.serve(wan_service.clone(), std::future::pending()).await {
+                info!(%endpoint, "opened a reverse tunnel for requests from another datacenter");
+                // The announcement makes the peer probe its link, now through the tunnel.
+                let announcing = async {
+                    sleep(REGISTRATION_TIME).await;
+                    self.links.announce(&endpoint).await;
+                };
+                let serving = tunnel.serve(self.wan_service.clone(), std::future::pending());
+                if let (Err(error), ()) = tokio::join!(serving, announcing) {
                     debug!(%endpoint, %error, "a reverse tunnel to another datacenter ended");
                 }
             }
             Err(error) => debug!(%endpoint, %error, "failed to open a reverse tunnel to another datacenter"),
         }
-        sleep(CHECK_INTERVAL.mul_f64(1.0 + rand::random::<f64>())).await;
+        sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>())).await;
     }
 }

@@ -23,25 +23,21 @@ pub(crate) enum RunningRole {
 }
 
 impl RunningRole {
-    /// Starts the components of the node's role. A gateway to other datacenters also starts the WAN pool.
+    /// Starts the components of the node's role.
     pub(crate) async fn start(
         context: &StartContext<'_>,
         lan: &GossipPool,
         security: &NodeSecurity,
-    ) -> anyhow::Result<(Self, Option<(GossipPool, tribune_gossip::GossipTasks)>)> {
+    ) -> anyhow::Result<Self> {
         if !context.settings.cluster.is_server() {
-            return Ok((Self::Client(client_agent::create_uplink(context.settings, lan, security)), None));
+            return Ok(Self::Client(client_agent::create_uplink(context.settings, lan, security)));
         }
         let server = ServerAgent::start(context, lan, security).await?;
         let Some(tls) = security.wan_tls().filter(|_| context.advertised.wan.is_some()) else {
-            return Ok((Self::Server(server, None), None));
+            return Ok(Self::Server(server, None));
         };
-        let catalog = Arc::new(server.replica.clone());
-        match Federation::start(context, lan, catalog, security, tls).await {
-            Ok((federation, running)) => {
-                let pool = (federation.pool.clone(), running);
-                Ok((Self::Server(server, Some(Box::new(federation))), Some(pool)))
-            }
+        match Federation::new(context, lan, &server, security, tls).await {
+            Ok(federation) => Ok(Self::Server(server, Some(Box::new(federation)))),
             Err(error) => {
                 server.replica.shutdown().await;
                 Err(error)

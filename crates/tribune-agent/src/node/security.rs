@@ -193,10 +193,14 @@ impl NodeSecurity {
     }
 
     /// Returns a client for calls to servers of other datacenters. If `is_known`, the peer's certificate must match the
-    /// target datacenter; otherwise any is accepted. Gossip shares the connections with requests, so they are pinned to
+    /// target datacenter; otherwise any is accepted. Links share the connections with requests, so they are pinned to
     /// the calling runtime.
     pub(crate) fn wan_client(&self, tls: TlsCredentials, is_known: bool) -> NodeClient {
-        let config = NodeClientConfig { source_address: self.wan_source, ..Default::default() };
+        let mut config = NodeClientConfig { source_address: self.wan_source, ..NodeClientConfig::for_wan() };
+        if !is_known {
+            // These connections serve only to join.
+            config.idle_timeout = std::time::Duration::from_secs(5);
+        }
         let client = NodeClient::tls(tls, is_known).with_refusals(self.refusals.clone());
         client.with_config(config).with_runtime(Handle::current())
     }

@@ -22,7 +22,7 @@ pub struct ClusterSettings {
     pub role: NodeRole,
     /// Join settings for the LAN pool.
     pub lan: JoinSettings,
-    /// Join settings for the WAN pool.
+    /// Join settings for other datacenters.
     pub wan: JoinSettings,
     /// Encryption keys for LAN gossip. `None` means plaintext.
     pub gossip_key: Option<Keyring>,
@@ -59,7 +59,7 @@ pub enum BootstrapMode {
     JoinExisting,
 }
 
-/// Settings for joining a gossip pool.
+/// Settings for joining a datacenter or the federation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinSettings {
     /// Addresses (`host` or `host:port`) that are tried once at startup.
@@ -164,7 +164,7 @@ fn resolve_role(config: &mut Config) -> NodeRole {
     }
 }
 
-/// `suffix` is `_wan` for the WAN pool's keys and empty for the LAN pool's.
+/// `suffix` is `_wan` for the federation's keys and empty for the LAN pool's.
 fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) -> JoinSettings {
     let [start_join, retry_join, retry_interval, retry_max, reconnect_timeout] =
         ["start_join", "retry_join", "retry_interval", "retry_max", "reconnect_timeout"]
@@ -172,24 +172,27 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
     let about = "maximum number of join attempts before the agent exits; 0 means no limit";
     let mut retries = 0;
     config.read_within(&retry_max, -1..=i64::MAX, &mut retries, about);
+    let is_lan = suffix.is_empty();
+    let about_failed = match is_lan {
+        true => {
+            "how long a failed member is retained and retried; below 8h, hosts that are down overnight are forgotten"
+        }
+        false => "how long gossip retries a failed server of an older version; datacenters are never forgotten",
+    };
     let mut joining = JoinSettings {
         start_join: address::read_list(config, &start_join, "nodes to join once at startup: `host` or `host:port`"),
         retry_join: address::read_list(config, &retry_join, "nodes to join, retried until one responds"),
         retry_interval: config.get(&retry_interval, RETRY_INTERVAL, "maximum delay between join attempts"),
         retry_max: u64::try_from(retries).ok().filter(|max| *max > 0),
         rejoin_after_leave,
-        reconnect_timeout: config.get(
-            &reconnect_timeout,
-            tribune_gossip::RECONNECT_TIMEOUT,
-            "how long a failed member is retained and retried; below 8h, hosts that are down overnight are forgotten",
-        ),
+        reconnect_timeout: config.get(&reconnect_timeout, tribune_gossip::RECONNECT_TIMEOUT, about_failed),
     };
     if joining.retry_interval.is_zero() {
         config.refuse(&retry_interval, "must be greater than zero, such as 30s");
     }
     if joining.reconnect_timeout.is_zero() {
         joining.reconnect_timeout = tribune_gossip::RECONNECT_TIMEOUT;
-    } else if joining.reconnect_timeout < RECONNECT_TIMEOUT_USUAL {
+    } else if is_lan && joining.reconnect_timeout < RECONNECT_TIMEOUT_USUAL {
         let why = "is less than 8h: hosts that are down overnight are forgotten and must join again";
         config.warn(&reconnect_timeout, why);
     }

@@ -23,6 +23,9 @@ pub(super) fn resolve_dns(
     let mut dns = tribune_dns::Config::new(resolve_zone(config, datacenter), Authority::anonymous());
     dns.translate_wan_addrs = translate_wan_addrs;
     config.read("dns_config.recursor_timeout", &mut dns.recursor_timeout, "timeout for a query to one recursor");
+    let about = "maximum age of cached records of an unreachable datacenter; by default, only `federation.max_stale` \
+                 applies";
+    config.read("dns_config.max_stale", &mut dns.max_stale, about);
     let about = "order in which recursors are tried: `sequential` or `random`";
     let strategy = config.get("dns_config.recursor_strategy", "sequential".to_owned(), about);
     dns.recursor_strategy = match strategy.as_str() {

@@ -2,6 +2,7 @@
 //! stricter than for other names.
 
 use tribune_core::DatacenterName;
+use tribune_core::federation::ALL_DATACENTERS;
 
 /// Maximum length of a domain, leaving room for the names under it.
 const DOMAIN_BYTES_MAX: usize = 200;
@@ -15,6 +16,9 @@ pub fn parse_datacenter(text: &str) -> Result<DatacenterName, String> {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
     if name.is_empty() || !name.chars().all(is_plain) {
         return Err(format!("must consist of a-z, 0-9, _ and -, not {text:?}"));
+    }
+    if name == ALL_DATACENTERS {
+        return Err(format!("cannot be {ALL_DATACENTERS}, which selects all datacenters in queries"));
     }
     DatacenterName::new(name).map_err(|error| error.to_string())
 }

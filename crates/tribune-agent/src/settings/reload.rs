@@ -8,6 +8,7 @@ impl Settings {
         let unapplied = self.keys_needing_restart(&new);
         self.identity.meta = new.identity.meta;
         self.acl.tokens = new.acl.tokens;
+        self.federation.restricted = new.federation.restricted;
         self.http = new.http;
         self.ui_session_ttl = new.ui_session_ttl;
         self.api = new.api;
@@ -44,6 +45,8 @@ impl Settings {
             ),
             ("cluster settings: server, joining, bootstrap, encrypt", self.cluster != new.cluster),
             ("TLS settings, except certificate files", !self.tls.changes_files_only(&new.tls)),
+            ("config_entries", self.config_entries != new.config_entries),
+            ("federation settings, except restricted", self.federation.needs_restart_for(&new.federation)),
             ("autopilot", self.autopilot != new.autopilot),
             ("primary_datacenter", self.primary_datacenter != new.primary_datacenter),
             ("ACL settings, except acl.tokens", !self.acl.differs_in_tokens_only(&new.acl)),

@@ -1,7 +1,7 @@
 //! Decoding and validation of prepared queries.
 
 use serde_json::Value;
-use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
+use tribune_core::prepared_query::{FailoverTarget, PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
 
 use super::{NAME_PREFIX_MATCH, REDACTED};
 use crate::convert::to_pairs;
@@ -10,7 +10,6 @@ use crate::duration::GoDuration;
 use crate::error::ApiError;
 
 const PEERING_UNSUPPORTED: &str = "cluster peering is not supported by Tribune; specify datacenters instead";
-const SAMENESS_UNSUPPORTED: &str = "sameness groups are a Consul Enterprise feature";
 
 /// A prepared query from a request body, before validation.
 struct DecodedQuery {
@@ -36,6 +35,7 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
     }
     query.service.nearest_n =
         u64::try_from(nearest_n).map_err(|_| invalid(format!("Bad NearestN '{nearest_n}', must be >= 0")))?;
+    validate_failover(&query.service).map_err(|why| invalid(why.to_owned()))?;
     let ttl = match query.dns_ttl.as_str() {
         "" => GoDuration::default(),
         text => text.parse().map_err(|error| invalid(format!("Bad DNS TTL '{text}': {error}")))?,
@@ -50,6 +50,21 @@ pub fn decode_prepared_query(body: &[u8]) -> Result<PreparedQueryDefinition, Api
         kind => return Err(ApiError::server_error(format!("failed compiling template: Bad Template.Type '{kind}'"))),
     }
     Ok(query)
+}
+
+/// Checks that the query uses at most one way to fail over, and that each target names one datacenter.
+fn validate_failover(service: &ServiceQuery) -> Result<(), &'static str> {
+    let has_datacenters = service.nearest_n > 0 || !service.datacenters.is_empty();
+    if has_datacenters && !service.targets.is_empty() {
+        return Err("Targets cannot be populated with NearestN or Datacenters");
+    }
+    if !service.sameness_group.is_empty() && (has_datacenters || !service.targets.is_empty()) {
+        return Err("SamenessGroup cannot be populated with Failover");
+    }
+    if service.targets.iter().any(|target| target.peer.is_empty() == target.datacenter.is_empty()) {
+        return Err("Each of Targets must have either a Peer or a Datacenter");
+    }
+    Ok(())
 }
 
 fn decode_body(body: &[u8]) -> Result<DecodedQuery, DecodeError> {
@@ -83,12 +98,13 @@ fn decode_template(value: Value) -> Result<(String, QueryTemplateSpec), DecodeEr
 fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
     object.refuse_unsupported(&["Peer"], PEERING_UNSUPPORTED)?;
-    object.refuse_unsupported(&["SamenessGroup"], SAMENESS_UNSUPPORTED)?;
     object.refuse_enterprise()?;
-    let (nearest_n, datacenters) = object.take_nested(&["Failover"], decode_failover)?.unwrap_or_default();
+    let (nearest_n, datacenters, targets) = object.take_nested(&["Failover"], decode_failover)?.unwrap_or_default();
     let query = ServiceQuery {
         service: object.take_text(&["Service"])?,
+        sameness_group: object.take_text(&["SamenessGroup"])?,
         datacenters,
+        targets,
         only_passing: object.take_bool(&["OnlyPassing"])?.unwrap_or(false),
         ignore_check_ids: object.take_texts(&["IgnoreCheckIDs"])?,
         near: object.take_text(&["Near"])?,
@@ -101,12 +117,19 @@ fn decode_service_query(value: Value) -> Result<(i64, ServiceQuery), DecodeError
     object.finish((nearest_n, query))
 }
 
-fn decode_failover(value: Value) -> Result<(i64, Vec<String>), DecodeError> {
+fn decode_failover(value: Value) -> Result<(i64, Vec<String>, Vec<FailoverTarget>), DecodeError> {
     let mut object = ObjectDecoder::new(value)?;
-    object.refuse_unsupported(&["Targets"], PEERING_UNSUPPORTED)?;
+    let targets = object.take_list(&["Targets"], decode_failover_target)?;
     let datacenters = object.take_texts(&["Datacenters"])?;
     let nearest_n = object.take_integer(&["NearestN"], i64::MIN..=i64::MAX)?.unwrap_or(0);
-    object.finish((nearest_n, datacenters))
+    object.finish((nearest_n, datacenters, targets))
+}
+
+fn decode_failover_target(value: Value) -> Result<FailoverTarget, DecodeError> {
+    let mut object = ObjectDecoder::new(value)?;
+    object.refuse_enterprise()?;
+    let target = FailoverTarget { peer: object.take_text(&["Peer"])?, datacenter: object.take_text(&["Datacenter"])? };
+    object.finish(target)
 }
 
 fn decode_dns_ttl(value: Value) -> Result<String, DecodeError> {
@@ -134,6 +157,27 @@ mod tests {
         assert_eq!(decode_prepared_query(text.as_bytes()), Ok(query));
         let expected = String::from_utf8_lossy(body).replace(['\n', ' '], "").replace("ABC", "abc");
         assert_eq!(text, expected.replace(":7,", ":0,").replace(":9}", ":0}"));
+    }
+
+    #[test]
+    fn a_query_fails_over_in_one_way() {
+        let decode = |fields: &str| {
+            decode_prepared_query(format!(r#"{{"Name":"q","Service":{{"Service":"w",{fields}}}}}"#).as_bytes())
+        };
+        for fields in [r#""SamenessGroup":"europe""#, r#""Failover":{"Targets":[{"Peer":"a"},{"Datacenter":"b"}]}"#] {
+            let query = decode(fields).unwrap();
+            assert!(query.service.uses_sameness_fields() && query.text_bytes() > "qw".len());
+            let rendered = to_vec(&PreparedQueryJson::from(&query), Layout::Compact).unwrap();
+            assert_eq!(decode_prepared_query(&rendered), Ok(query));
+        }
+        for (fields, expected) in [
+            (r#""Failover":{"NearestN":1,"Targets":[{"Peer":"a"}]}"#, "Targets cannot be populated with NearestN"),
+            (r#""SamenessGroup":"g","Failover":{"Datacenters":["a"]}"#, "SamenessGroup cannot be populated"),
+            (r#""Failover":{"Targets":[{"Peer":"a","Datacenter":"b"}]}"#, "either a Peer or a Datacenter"),
+            (r#""Failover":{"Targets":[{}]}"#, "either a Peer or a Datacenter"),
+        ] {
+            assert!(decode(fields).unwrap_err().message.contains(expected), "{fields}");
+        }
     }
 
     #[test]

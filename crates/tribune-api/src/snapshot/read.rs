@@ -76,6 +76,11 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::CutLink(_) => "CutLink",
+        SnapshotRecord::Identity(_)
+        | SnapshotRecord::Datacenter(_)
+        | SnapshotRecord::Promotion(_)
+        | SnapshotRecord::AclOrigin(_) => "Federation",
+        SnapshotRecord::ConfigEntry(_) => "ConfigEntry",
         SnapshotRecord::DepartedNode(..) => "DepartedNode",
     }
 }

@@ -1,5 +1,6 @@
 //! The status of ACL replication from the primary datacenter.
 
+use crate::federation::ClusterId;
 use crate::ids::{DatacenterName, Index};
 use crate::time::Timestamp;
 
@@ -8,6 +9,8 @@ use crate::time::Timestamp;
 pub struct AclReplicationStatus {
     /// The primary datacenter.
     pub source: DatacenterName,
+    /// The ACL origin that the primary reported in the latest attempt, whether it was accepted or not.
+    pub source_origin: Option<ClusterId>,
     /// Whether this server is replicating. Only the leader does.
     pub is_running: bool,
     /// The last replicated index of the primary datacenter, or 0 if nothing was replicated yet.
@@ -21,7 +24,7 @@ pub struct AclReplicationStatus {
 impl AclReplicationStatus {
     /// Creates the status of a replication that has not started.
     pub fn new(source: DatacenterName) -> Self {
-        Self { source, is_running: false, index: Index(0), last_success: None, last_error: None }
+        Self { source, source_origin: None, is_running: false, index: Index(0), last_success: None, last_error: None }
     }
 
     /// Returns the last error, unless replication has succeeded since.

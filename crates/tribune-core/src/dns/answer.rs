@@ -87,6 +87,12 @@ pub const UDP_BYTES_MAX: usize = 1232;
 const HEADER_BYTES: usize = 12;
 /// Bytes of an EDNS record without options.
 const OPT_BYTES: usize = 11;
+/// Bytes of the code and length of an EDNS option.
+const OPTION_HEADER_BYTES: usize = 4;
+/// The EDNS option code of a client subnet (RFC 7871).
+const SUBNET_OPTION: u16 = 8;
+/// The EDNS option code of an Extended DNS Error (RFC 8914).
+const EXTENDED_ERROR_OPTION: u16 = 15;
 /// Largest datagram that every client accepts (RFC 1035).
 const PLAIN_UDP_BYTES: usize = 512;
 /// Bytes left unused in a datagram, as in Consul.
@@ -111,7 +117,7 @@ impl EncodedDraft {
             [only] => only,
             several => &several[random.next_below(several.len())],
         };
-        let limits = DnsResponseLimits::for_request(&request, zone, self.has_srv_records);
+        let limits = DnsResponseLimits::for_request(&request, zone, self);
         let aliases = set.iter().take_while(|bundle| bundle.answer.is_alias()).count();
         let available = set.len().min(self.records_max.saturating_add(aliases));
         let kept = available.min(limits.records.saturating_add(aliases));
@@ -133,15 +139,19 @@ impl EncodedDraft {
         answer
     }
 
-    /// The positions of `kept` out of `count` records: random ones in random order, or the first ones when the order is
-    /// fixed.
+    /// The positions of `kept` out of `count` records: random ones in random order, group by group, or the first ones
+    /// when the order is fixed.
     fn choose_positions(&self, count: usize, kept: usize, random: &mut SplitMix64) -> Vec<u32> {
         if !self.shuffled {
             return (0..kept as u32).collect();
         }
         let mut order: Vec<u32> = (0..count as u32).collect();
+        let (mut group_ends, mut end) = (self.group_ends.iter().copied(), 0);
         for at in 0..kept {
-            let other = at + random.next_below(count - at);
+            while end <= at {
+                end = group_ends.next().unwrap_or(count).min(count);
+            }
+            let other = at + random.next_below(end - at);
             order.swap(at, other);
         }
         order.truncate(kept);
@@ -161,10 +171,10 @@ struct DnsResponseLimits {
 }
 
 impl DnsResponseLimits {
-    fn for_request(request: &DnsRequest<'_>, zone: &Zone, locations: bool) -> Self {
-        let opt = request.edns.map_or(0, |edns| edns.encoded_len());
+    fn for_request(request: &DnsRequest<'_>, zone: &Zone, draft: &EncodedDraft) -> Self {
+        let opt = request.edns.map_or(0, |edns| OPT_BYTES + edns.options_len(draft));
         if request.transport == DnsTransport::Tcp {
-            let units = if locations { TCP_LOCATIONS_MAX } else { TCP_ANSWERS_MAX };
+            let units = if draft.has_srv_records { TCP_LOCATIONS_MAX } else { TCP_ANSWERS_MAX };
             return Self {
                 records: units,
                 bytes: TCP_BYTES_MAX.saturating_sub(opt),
@@ -185,8 +195,10 @@ impl DnsResponseLimits {
 }
 
 impl Edns<'_> {
-    fn encoded_len(&self) -> usize {
-        OPT_BYTES + self.subnet.map_or(0, |subnet| 4 + subnet.len())
+    /// Returns the length of the options in the response with this draft.
+    fn options_len(&self, draft: &EncodedDraft) -> usize {
+        let subnet = self.subnet.map_or(0, |subnet| OPTION_HEADER_BYTES + subnet.len());
+        subnet + draft.extended_error.map_or(0, |_| OPTION_HEADER_BYTES + size_of::<u16>())
     }
 }
 
@@ -402,16 +414,23 @@ fn write_edns(edns: &Edns<'_>, draft: &EncodedDraft, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0, 41]);
     out.extend_from_slice(&edns.payload_bytes.max(PLAIN_UDP_BYTES as u16).to_be_bytes());
     out.extend_from_slice(&[(draft.code as u8) >> 4, 0, 0, 0]);
-    let Some(subnet) = edns.subnet else { return out.extend_from_slice(&[0, 0]) };
-    out.extend_from_slice(&(4 + subnet.len() as u16).to_be_bytes());
-    out.extend_from_slice(&[0, 8]);
-    out.extend_from_slice(&(subnet.len() as u16).to_be_bytes());
-    let at = out.len();
-    out.extend_from_slice(subnet);
+    out.extend_from_slice(&(edns.options_len(draft) as u16).to_be_bytes());
+    if let Some(error) = draft.extended_error {
+        write_option(EXTENDED_ERROR_OPTION, &(error as u16).to_be_bytes(), out);
+    }
+    let Some(subnet) = edns.subnet else { return };
+    write_option(SUBNET_OPTION, subnet, out);
+    let at = out.len() - subnet.len();
     // The scope is the client's prefix length, or 0 if the answer is the same for every network.
     if let Some([source, scope]) = out.get_mut(at + 2..at + 4) {
         *scope = if draft.is_client_specific { *source } else { 0 };
     }
+}
+
+fn write_option(code: u16, data: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&code.to_be_bytes());
+    out.extend_from_slice(&(data.len() as u16).to_be_bytes());
+    out.extend_from_slice(data);
 }
 
 /// The additional records already written to the message.

@@ -2,6 +2,7 @@
 //! the answer is rendered.
 
 use super::domain_name::DomainName;
+use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordType, ResponseCode};
 use crate::ids::{FoldedName, Index};
 use crate::state::{State, Topic};
@@ -16,6 +17,8 @@ const COPIED_ALIASES_MAX: usize = 8;
 pub struct AnswerDraft {
     /// The response code.
     pub code: ResponseCode,
+    /// The reason why the answer is stale, incomplete or a failure.
+    pub extended_error: Option<ExtendedDnsError>,
     /// Records that always go into the answer section.
     pub answer: Vec<DnsRecord>,
     /// Records that always go into the authority section.
@@ -27,6 +30,9 @@ pub struct AnswerDraft {
     pub sets: Vec<Vec<RecordBundle>>,
     /// Whether the records of a set are shuffled for each client.
     pub shuffled: bool,
+    /// The end positions of the groups of a shuffled set, ascending. Records are shuffled only within their group, so
+    /// later groups are dropped first. Empty if the set is one group.
+    pub group_ends: Vec<usize>,
     /// The section that the records of the sets go into.
     pub set_section: MessageSection,
     /// Configured maximum number of records per set, regardless of what the client accepts.
@@ -120,11 +126,13 @@ impl AnswerDraft {
     pub fn empty(code: ResponseCode, depends: DraftDependencies) -> Self {
         Self {
             code,
+            extended_error: None,
             answer: Vec::new(),
             authority: Vec::new(),
             additional: Vec::new(),
             sets: Vec::new(),
             shuffled: false,
+            group_ends: Vec::new(),
             set_section: MessageSection::Answer,
             records_max: usize::MAX,
             is_client_specific: false,

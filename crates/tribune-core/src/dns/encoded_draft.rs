@@ -5,18 +5,21 @@ use std::collections::BTreeMap;
 
 use super::answer_draft::{AnswerDraft, DraftDependencies, MessageSection};
 use super::domain_name::DomainName;
+use super::extended_error::ExtendedDnsError;
 use super::record::{DnsRecord, RecordData, RecordOwner, RecordType, ResponseCode, SoaData};
 
 /// A draft with every record encoded.
 #[derive(Debug, Clone)]
 pub struct EncodedDraft {
     pub(super) code: ResponseCode,
+    pub(super) extended_error: Option<ExtendedDnsError>,
     pub(super) answer: Vec<EncodedRecord>,
     pub(super) authority: Vec<EncodedRecord>,
     pub(super) additional: Vec<EncodedRecord>,
     /// One set of records, or the alternatives of which one is chosen.
     pub(super) sets: Vec<Vec<EncodedBundle>>,
     pub(super) shuffled: bool,
+    pub(super) group_ends: Vec<usize>,
     pub(super) set_section: MessageSection,
     pub(super) records_max: usize,
     pub(super) is_client_specific: bool,
@@ -95,11 +98,13 @@ impl From<&AnswerDraft> for EncodedDraft {
         let first = draft.sets.iter().flatten().next();
         Self {
             code: draft.code,
+            extended_error: draft.extended_error,
             answer: fixed(&draft.answer),
             authority: fixed(&draft.authority),
             additional: fixed(&draft.additional),
             sets,
             shuffled: draft.shuffled,
+            group_ends: draft.group_ends.clone(),
             set_section: draft.set_section,
             records_max: draft.records_max,
             is_client_specific: draft.is_client_specific,

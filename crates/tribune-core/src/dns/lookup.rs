@@ -13,10 +13,12 @@ use super::subject::DnsSubject;
 use super::zone::Zone;
 use super::{DnsQuestion, DnsResolution};
 use crate::authority::Authority;
+use crate::config_entry::SERVER_SERVICE;
 use crate::ids::FoldedName;
 use crate::model::{HealthStatus, Node, ServiceInstance};
 use crate::prepared_query::{NEAR_CLIENT, NearNode, PreparedQueryDefinition, QueryOrigin, select_instances};
 use crate::state::{InstanceView, Topic, View};
+use crate::wan_address::WanAddressUse;
 
 /// Maximum number of aliases followed inside the zone.
 pub const ALIAS_DEPTH_MAX: usize = 3;
@@ -29,8 +31,6 @@ const ALIAS_QUERY_RECORDS: usize = 256;
 const NODE_ID_PREFIX_BYTES_MIN: usize = 2;
 /// Maximum number of name servers in an answer.
 const NAME_SERVERS_MAX: usize = 3;
-/// The service whose instances are the servers of the datacenter.
-pub(super) const SERVER_SERVICE: &str = "consul";
 
 /// One lookup: the question, and the zone and state that it is answered from.
 #[derive(Clone, Copy)]
@@ -137,11 +137,11 @@ impl<'a> DnsLookup<'a> {
         found.is_some_and(|found| found.value.service.fails_over() || self.is_always_executed(&found.value))
     }
 
-    /// Returns whether a query cannot be answered by a shared draft of this view, because it uses its own token or
-    /// sorts by the client's address.
+    /// Returns whether a query cannot be answered by a shared draft of this view, because it uses its own token,
+    /// sorts by the client's address, or names a sameness group, which may exclude this datacenter.
     fn is_always_executed(self, query: &PreparedQueryDefinition) -> bool {
         let has_own_token = !query.token.is_empty() && matches!(self.view.authority(), Authority::Token(_));
-        has_own_token || query.service.near == NEAR_CLIENT
+        has_own_token || query.service.near == NEAR_CLIENT || !query.service.sameness_group.is_empty()
     }
 
     /// Answers with the instances that a prepared query selects. The query's TTL overrides the service's.
@@ -351,7 +351,7 @@ impl<'a> DnsLookup<'a> {
                 let depends = draft.dependencies.clone();
                 (draft.into_alias_records(host, ttl), None, depends)
             }
-            DnsResolution::Answer(_) | DnsResolution::AskDatacenter { .. } => (Vec::new(), Some(host.clone()), no_more),
+            DnsResolution::Answer(_) | DnsResolution::AskRemote { .. } => (Vec::new(), Some(host.clone()), no_more),
             DnsResolution::OutsideZone | DnsResolution::UnknownAddress(_) | DnsResolution::NotImplemented => {
                 (Vec::new(), None, no_more)
             }
@@ -371,16 +371,15 @@ impl<'a> DnsLookup<'a> {
 
     /// The address tagged for the address family of the question, else the plain one.
     fn preferred_address<'t>(self, plain: &'t str, tagged: impl Fn(&str) -> Option<&'t str>) -> &'t str {
-        let tags: &[&str] = match (self.zone.prefers_wan, self.question.record_type) {
-            (false, RecordType::A) => &["lan_ipv4"],
-            (false, RecordType::AAAA) => &["lan_ipv6"],
-            (false, _) => &[],
-            (true, RecordType::A) => &["wan_ipv4", "wan"],
-            (true, RecordType::AAAA) => &["wan_ipv6", "wan"],
-            (true, _) => &["wan", "wan_ipv4", "wan_ipv6"],
+        let (lan_tag, wan_use) = match self.question.record_type {
+            RecordType::A => (Some("lan_ipv4"), WanAddressUse::Ipv4Record),
+            RecordType::AAAA => (Some("lan_ipv6"), WanAddressUse::Ipv6Record),
+            _ => (None, WanAddressUse::AnyRecord),
         };
-        let mut chosen = tags.iter().filter_map(|tag| tagged(tag));
-        chosen.find(|address| !address.is_empty()).unwrap_or(plain)
+        if self.zone.prefers_wan {
+            return wan_use.select(plain, tagged);
+        }
+        lan_tag.and_then(tagged).filter(|address| !address.is_empty()).unwrap_or(plain)
     }
 
     /// The address of a node for clients of this zone, and whether it differs from the plain one.
@@ -396,8 +395,7 @@ impl<'a> DnsLookup<'a> {
             return (&service.address, service.port);
         }
         let tagged = |tag: &str| service.tagged_addresses.get(tag).map(|address| address.address.as_str());
-        let port = service.tagged_addresses.get("wan").map_or(0, |address| address.port);
-        (self.preferred_address(&service.address, tagged), if port == 0 { service.port } else { port })
+        (self.preferred_address(&service.address, tagged), service.wan_port())
     }
 
     fn parse_address(self, address: &str) -> Option<IpOrHost> {
@@ -581,7 +579,7 @@ mod tests {
             let name = DomainName::parse(&format!("{name}.query.consul.")).unwrap();
             let question = DnsQuestion { name, record_type: RecordType::SRV };
             let resolution = crate::dns::resolve_question(&question, state.view(caller), &zone);
-            matches!(resolution, DnsResolution::AskDatacenter { .. })
+            matches!(resolution, DnsResolution::AskRemote { .. })
         };
         let caller = Authority::Token(Arc::new(token));
         assert_eq!(["plain", "own"].map(|name| is_executed(name, &caller)), [false, true]);

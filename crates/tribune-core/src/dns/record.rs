@@ -68,7 +68,7 @@ pub enum RecordData {
     Ptr(DomainName),
     /// The location of a service instance.
     Srv {
-        /// Always 1: instances are chosen by weight only.
+        /// 1, or 2 for remote instances in an answer for all datacenters.
         priority: u16,
         /// Share of the traffic relative to the others.
         weight: u16,

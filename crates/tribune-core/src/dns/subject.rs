@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use smol_str::SmolStr;
 
 use super::record::RecordType;
-use crate::ids::FoldedName;
+use crate::federation::{ALL_DATACENTERS, SearchScope};
+use crate::ids::{DatacenterName, FoldedName};
 use crate::state::Topic;
 
 /// The subject of a question.
@@ -43,13 +44,42 @@ impl DnsSubject {
     }
 }
 
-/// A subject and the datacenter it is to be looked up in.
+/// A subject and where it is to be looked up in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LocatedSubject {
     /// The subject.
     pub subject: DnsSubject,
-    /// The datacenter named in the question, in lower case.
-    pub datacenter: Option<SmolStr>,
+    /// The location that the question names.
+    pub location: SubjectLocation,
+}
+
+/// The datacenters that a name refers to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SubjectLocation {
+    /// The name has no location: the local datacenter, from which a service may fail over.
+    Default,
+    /// One datacenter, in lower case.
+    Datacenter(SmolStr),
+    /// `<group>.sg` or `_all`.
+    Search(SearchScope),
+}
+
+impl SubjectLocation {
+    /// Returns whether the lookup starts with the state of the datacenter `own`.
+    pub(super) fn is_local(&self, own: &DatacenterName) -> bool {
+        match self {
+            Self::Default => true,
+            Self::Datacenter(name) => name.eq_ignore_ascii_case(own.as_str()),
+            Self::Search(_) => false,
+        }
+    }
+
+    fn from_datacenter_label(label: &str) -> Self {
+        match label.eq_ignore_ascii_case(ALL_DATACENTERS) {
+            true => Self::Search(SearchScope::All),
+            false => Self::Datacenter(label.to_ascii_lowercase().into()),
+        }
+    }
 }
 
 /// Parses the labels to the left of the zone; `None` when they have no known form.
@@ -58,16 +88,18 @@ pub(super) struct LocatedSubject {
 pub(super) fn parse_subject(labels: &[&[u8]], kind: RecordType) -> Option<LocatedSubject> {
     let labels: Vec<&str> = labels.iter().map(|label| std::str::from_utf8(label)).collect::<Result<_, _>>().ok()?;
     if labels.is_empty() {
-        return Some(LocatedSubject { subject: DnsSubject::Apex, datacenter: None });
+        return Some(LocatedSubject { subject: DnsSubject::Apex, location: SubjectLocation::Default });
     }
     for (at, label) in labels.iter().enumerate().rev() {
         let keyword = label.to_ascii_lowercase();
         if let Some(subject) = parse_keyword(&keyword, &labels[..at]) {
-            return Some(LocatedSubject { subject: subject?, datacenter: parse_datacenter(&labels[at + 1..])? });
+            return Some(LocatedSubject { subject: subject?, location: parse_location(&labels[at + 1..])? });
         }
-        if kind == RecordType::SRV && label.starts_with('_') {
+        // As the second label, `_all` is the tag of an RFC 2782 name.
+        let is_location = at > 1 && keyword == ALL_DATACENTERS;
+        if kind == RecordType::SRV && label.starts_with('_') && !is_location {
             let subject = parse_service(&labels[..=at], false)?;
-            return Some(LocatedSubject { subject, datacenter: parse_datacenter(&labels[at + 1..])? });
+            return Some(LocatedSubject { subject, location: parse_location(&labels[at + 1..])? });
         }
     }
     None
@@ -128,25 +160,26 @@ fn u128_from_hex(hex: &str) -> Option<u128> {
     u128::from_str_radix(hex, 16).ok()
 }
 
-/// Parses an empty suffix, `<dc>`, or pairs such as `<dc>.dc`. The only partition and namespace is `default`, and peers
-/// are not supported.
-fn parse_datacenter(after: &[&str]) -> Option<Option<SmolStr>> {
+/// Parses an empty suffix, `<dc>`, or pairs such as `<dc>.dc` and `<group>.sg`. The only partition and namespace is
+/// `default`, and peers are not supported.
+fn parse_location(after: &[&str]) -> Option<SubjectLocation> {
     match after {
-        [] => return Some(None),
-        [dc] => return Some(Some(dc.to_ascii_lowercase().into())),
+        [dc] => return Some(SubjectLocation::from_datacenter_label(dc)),
         _ if after.len() % 2 == 1 => return None,
         _ => {}
     }
-    let mut datacenter = None;
+    let mut location = SubjectLocation::Default;
     for pair in after.chunks(2) {
         let (value, key) = (pair[0], pair[1].to_ascii_lowercase());
+        let is_first = location == SubjectLocation::Default;
         match key.as_str() {
-            "dc" if datacenter.is_none() => datacenter = Some(value.to_ascii_lowercase().into()),
+            "dc" if is_first => location = SubjectLocation::from_datacenter_label(value),
+            "sg" if is_first => location = SubjectLocation::Search(SearchScope::Group(FoldedName::new(value))),
             "ap" | "ns" if value.eq_ignore_ascii_case("default") => {}
             _ => return None,
         }
     }
-    Some(datacenter)
+    Some(location)
 }
 
 /// The address that a PTR question under `arpa.` is about.
@@ -185,10 +218,36 @@ mod tests {
         DnsSubject::Service { name: name.into(), tag: tag.map(Into::into), connect: false }
     }
 
+    fn dc2() -> SubjectLocation {
+        SubjectLocation::Datacenter("dc2".into())
+    }
+
+    #[test]
+    fn a_name_may_select_a_sameness_group_or_all_datacenters() {
+        let europe = || SubjectLocation::Search(SearchScope::Group(FoldedName::new("europe")));
+        let all = || SubjectLocation::Search(SearchScope::All);
+        for (text, tag, location) in [
+            ("v1.web.service.Europe.SG", Some("v1"), europe()),
+            ("_web._tcp.service.europe.sg.default.ns", None, europe()),
+            ("_web._tcp.europe.sg", None, europe()),
+            ("web.service._ALL", None, all()),
+            ("web.service._all.dc", None, all()),
+            ("_web._tcp._all", None, all()),
+            ("_web._all.service._all", Some("all"), all()),
+            ("_web._all.dc2", Some("all"), dc2()),
+            ("web.service.sg", None, SubjectLocation::Datacenter("sg".into())),
+        ] {
+            let expected = LocatedSubject { subject: service("web", tag), location };
+            assert_eq!(read_text(text, RecordType::SRV), Some(expected), "{text}");
+        }
+        assert_eq!(read_text("web.service.europe.sg.dc2.dc", RecordType::A), None);
+    }
+
     #[test]
     fn every_form_of_a_name() {
         let here = |text: &str, subject: DnsSubject| {
-            assert_eq!(read_text(text, RecordType::A), Some(LocatedSubject { subject, datacenter: None }), "{text}");
+            let expected = LocatedSubject { subject, location: SubjectLocation::Default };
+            assert_eq!(read_text(text, RecordType::A), Some(expected), "{text}");
         };
         here("", DnsSubject::Apex);
         here("web.service", service("web", None));
@@ -209,7 +268,7 @@ mod tests {
     #[test]
     fn the_datacenter_follows_the_keyword() {
         for text in ["web.service.DC2", "web.service.dc2.dc", "web.service.default.ns.dc2.dc.default.ap"] {
-            let expected = LocatedSubject { subject: service("web", None), datacenter: Some("dc2".into()) };
+            let expected = LocatedSubject { subject: service("web", None), location: dc2() };
             assert_eq!(read_text(text, RecordType::A), Some(expected), "{text}");
         }
         for text in ["web.service.a.b", "web.service.p1.peer", "web.service.other.ns", "web.service.a.b.c"] {
@@ -220,7 +279,7 @@ mod tests {
     #[test]
     fn srv_questions_may_leave_the_keyword_out() {
         assert_eq!(read_text("_web._tcp", RecordType::SRV).unwrap().subject, service("web", None));
-        assert_eq!(read_text("_web._tcp.dc2", RecordType::SRV).unwrap().datacenter, Some("dc2".into()));
+        assert_eq!(read_text("_web._tcp.dc2", RecordType::SRV).unwrap().location, dc2());
         assert_eq!(read_text("_web._tcp", RecordType::A), None);
     }
 

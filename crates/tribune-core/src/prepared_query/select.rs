@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +10,7 @@ use crate::coordinate::{Coordinate, sort_by_distance};
 use crate::ids::{DatacenterName, FoldedName};
 use crate::model::HealthStatus;
 use crate::split_mix::SplitMix64;
-use crate::state::{InstanceView, View};
+use crate::state::{InstanceView, State, View};
 
 /// The reference node is moved to the front if it is among this many nearest results.
 const SELF_AMONG: usize = 10;
@@ -88,27 +87,29 @@ pub(crate) fn matching_instances<'a>(view: View<'a>, query: &ServiceQuery) -> im
     view.instances(&query.service).filter(move |instance| wanted.is_met_by(instance))
 }
 
-/// Returns the failover order: the nearest datacenters, then the named ones. Omits duplicates, the local datacenter and
-/// any not in `known`, which must be sorted by distance.
+/// Returns the datacenters that a query tries, in order and without duplicates: the members of its sameness group, or
+/// else the local datacenter, the nearest ones, and the named ones. `others` lists the known remote datacenters, nearest
+/// first; unknown ones are omitted. Returns `None` if the sameness group does not exist in `state`.
 pub fn failover_datacenters(
     query: &ServiceQuery,
+    state: &State,
     own: &DatacenterName,
-    known: &[(DatacenterName, Option<Duration>)],
-) -> Vec<DatacenterName> {
-    let others = || known.iter().filter(|(name, _)| name != own);
-    let nearest = others().filter(|(_, distance)| distance.is_some()).map(|(name, _)| name);
-    let nearest = nearest.take(usize::try_from(query.nearest_n).unwrap_or(usize::MAX));
-    let named = query
-        .datacenters
-        .iter()
-        .filter_map(|named| others().map(|(name, _)| name).find(|name| name.as_str().eq_ignore_ascii_case(named)));
-    let mut order: Vec<DatacenterName> = Vec::new();
+    others: &[DatacenterName],
+) -> Option<Vec<DatacenterName>> {
+    if !query.sameness_group.is_empty() {
+        return Some(state.sameness_group(&query.sameness_group)?.failover_order(own, others));
+    }
+    let nearest = others.iter().take(usize::try_from(query.nearest_n).unwrap_or(usize::MAX));
+    let targets = query.targets.iter().flat_map(|target| [&target.peer, &target.datacenter]);
+    let named = query.datacenters.iter().chain(targets);
+    let named = named.filter_map(|named| others.iter().find(|name| name.as_str().eq_ignore_ascii_case(named)));
+    let mut order = vec![own.clone()];
     for name in nearest.chain(named) {
         if !order.contains(name) {
             order.push(name.clone());
         }
     }
-    order
+    Some(order)
 }
 
 /// The criteria that an instance must meet.
@@ -175,20 +176,19 @@ mod tests {
     }
 
     fn order(nearest_n: u64, named: &[&str]) -> String {
-        let millis = |millis| Some(Duration::from_millis(millis));
-        let known =
-            [(dc("dc1"), millis(0)), (dc("near"), millis(5)), (dc("far"), millis(80)), (dc("unmeasured"), None)];
+        let others = [dc("near"), dc("far"), dc("unmeasured")];
         let datacenters = named.iter().map(|name| (*name).to_owned()).collect();
         let query = ServiceQuery { nearest_n, datacenters, ..ServiceQuery::default() };
-        let order = failover_datacenters(&query, &dc("dc1"), &known);
-        order.iter().map(DatacenterName::as_str).collect::<Vec<_>>().join(" ")
+        let order = failover_datacenters(&query, &State::default(), &dc("dc1"), &others).unwrap();
+        assert_eq!(order[0], dc("dc1"));
+        order[1..].iter().map(DatacenterName::as_str).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn the_nearest_are_asked_first_and_then_the_named() {
         assert_eq!(order(0, &[]), "");
         assert_eq!(order(1, &[]), "near");
-        assert_eq!(order(9, &[]), "near far");
+        assert_eq!(order(9, &[]), "near far unmeasured");
         assert_eq!(order(0, &["far", "unknown", "dc1", "NEAR"]), "far near");
         assert_eq!(order(1, &["unmeasured", "near", "far"]), "near unmeasured far");
     }

@@ -1,7 +1,8 @@
 //! Interpolation of `${…}` in prepared query templates.
 
 use super::{
-    PreparedQueryDefinition, QueryRefusal, QueryTemplateSpec, ServiceQuery, TEMPLATE_NAME_BYTES_MAX, TEXT_BYTES_MAX,
+    FailoverTarget, PreparedQueryDefinition, QueryRefusal, QueryTemplateSpec, ServiceQuery, TEMPLATE_NAME_BYTES_MAX,
+    TEXT_BYTES_MAX,
 };
 use crate::model::SmallMap;
 use crate::name_pattern::NamePattern;
@@ -80,6 +81,10 @@ impl QueryTemplate {
             pairs.iter().map(|(key, value)| Ok((key.clone(), fill(value)?.into()))).collect()
         };
         let (node_meta, service_meta) = (pairs(&service.node_meta)?, pairs(&service.service_meta)?);
+        let mut targets = Vec::with_capacity(service.targets.len());
+        for target in &service.targets {
+            targets.push(FailoverTarget { peer: fill(&target.peer)?, datacenter: fill(&target.datacenter)? });
+        }
         Ok(ServiceQuery {
             service: fill(&service.service)?,
             datacenters,
@@ -88,6 +93,8 @@ impl QueryTemplate {
             tags,
             node_meta,
             service_meta,
+            sameness_group: fill(&service.sameness_group)?,
+            targets,
             ..*service
         })
     }
@@ -105,6 +112,11 @@ fn template_texts(service: &ServiceQuery) -> Vec<(String, &str)> {
         let list = list.iter().enumerate();
         texts.extend(list.map(|(at, text)| (format!("Service.{name}[{at}]"), text.as_str())));
     }
+    for (at, target) in service.targets.iter().enumerate() {
+        texts.push((format!("Service.Failover.Targets[{at}].Peer"), &target.peer));
+        texts.push((format!("Service.Failover.Targets[{at}].Datacenter"), &target.datacenter));
+    }
+    texts.push(("Service.SamenessGroup".to_owned(), &service.sameness_group));
     texts.push(("Service.Near".to_owned(), &service.near));
     for (name, pairs) in [("NodeMeta", &service.node_meta), ("ServiceMeta", &service.service_meta)] {
         texts.extend(pairs.iter().map(|(key, text)| (format!("Service.{name}[{key}]"), text.as_str())));
@@ -204,6 +216,18 @@ mod tests {
             assert_eq!(filled(text, name), expected, "{text}");
         }
         assert_eq!(filled("${match(1)}", "geo-db-x"), "");
+    }
+
+    #[test]
+    fn sameness_groups_and_targets_are_rendered() {
+        let query = |text: &str| ServiceQuery {
+            sameness_group: text.into(),
+            targets: vec![FailoverTarget { peer: text.into(), datacenter: text.into() }],
+            ..ServiceQuery::default()
+        };
+        let (compiled, service) = template("in-", "", query("${name.suffix}")).unwrap();
+        assert_eq!(compiled.render(&service, "in-fra"), Ok(query("fra")));
+        assert!(template("in-", "", query("${x}")).unwrap_err().contains("Service.Failover.Targets[0].Peer"));
     }
 
     #[test]

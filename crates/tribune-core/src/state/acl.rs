@@ -2,6 +2,7 @@
 
 mod explanation;
 mod federation;
+mod origin;
 mod resolution;
 
 use std::borrow::Cow;

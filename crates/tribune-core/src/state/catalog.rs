@@ -447,6 +447,8 @@ impl State {
             Topic::Session(id) => self.sessions.set_session_index(id, index),
             Topic::NodeSessions(node) => self.sessions.set_node_index(node, index),
             Topic::Leases => self.sessions.leases_index = index,
+            Topic::Federation => self.federation.index = index,
+            Topic::Config => self.config.index = index,
         }
     }
 }

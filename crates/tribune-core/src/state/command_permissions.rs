@@ -38,6 +38,8 @@ impl Command {
             | Self::PutCoordinates(_)
             | Self::RaiseFeatureLevel(_)
             | Self::SetDatacenterLink { .. }
+            | Self::Federation(_)
+            | Self::Config(_)
             | Self::Acl(_) => false,
         }
     }
@@ -70,9 +72,11 @@ impl State {
             }
             Command::DeleteQuery(id) => self.prepared_query(id).map_or(Ok(()), |old| judge.write_query(&old.value)),
             Command::PutCoordinates(placed) => placed.iter().try_for_each(|placed| judge.write_node(&placed.node)),
-            Command::SetAutopilot { .. } | Command::RaiseFeatureLevel(_) | Command::SetDatacenterLink { .. } => {
-                judge.write(Resource::Operator, "")
-            }
+            Command::SetAutopilot { .. }
+            | Command::RaiseFeatureLevel(_)
+            | Command::SetDatacenterLink { .. }
+            | Command::Federation(_)
+            | Command::Config(_) => judge.write(Resource::Operator, ""),
             Command::Acl(_) => judge.write(Resource::Acl, ""),
         }
     }

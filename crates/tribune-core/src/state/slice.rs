@@ -94,7 +94,7 @@ impl View<'_> {
 }
 
 impl State {
-    fn whole_slice(&self, topic: &Topic) -> Vec<SnapshotRecord> {
+    pub(super) fn whole_slice(&self, topic: &Topic) -> Vec<SnapshotRecord> {
         let mut records = vec![self.header_record()];
         match topic {
             Topic::Service(key) => self.push_service(key, &mut records),
@@ -124,6 +124,8 @@ impl State {
             | Topic::Session(_)
             | Topic::NodeSessions(_)
             | Topic::Leases
+            | Topic::Federation
+            | Topic::Config
             | Topic::Coordinates
             | Topic::Queries
             | Topic::Acl => {}

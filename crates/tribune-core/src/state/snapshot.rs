@@ -13,8 +13,10 @@ use super::tables::{InstanceRow, NodeRow, ServiceRow};
 use super::topic::Topic;
 use crate::acl::AclObject;
 use crate::autopilot;
+use crate::config_entry::ConfigEntry;
 use crate::coordinate::NodeCoordinate;
 use crate::feature_level::FeatureLevel;
+use crate::federation::{ClusterId, DatacenterEntry, DatacenterIdentity, Promotion};
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::kv::{KvEntry, KvKey};
 use crate::lease::{Lease, LeaseSpan};
@@ -79,6 +81,16 @@ pub enum SnapshotRecord {
     AclSecretsHashed(Index),
     /// The last address of an agent whose node was removed.
     DepartedNode(FoldedName, DepartedNode),
+    /// The identity of this datacenter in the federation.
+    Identity(Box<DatacenterIdentity>),
+    /// An entry of the directory of datacenters.
+    Datacenter(Box<DatacenterEntry>),
+    /// The latest promotion of a datacenter to primary.
+    Promotion(Box<Promotion>),
+    /// The cluster that first created the policies and global tokens.
+    AclOrigin(ClusterId),
+    /// A configuration entry.
+    ConfigEntry(Box<Versioned<ConfigEntry>>),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -122,6 +134,7 @@ impl SnapshotRecord {
             Self::Autopilot(config) => Self::Autopilot(clamp_indexes(config, index)),
             Self::Query(query) => Self::Query(Box::new(clamp_indexes(*query, index))),
             Self::Acl(object) => Self::Acl(Box::new(clamp_indexes(*object, index))),
+            Self::ConfigEntry(entry) => Self::ConfigEntry(Box::new(clamp_indexes(*entry, index))),
             Self::AclBootstrapped(done) => Self::AclBootstrapped(done.min(index)),
             // It describes the log that the state was saved from.
             Self::AclSecretsHashed(_) => Self::AclSecretsHashed(Index(0)),
@@ -134,6 +147,10 @@ impl SnapshotRecord {
             Self::FeatureLevel(_)
             | Self::Restored(_)
             | Self::CutLink(_)
+            | Self::Identity(_)
+            | Self::Datacenter(_)
+            | Self::Promotion(_)
+            | Self::AclOrigin(_)
             | Self::Coordinate(_)
             | Self::Leasing { .. }
             | Self::LockDelay(..) => self,
@@ -162,6 +179,10 @@ impl State {
         self.feature_level = self.feature_level.max(old.feature_level);
         self.restored = mark.unwrap_or(old.restored);
         self.cut_links = old.cut_links.clone();
+        self.federation.take_over_from(&old.federation, index);
+        if self.config.index.max(old.config.index) > Index(0) {
+            self.config.index = index;
+        }
         if self.acl.index.max(old.acl.index) > Index(0) {
             self.acl.index = index;
         }
@@ -194,6 +215,8 @@ impl State {
             )
             .chain(self.leasing_records())
             .chain(self.acl_records())
+            .chain(self.federation.records())
+            .chain(self.config.entries.values().map(|entry| SnapshotRecord::ConfigEntry(Box::new(entry.clone()))))
             .chain(self.topic_records())
     }
 
@@ -257,6 +280,8 @@ impl State {
             (Topic::Sessions, self.sessions.index),
             (Topic::Leases, self.sessions.leases_index),
             (Topic::Acl, self.acl.index),
+            (Topic::Federation, self.federation.index),
+            (Topic::Config, self.config.index),
         ];
         let lists = lists.into_iter().filter(|(_, index)| *index > Index(0));
         let gone_keys = self.keys.tombstones.topics(Topic::Key);
@@ -350,6 +375,13 @@ impl State {
                 SnapshotRecord::AclSecretsHashed(index) => state.acl.secrets_hashed = index,
                 SnapshotRecord::DepartedNode(name, node) => drop(state.departed_nodes.insert(name, node)),
                 SnapshotRecord::CutLink(datacenter) => drop(state.cut_links.insert(datacenter)),
+                SnapshotRecord::Identity(identity) => state.federation.identity = Some(*identity),
+                SnapshotRecord::Datacenter(entry) => {
+                    drop(state.federation.datacenters.insert(entry.name.clone(), *entry))
+                }
+                SnapshotRecord::Promotion(promotion) => state.federation.promotion = Some(*promotion),
+                SnapshotRecord::AclOrigin(origin) => state.federation.acl_origin = Some(origin),
+                SnapshotRecord::ConfigEntry(entry) => state.config.insert_entry(*entry),
                 SnapshotRecord::LockDelay(key, span) => {
                     state.sessions.leases.insert(Lease::LockDelay(key), span);
                 }

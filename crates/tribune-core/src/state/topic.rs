@@ -56,6 +56,10 @@ pub enum Topic {
     NodeSessions(FoldedName),
     /// The leases that the leader times.
     Leases,
+    /// The identity of this datacenter, the directory of the others, and the primary.
+    Federation,
+    /// All configuration entries.
+    Config,
 }
 
 impl Topic {
@@ -155,7 +159,9 @@ impl State {
             | Topic::Acl
             | Topic::Prefix(_)
             | Topic::Sessions
-            | Topic::Leases => false,
+            | Topic::Leases
+            | Topic::Federation
+            | Topic::Config => false,
         }
     }
 
@@ -183,6 +189,8 @@ impl State {
             Topic::Session(id) => self.sessions.index_of_session(id),
             Topic::NodeSessions(node) => self.sessions.index_of_node(node),
             Topic::Leases => self.sessions.leases_index,
+            Topic::Federation => self.federation.index,
+            Topic::Config => self.config.index,
         }
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tribune_core::coordinate::{Coordinate, NodeCoordinate};
 use tribune_core::dns::{
     DnsQuestion, DnsRecord, DnsRequest, DnsResolution, DnsTransport, DomainName, Edns, EncodedDraft, RecordData,
-    RecordOwner, RecordType, Zone, draft_from_slice, needed_topic, resolve_question,
+    RecordOwner, RecordType, RemoteDnsTarget, Zone, draft_from_slice, needed_topic, resolve_question,
 };
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
 use tribune_core::{
@@ -124,9 +124,10 @@ impl DnsScript {
             }
             DnsResolution::OutsideZone => "recursors, else REFUSED".to_owned(),
             DnsResolution::NotImplemented => "NOTIMP".to_owned(),
-            DnsResolution::AskDatacenter { datacenter, subject, .. } => {
+            DnsResolution::AskRemote { target: RemoteDnsTarget::Datacenter { datacenter, subject }, .. } => {
                 format!("ask {datacenter} for {subject:?}")
             }
+            DnsResolution::AskRemote { target: RemoteDnsTarget::Search(search), .. } => format!("{search:?}"),
         }
     }
 

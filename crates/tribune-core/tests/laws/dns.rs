@@ -183,8 +183,9 @@ proptest! {
         let needed = needed_topic(&question, &zone);
         let records = needed.as_ref().map(|topic| state.view(&Authority::Unrestricted).slice(topic));
         let slice = records.map_or_else(State::default, |records| State::from_records(records).unwrap());
+        let is_in_slice = |topic: &tribune_core::Topic| Some(topic) == needed.as_ref() || *topic == tribune_core::Topic::Config;
         match &whole.dependencies {
-            DraftDependencies::Topics(topics) if topics.iter().all(|(topic, _)| Some(topic) == needed.as_ref()) => {
+            DraftDependencies::Topics(topics) if topics.iter().all(|(topic, _)| is_in_slice(topic)) => {
                 prop_assert_eq!(resolve_question(&question, slice.view(&authority), &zone), DnsResolution::Answer(whole));
             }
             _ => {}

@@ -171,10 +171,9 @@ proptest! {
         }
     }
 
-    /// Incrementally maintained counts equal a recount.
+    /// The summaries that follow from the changes equal those of the whole state.
     #[test]
-    fn tallies_add_up(log in log(), cut in 0..60u64) {
-        let authority = Authority::unrestricted();
+    fn summary_changes_add_up(log in log(), cut in 0..60u64) {
         let mut state = State::default();
         let mut followed = BTreeMap::new();
         let mut seen = Index(0);
@@ -183,19 +182,19 @@ proptest! {
             if !(at as u64).is_multiple_of(cut + 1) {
                 continue;
             }
-            let changes = state.instance_counts_after(seen, &authority).unwrap();
-            for (name, tally) in changes.changed {
-                followed.insert(name.folded(), tally);
+            let changes = state.summaries_after(seen, |_| true).unwrap();
+            for summary in changes.changed {
+                followed.insert(summary.name.folded(), summary);
             }
             for gone in changes.removed {
                 followed.remove(&gone);
             }
             seen = state.index();
-            let anew = state.instance_counts_after(Index(0), &authority).unwrap();
+            let anew = state.summaries_after(Index(0), |_| true).unwrap();
             prop_assert!(anew.removed.is_empty());
-            let anew: BTreeMap<_, _> = anew.changed.into_iter().map(|(name, tally)| (name.folded(), tally)).collect();
+            let anew: BTreeMap<_, _> = anew.changed.into_iter().map(|it| (it.name.folded(), it)).collect();
             prop_assert_eq!(&followed, &anew);
-            prop_assert!(anew.values().all(|tally| tally.total() > 0));
+            prop_assert_eq!(anew.len(), state.view(&Authority::Unrestricted).services().count());
         }
     }
 

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use tribune_core::ReadConsistency;
 use tribune_core::dns::{
-    ALIAS_DEPTH_MAX, AnswerDraft, COPIED_RECORDS_MAX, DnsQuestion, DnsRecord, DnsResolution, DomainName, RecordType,
-    Zone, needed_topic, resolve_from_slice, resolve_prepared_query,
+    ALIAS_DEPTH_MAX, AnswerDraft, COPIED_RECORDS_MAX, DnsQuestion, DnsRecord, DnsResolution, DomainName,
+    ExtendedDnsError, RecordType, ResponseCode, Zone, needed_topic, resolve_from_slice, resolve_prepared_query,
 };
-use tribune_core::{CallError, ReadConsistency};
 
+use super::remote::RemoteDnsQuestion;
 use super::{DeferredOutcome, DeferredQuery, DnsHandler};
 use crate::config::Config;
 
@@ -28,6 +29,13 @@ pub(super) fn is_required(name: &DomainName, kind: RecordType, zone: &Zone) -> b
     (kind == RecordType::A || kind == RecordType::AAAA) && zone.contains(name)
 }
 
+/// The records behind an alias in the zone, and the marks of the answers that they came from.
+#[derive(Default)]
+struct FollowedAlias {
+    records: Vec<DnsRecord>,
+    marks: Vec<ExtendedDnsError>,
+}
+
 impl DnsHandler {
     /// Resolves as many of `names` as time permits.
     pub(super) async fn resolve_names(
@@ -39,61 +47,60 @@ impl DnsHandler {
     ) -> DeferredOutcome {
         let until = Instant::now() + RESOLVE_NAMES_TIMEOUT;
         for name in names {
-            let resolved = match deferred.config.zone.contains(name) {
-                true => timeout_at(until, self.follow_alias(deferred, name.clone())).await.ok().and_then(Result::ok),
-                false => timeout_at(
-                    until,
-                    self.recursors.resolve_addresses(&deferred.config, deferred.peer.ip(), name, kind),
-                )
-                .await
-                .ok(),
-            };
-            if resolved.is_none() && is_required(name, kind, &deferred.config.zone) {
-                return DeferredOutcome::Failed;
+            if !deferred.config.zone.contains(name) {
+                let resolved = self.recursors.resolve_addresses(&deferred.config, deferred.peer.ip(), name, kind);
+                draft.add_external_records(name, &timeout_at(until, resolved).await.unwrap_or_default());
+                continue;
             }
-            draft.add_external_records(name, &resolved.unwrap_or_default());
+            let followed = match timeout_at(until, self.follow_alias(deferred, name.clone())).await {
+                Ok(Some(followed)) => followed,
+                _ if is_required(name, kind, &deferred.config.zone) => return DeferredOutcome::Failed,
+                _ => FollowedAlias { records: Vec::new(), marks: vec![ExtendedDnsError::NoReachableAuthority] },
+            };
+            draft.add_external_records(name, &followed.records);
+            for mark in followed.marks {
+                draft.mark(mark);
+            }
         }
         DeferredOutcome::Draft(draft)
     }
 
     /// Returns the aliases and addresses behind a name in the zone, within the limits of a lookup in one state.
-    async fn follow_alias(&self, deferred: &DeferredQuery, name: DomainName) -> Result<Vec<DnsRecord>, CallError> {
-        let (mut records, mut next) = (Vec::new(), Some(name));
+    /// Returns `None` if they are unknown because a lookup failed.
+    async fn follow_alias(&self, deferred: &DeferredQuery, name: DomainName) -> Option<FollowedAlias> {
+        let (mut followed, mut next) = (FollowedAlias::default(), Some(name));
         for _ in 0..ALIAS_DEPTH_MAX {
             let Some(name) = next else { break };
             let question = DnsQuestion { name, record_type: RecordType::ANY };
-            let Some(mut draft) = self.draft_in_zone(deferred, &question).await? else { break };
+            let mut draft =
+                self.draft_in_zone(deferred, &question).await.filter(|it| it.code != ResponseCode::ServFail)?;
+            followed.marks.extend(draft.extended_error);
             draft.choose_set(0);
             next = resolvable_names(&draft, &deferred.config.zone, false).pop();
             // The records get the TTL of the alias when they are added to its draft.
-            records.extend(draft.into_alias_records(&question.name, 0));
+            followed.records.extend(draft.into_alias_records(&question.name, 0));
         }
-        records.truncate(COPIED_RECORDS_MAX);
-        Ok(records)
+        followed.records.truncate(COPIED_RECORDS_MAX);
+        Some(followed)
     }
 
-    /// Drafts the answer to a question about the zone, from whichever datacenter has the records.
-    async fn draft_in_zone(
-        &self,
-        deferred: &DeferredQuery,
-        question: &DnsQuestion,
-    ) -> Result<Option<AnswerDraft>, CallError> {
+    /// Drafts the answer to a question about the zone, from whichever datacenter has the records. Returns `None` if
+    /// the local servers are unreachable.
+    async fn draft_in_zone(&self, deferred: &DeferredQuery, question: &DnsQuestion) -> Option<AnswerDraft> {
         let Config { zone, authority, .. } = &*deferred.config;
         let state = match needed_topic(question, zone) {
-            Some(topic) => self.sources.catalog.read(&topic, ReadConsistency::Stale, authority).await?,
+            Some(topic) => self.sources.catalog.read(&topic, ReadConsistency::Stale, authority).await.ok()?,
             None => self.empty_state.clone(),
         };
         let from_state = || resolve_from_slice(question, state.view(authority), zone);
         match resolve_prepared_query(question, zone).unwrap_or_else(from_state) {
-            DnsResolution::Answer(draft) => Ok(Some(draft)),
-            DnsResolution::AskDatacenter { datacenter, subject, .. } => {
-                match self.ask_datacenter(deferred, question, &datacenter, &subject).await {
-                    // The datacenter is unknown.
-                    Err(CallError::Refused(_)) => Ok(None),
-                    result => result,
-                }
+            DnsResolution::Answer(draft) | DnsResolution::UnknownAddress(draft) => Some(draft),
+            DnsResolution::AskRemote { target, unknown } => {
+                let asked = RemoteDnsQuestion { question: question.clone(), target, unknown };
+                Some(self.ask_remote(deferred, &asked).await)
             }
-            DnsResolution::UnknownAddress(_) | DnsResolution::OutsideZone | DnsResolution::NotImplemented => Ok(None),
+            // Neither applies to an ANY question about the zone.
+            DnsResolution::OutsideZone | DnsResolution::NotImplemented => None,
         }
     }
 }

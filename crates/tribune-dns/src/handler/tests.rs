@@ -1,12 +1,18 @@
 //! Handler tests with valid and malformed packets, without sockets.
 
+mod federation;
+
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures::FutureExt as _;
 use hickory_proto::op::Message;
 use proptest::prelude::*;
-use tribune_core::dns::{DomainName, UDP_BYTES_MAX};
-use tribune_core::{AgentCommand, Authority, Catalog, CommandOutcome, Index, RemoteLookup};
+use tribune_core::dns::{DnsSubject, DomainName, UDP_BYTES_MAX};
+use tribune_core::federation::{FederatedRecords, ServiceSearch};
+use tribune_core::prepared_query::QueryOrigin;
+use tribune_core::{
+    AgentCommand, Authority, CallError, Catalog, CommandOutcome, DatacenterName, FoundRecords, Index, RemoteLookup,
+};
 
 use super::*;
 use crate::source::NoOtherDatacenters;
@@ -158,6 +164,14 @@ impl RemoteLookup for Silent {
     ) -> Result<FoundRecords, CallError> {
         std::future::pending().await
     }
+
+    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
+        None
+    }
+
+    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
+        std::future::pending().await
+    }
 }
 
 #[tokio::test]
@@ -274,15 +288,22 @@ impl RemoteLookup for Servers {
     ) -> Result<FoundRecords, CallError> {
         self.find(datacenter, subject)
     }
+
+    fn cached_search(&self, _: &ServiceSearch, _: &Authority) -> Option<FederatedRecords> {
+        None
+    }
+
+    async fn search(&self, _: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
+        Err(away())
+    }
 }
 
 impl Servers {
     fn find(&self, datacenter: &DatacenterName, subject: &DnsSubject) -> Result<FoundRecords, CallError> {
         let records = |datacenter: &DatacenterName, state, query| FoundRecords {
-            datacenter: datacenter.clone(),
-            state,
-            authority: Authority::anonymous(),
             query,
+            version: Some(1),
+            ..FoundRecords::new(datacenter.clone(), state, Authority::anonymous())
         };
         let DnsSubject::Query(name) = subject else {
             return Ok(records(datacenter, self.slice(&subject.topic().unwrap()), None));

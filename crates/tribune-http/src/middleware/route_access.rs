@@ -92,12 +92,15 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/coordinate/node/{*name}", ByName),
     ("*", "/v1/coordinate/update", ByName),
     ("*", "/v1/tribune/services", ByName),
+    ("*", "/v1/tribune/services/{name}/datacenters", ByName),
     ("*", "/v1/tribune/nodes", ByName),
     ("*", "/v1/tribune/instances", ByName),
     // Client addresses are as sensitive as node addresses.
     ("*", "/v1/tribune/clients", Needs(Node, Read)),
     ("*", "/v1/tribune/history", ByName),
     ("*", "/v1/tribune/since", ByName),
+    // The handler shows details only to callers with `operator:read`.
+    ("*", "/v1/tribune/datacenters", ByName),
     // Keys, sessions, events, queries.
     ("*", "/v1/kv/{*key}", ByName),
     ("*", "/v1/txn", ByName),
@@ -123,8 +126,17 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("GET", "/v1/operator/keyring", Needs(Keyring, Read)),
     ("*", "/v1/operator/keyring", Needs(Keyring, Write)),
     ("*", "/v1/operator/{*rest}", OPERATOR_WRITE),
+    // Replacing ACL data and promoting also need `acl:write`, which the handlers check.
+    ("*", "/v1/tribune/datacenters/{name}", OPERATOR_WRITE),
+    ("*", "/v1/tribune/datacenters/{name}/admit", OPERATOR_WRITE),
+    ("*", "/v1/tribune/datacenters/{name}/primary", OPERATOR_WRITE),
     // A snapshot contains all secrets.
     ("*", "/v1/snapshot", Needs(Acl, Write)),
+    // Configuration entries.
+    ("*", "/v1/config", OPERATOR_WRITE),
+    ("GET", "/v1/config/{*rest}", ByName),
+    ("*", "/v1/config/{*rest}", OPERATOR_WRITE),
+    ("*", "/v1/exported-services", Needs(Resource::Mesh, Read)),
     // The service mesh, which has no data.
     ("*", "/v1/connect/ca/roots", Open),
     ("*", "/v1/connect/ca/configuration", OPERATOR_WRITE),
@@ -132,10 +144,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/connect/intentions/match", ByName),
     ("*", "/v1/connect/intentions/check", ByName),
     ("*", "/v1/connect/intentions/{*rest}", ByName),
-    ("*", "/v1/config", ByName),
-    ("*", "/v1/config/{*rest}", ByName),
     ("*", "/v1/discovery-chain/{*rest}", ByName),
-    ("*", "/v1/exported-services", Needs(Resource::Mesh, Read)),
     ("*", "/v1/peerings", Needs(Resource::Peering, Read)),
     ("GET", "/v1/peering/{*rest}", Needs(Resource::Peering, Read)),
     ("*", "/v1/peering/{*rest}", Needs(Resource::Peering, Write)),

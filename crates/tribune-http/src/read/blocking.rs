@@ -19,8 +19,9 @@ use tribune_raft::{LeaderStatus, Replica};
 use crate::error::Error;
 use crate::limits::RENDERED_BYTES_MAX;
 use crate::read::cacheable_query::CacheableQuery;
+use crate::read::content_index::IndexClock;
 use crate::read::options::{EffectiveReadOptions, WaitJitter};
-use crate::read::rendering_pool::RenderingPool;
+use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::read::response_cache::{
     FilteredJson, RenderedAnswer, RenderedJson, ResponseCache, ResponseCacheEntry, ResponseKey, ResponseLookup,
 };
@@ -28,13 +29,14 @@ use crate::read::summary_cache::SummaryCache;
 use crate::service_clients::ServiceClients;
 
 pub(crate) const INDEX: HeaderName = HeaderName::from_static(headers::INDEX);
-const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
-const LAST_CONTACT: HeaderName = HeaderName::from_static(headers::LAST_CONTACT);
+pub(crate) const KNOWN_LEADER: HeaderName = HeaderName::from_static(headers::KNOWN_LEADER);
+pub(crate) const LAST_CONTACT: HeaderName = HeaderName::from_static(headers::LAST_CONTACT);
 pub(crate) const EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static(headers::EFFECTIVE_CONSISTENCY);
 pub(crate) const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
 pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
+pub(crate) const CACHE_HIT: HeaderValue = HeaderValue::from_static("HIT");
 const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
-const AGE: HeaderName = HeaderName::from_static(headers::AGE);
+pub(crate) const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
 /// Renders a response as JSON. Type-erased so that the query path is compiled once instead of once per handler.
 pub(crate) type Renderer = Arc<dyn Fn(View<'_>) -> Result<Vec<u8>, ApiError> + Send + Sync>;
@@ -55,7 +57,8 @@ pub struct DatacenterApiConfig {
     pub session_ttl_min: Duration,
     /// Whether listing keys requires the `list` permission (`acl.enable_key_list_policy`).
     pub requires_key_list: bool,
-    /// The datacenter where policies, roles and global tokens are written (`primary_datacenter`).
+    /// The datacenter where policies, roles and global tokens are written (`primary_datacenter`), until a promotion
+    /// overrides it.
     pub primary_datacenter: tribune_core::DatacenterName,
     /// Behavior of client agents while no server responds (`acl.down_policy`). Shown with expanded tokens.
     pub acl_down_policy: String,
@@ -95,6 +98,7 @@ pub(crate) struct DatacenterContext {
     response_cache: ResponseCache,
     pub(crate) summary_cache: SummaryCache,
     pub(crate) jitter: WaitJitter,
+    pub(crate) index_clock: IndexClock,
     reads: Counter,
     /// Number of waiting blocking queries.
     waiting: Gauge,
@@ -120,6 +124,7 @@ impl DatacenterContext {
             response_cache: answers,
             summary_cache: SummaryCache::default(),
             jitter,
+            index_clock: IndexClock::default(),
             reads: metrics::counter!("rpc.query"),
             waiting: metrics::gauge!("rpc.queries_blocking"),
         }
@@ -306,6 +311,36 @@ impl DatacenterContext {
         Ok(CachedAnswer { index: answer.index.max(rights_index), rights_index, entry, answer, is_cache_hit })
     }
 
+    /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
+    /// index. On a cache miss, `prepare` returns whether the response is large, and the function that renders it and
+    /// notes omissions.
+    pub(crate) async fn render_version<R>(
+        &self,
+        key: ResponseKey,
+        version: u64,
+        client: &RenderingClient,
+        prepare: impl FnOnce() -> (bool, R),
+    ) -> Result<CachedAnswer, ApiError>
+    where
+        R: FnOnce(&AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
+    {
+        let entry = Box::pin(self.response_cache.entry(key)).await;
+        let rendering = entry.rendering_for_version(version);
+        let (answer, is_cache_hit) = match rendering.completed() {
+            Some(answer) => (answer, true),
+            None => {
+                let (is_large, render) = prepare();
+                let render = move || {
+                    let omission = AtomicBool::new(false);
+                    let plain = render(&omission)?;
+                    Ok(FilteredJson { plain, is_filtered: omission.into_inner() })
+                };
+                (Box::pin(self.response_cache.render_once(&entry, rendering, client, is_large, render)).await?, false)
+            }
+        };
+        Ok(CachedAnswer { entry, answer, index: Index(0), rights_index: Index(0), is_cache_hit })
+    }
+
     /// Builds the HTTP response from a cached response and the read headers.
     pub(crate) async fn to_response(
         &self,
@@ -323,7 +358,7 @@ impl DatacenterContext {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
         }
         if read_options.cached && shared.is_cache_hit {
-            headers.insert(CACHE, HeaderValue::from_static("HIT"));
+            headers.insert(CACHE, CACHE_HIT);
             headers.insert(AGE, HeaderValue::from_static("0"));
         }
         response

@@ -2,16 +2,19 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::header::CACHE_CONTROL;
 use http::request::Parts;
+use tribune_api::headers::CacheControl;
 use tribune_api::{AddressTranslation, ApiError, Layout, ReadOptions};
 use tribune_core::prepared_query::NEAR_AGENT;
 use tribune_core::state::View;
-use tribune_core::{Authority, Index, State};
+use tribune_core::{Authority, FoldedName, Index, State};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -22,7 +25,12 @@ use crate::read::plan::ReadPlan;
 use crate::read::reading_client::ReadingClient;
 use crate::response::takes_gzip;
 use crate::server_context::ServerContext;
-use crate::service_clients::ServiceClient;
+use crate::service_clients::{ServiceClient, WaitingServiceClient};
+
+/// The routes whose clients could expect `?sameness-group` to select a datacenter. Others ignore it.
+const DISCOVERY_PREFIXES: [&str; 3] = ["/v1/catalog/", "/v1/health/", "/v1/query/"];
+/// The only one of those routes that supports it.
+const SAMENESS_GROUP_PREFIX: &str = "/v1/health/service/";
 
 /// Renders a response as JSON in the requested layout.
 pub(crate) trait RenderJson: Fn(View<'_>, Layout) -> Result<Vec<u8>, ApiError> + Send + Sync + 'static {}
@@ -37,7 +45,9 @@ pub(crate) struct DatacenterRead {
     pub(crate) requested: ReadOptions,
     /// The options in effect.
     pub(crate) options: EffectiveReadOptions,
-    takes_gzip: bool,
+    pub(crate) takes_gzip: bool,
+    /// The directives of a `?cached` request. Boxed because few requests have any, and blocking queries hold this.
+    cache_control: Option<Box<CacheControl>>,
     client: ReadingClient,
 }
 
@@ -57,8 +67,13 @@ impl FromRequestParts<Guarded<ServerContext>> for DatacenterRead {
         let query = Query::from_request_parts(parts, state).await?;
         let requested = query.read_options(context.dc.config.waits)?;
         let options = EffectiveReadOptions::new(&requested, parts, &context)?;
+        let directives = parts.headers.get(CACHE_CONTROL).and_then(|it| it.to_str().ok()).filter(|_| requested.cached);
+        let cache_control = directives.map(CacheControl::parse).transpose()?.map(Box::new);
+        if query.sameness_group().is_some() {
+            refuse_sameness_group(parts.uri.path())?;
+        }
         let client = ReadingClient::of(&parts.extensions, &parts.headers);
-        Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), client })
+        Ok(Self { context, query, requested, options, takes_gzip: takes_gzip(&parts.headers), cache_control, client })
     }
 }
 
@@ -73,6 +88,20 @@ impl DatacenterRead {
         let state = self.read_state().await?;
         let authority = self.dc.current_authority(&state, &self.context.authority).await?;
         Ok((state, authority))
+    }
+
+    /// Returns whether the request's `Cache-Control` allows data of this age, which cannot be confirmed.
+    pub(crate) fn accepts_stale(&self, age: Duration) -> bool {
+        let Some(control) = &self.cache_control else { return true };
+        let is_fresh = !control.must_revalidate && control.max_age.is_some_and(|max| age <= max);
+        let is_strict = control.must_revalidate || control.max_age.is_some();
+        is_fresh || control.stale_if_error.map_or(!is_strict, |max| age <= max)
+    }
+
+    /// Counts this request for a local service. A blocking query counts as waiting until the result is dropped.
+    pub(crate) fn note_service_client(&self, service: &FoldedName) -> Option<WaitingServiceClient> {
+        let client = self.client.note_request(&self.dc.service_clients, service);
+        client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait)
     }
 
     /// Responds to a query.
@@ -196,8 +225,16 @@ impl DatacenterRead {
         mut query: CacheableQuery,
         render: Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let client = query.service().and_then(|service| self.client.note_request(&self.dc.service_clients, service));
-        let _waiting = client.filter(|_| self.options.index > Index(0)).map(ServiceClient::wait);
+        let _waiting = query.service().and_then(|service| self.note_service_client(service));
         self.dc.answer_query(&mut query, &self.options, state, render).await
     }
+}
+
+/// Rejects `?sameness-group` on a route where ignoring it would mislead the client.
+fn refuse_sameness_group(path: &str) -> Result<(), ApiError> {
+    if path.starts_with(SAMENESS_GROUP_PREFIX) || !DISCOVERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
+        return Ok(());
+    }
+    let text = format!("Invalid query parameter: \"sameness-group\" - only {SAMENESS_GROUP_PREFIX} supports it");
+    Err(ApiError::bad_request(text))
 }

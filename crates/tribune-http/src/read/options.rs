@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::request::Parts;
-use tribune_api::headers::{self, CacheControl};
+use tribune_api::headers;
 use tribune_api::query_parameters::ReadOptions;
 use tribune_core::{Authority, Index, ReadConsistency, SplitMix64};
 
@@ -43,9 +43,6 @@ impl EffectiveReadOptions {
         let settings = &context.origin.settings;
         let header = |name: &str| request.headers.get(name)?.to_str().ok();
         headers::refuse_namespace(header(headers::NAMESPACE))?;
-        if let Some(header) = header("cache-control").filter(|_| options.cached) {
-            CacheControl::parse(header)?;
-        }
         let is_discovery = |_: &Duration| DISCOVERY_PATHS.iter().any(|prefix| request.uri.path().starts_with(prefix));
         let (consistency, max_stale) = match (options.consistency, settings.discovery_max_stale.filter(is_discovery)) {
             (Some(asked), _) => (asked, options.max_stale),

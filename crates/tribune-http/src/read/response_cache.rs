@@ -83,7 +83,8 @@ pub(crate) struct FilteredJson {
 pub(crate) struct RenderedJson {
     /// The uncompressed bytes.
     pub(crate) plain: Bytes,
-    digest: u64,
+    /// A hash of them, which is the same on every server.
+    pub(crate) digest: u64,
     /// Contains `None` if compression is not worthwhile.
     gzip: PooledCell<Option<Bytes>>,
 }
@@ -200,25 +201,39 @@ impl ResponseCacheEntry {
         }
     }
 
+    /// Returns the rendering for a version. Unlike indexes, versions have no order: each replaces the previous one.
+    pub(crate) fn rendering_for_version(&self, version: u64) -> Arc<Rendering> {
+        loop {
+            if let Some(rendering) = self.try_advance(self.newest.load_full(), Index(version)) {
+                return rendering;
+            }
+        }
+    }
+
     /// Returns the rendering at `index`, or `None` if a newer one exists.
     fn rendering_at(&self, index: Index) -> Option<Arc<Rendering>> {
         loop {
             let newest = self.newest.load_full();
-            if newest.index == index {
-                return Some(newest);
-            }
             if newest.index > index {
                 return None;
             }
-            // Skip a failed rendering so that failures do not pile up. The entry and this function hold two references.
-            let is_of_use = newest.answer.get().is_some() || Arc::strong_count(&newest) > 2;
-            let last = if is_of_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
-            let next = Arc::new(Rendering::new(index, last));
-            let previous = self.newest.compare_and_swap(&newest, Arc::clone(&next));
-            if Arc::ptr_eq(&previous, &newest) {
-                return Some(next);
+            if let Some(rendering) = self.try_advance(newest, index) {
+                return Some(rendering);
             }
         }
+    }
+
+    /// Returns `newest` if it is at `index`, and otherwise replaces it. Returns `None` if another request did so first.
+    fn try_advance(&self, newest: Arc<Rendering>, index: Index) -> Option<Arc<Rendering>> {
+        if newest.index == index {
+            return Some(newest);
+        }
+        // Skip a failed rendering so that failures do not pile up. The entry and this function hold two references.
+        let is_of_use = newest.answer.get().is_some() || Arc::strong_count(&newest) > 2;
+        let last = if is_of_use { Some(Arc::clone(&newest)) } else { newest.previous.load_full() };
+        let next = Arc::new(Rendering::new(index, last));
+        let previous = self.newest.compare_and_swap(&newest, Arc::clone(&next));
+        Arc::ptr_eq(&previous, &newest).then_some(next)
     }
 
     fn size_bytes(&self) -> usize {
@@ -230,6 +245,11 @@ impl ResponseCacheEntry {
 impl Rendering {
     fn new(index: Index, previous: Option<Arc<Self>>) -> Self {
         Self { index, answer: PooledCell::new(), previous: ArcSwapOption::from(previous) }
+    }
+
+    /// Returns the response if it has been rendered.
+    pub(crate) fn completed(&self) -> Option<Arc<RenderedAnswer>> {
+        self.answer.get().cloned()
     }
 
     /// Returns the latest completed response of this or an earlier rendering, and the incomplete renderings since then.

@@ -6,16 +6,20 @@ use axum::Router;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use tribune_api::catalog::{DeregistrationBody, RegistrationBody};
+use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::render::{self, CatalogServiceJson, NodeJson, NodeServiceListJson, NodeServicesJson, ServiceJson};
 use tribune_api::{AddressTranslation, ApiError, Layout, json};
 use tribune_core::state::{NodeView, View};
 use tribune_core::{Command, FoldedName, Topic};
 
+use super::federated_instances::{InstanceForm, list_federated_instances};
+use super::federated_services::list_federated_services;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::read::blocking::{CACHE, CACHE_MISS};
 use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::FederatedScope;
 use crate::read::selection::{CompiledFilter, ListSelection};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
@@ -58,10 +62,14 @@ async fn deregister_entity(
     context.apply_and_confirm(Command::try_from(body)?, query.layout).await
 }
 
-/// Lists the datacenters, nearest first.
+/// Lists this datacenter and then the others, nearest first.
 async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
-    let known = context.server.datacenter_distances();
-    let names = known.iter().map(|(datacenter, _)| datacenter.as_str());
+    let others = context.other_datacenters();
+    // The known datacenters are in the log, so a server without state cannot tell that there are none.
+    if others.is_empty() && context.server.remote_catalogs().is_some() && context.dc.replica.stale_state().is_none() {
+        return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
+    }
+    let names = std::iter::once(context.dc.name()).chain(others.iter().map(|datacenter| datacenter.as_str()));
     let cache = (query.has_flag("cached") && context.origin.settings.use_cache).then_some([(CACHE, CACHE_MISS)]);
     Ok((cache, JsonBody::from(json::list_to_vec(names, query.layout)?)).into_response())
 }
@@ -84,6 +92,13 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
 async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
     let selection = ListSelection::new(&read);
     let mut query = selection.to_query("/v1/catalog/services", "", Topic::Services);
+    if let Some(scope) = FederatedScope::of(&read)? {
+        if selection.selects_instances() {
+            let text = "Cannot specify ?filter or ?node-meta with ?dc=_all on /v1/catalog/services.";
+            return Err(ApiError::bad_request(text).into());
+        }
+        return list_federated_services(&read, scope, query).await;
+    }
     if selection.selects_instances() {
         query.topics.add_topic(Topic::Nodes);
         query.covered_by = Some(Topic::Catalog);
@@ -126,6 +141,9 @@ async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> 
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/catalog/connect/" } else { "/v1/catalog/service/" };
     let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    if !in_mesh && let Some(scope) = FederatedScope::of(&read)? {
+        return list_federated_instances(&read, scope, InstanceForm::Catalog, name, selection, query).await;
+    }
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CatalogServiceJson<'_>>()?;

@@ -3,14 +3,17 @@
 use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
+use futures::future::BoxFuture;
 use tribune_api::json;
 use tribune_api::render::{CheckJson, HealthEntryJson};
 use tribune_core::state::CheckView;
 use tribune_core::{FoldedName, Topic};
 
+use super::federated_instances::{InstanceForm, list_federated_instances};
 use crate::error::Error;
 use crate::extract::{Guarded, PathTail};
 use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::FederatedScope;
 use crate::read::selection::ListSelection;
 use crate::server_context::ServerContext;
 
@@ -24,22 +27,33 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_service_health(name: PathTail, read: DatacenterRead, in_mesh: bool) -> Result<Response, Error> {
-    let name = FoldedName::new(name.require("Missing service name")?);
-    let selection = ListSelection::new(&read).with_tags(&read).with_passing(&read)?.with_near(&read);
+    let response = respond_with_health(FoldedName::new(name.require("Missing service name")?), &read, in_mesh)?;
+    response.await
+}
+
+/// Prepares the response. Separate from the handler, so that a blocking query does not hold these variables.
+fn respond_with_health(
+    name: FoldedName,
+    read: &DatacenterRead,
+    in_mesh: bool,
+) -> Result<BoxFuture<'_, Result<Response, Error>>, Error> {
+    let selection = ListSelection::new(read).with_tags(read).with_passing(read)?.with_near(read);
     let selection = selection.with_mesh(in_mesh);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
     let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    if !in_mesh && let Some(scope) = FederatedScope::of(read)? {
+        return Ok(list_federated_instances(read, scope, InstanceForm::Health, name, selection, query));
+    }
     let datacenter = read.dc.config.name.clone();
-    read.respond_with_plan(query, move |view, layout| {
+    Ok(read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<HealthEntryJson<'_>>()?;
         let datacenter = datacenter.as_str();
         let entries =
             selection.instances_of(view, &name).map(|instance| HealthEntryJson { instance, datacenter, addresses });
         let kept = entries.filter(|entry| filter.matches(entry));
         json::list_to_vec(selection.sort_nearest_first(view, kept, |it| it.instance.node.value.name.folded()), layout)
-    })
-    .await
+    }))
 }
 
 async fn list_service_checks(name: PathTail, read: DatacenterRead) -> Result<Response, Error> {

@@ -1,18 +1,16 @@
-//! Service mesh endpoints, which respond like a Consul without a mesh: there are no configuration entries, only the
-//! default ACL policy decides intention checks, and there are no service certificates. A CA root exists because some
-//! clients wait for one.
+//! Service mesh endpoints, which respond like a Consul without a mesh: only the default ACL policy decides intention
+//! checks, and there are no service certificates. A CA root exists because some clients wait for one.
 
 use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
 use serde_json::{Value, json};
-use tribune_api::mesh::CONFIG_KINDS;
 use tribune_api::{ApiError, json};
 use tribune_core::Topic;
 use tribune_core::acl::{Access, DefaultPolicy, Resource};
 
 use crate::error::Error;
-use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::extract::{Authorized, Guarded, Query};
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
@@ -35,12 +33,10 @@ pub(crate) fn datacenter_routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/connect/intentions/{*rest}", get(refuse_intention))
         .route("/v1/health/ingress/{*name}", get(list_nothing))
         .route("/v1/catalog/gateway-services/{*name}", get(list_gateway_services))
-        .route("/v1/config/{*rest}", get(get_config_entry))
-        .route("/v1/exported-services", get(list_nothing))
         .route("/v1/peerings", get(list_nothing))
 }
 
-async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
+pub(super) async fn list_nothing(read: DatacenterRead) -> Result<Response, Error> {
     answer_unchanging(&read, json!([])).await
 }
 
@@ -57,17 +53,6 @@ async fn answer_unchanging(read: &DatacenterRead, answer: Value) -> Result<Respo
 
 async fn refuse_intention() -> Error {
     ApiError::not_found("Intention not found").into()
-}
-
-async fn get_config_entry(entry: PathTail, read: DatacenterRead) -> Result<Response, Error> {
-    let (kind, name) = entry.0.split_once('/').unwrap_or((&entry.0, ""));
-    if !CONFIG_KINDS.contains(&kind) {
-        return Err(ApiError::bad_request(format!("invalid config entry kind: {kind}")).into());
-    }
-    if name.is_empty() {
-        return list_nothing(read).await;
-    }
-    Err(ApiError::not_found(format!("Config entry not found for {kind:?} / {name:?}")).into())
 }
 
 async fn match_intentions(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {

@@ -1,6 +1,7 @@
 //! Handlers for `/v1/query/…`: storage and execution of prepared queries.
 
 mod execute;
+mod failover;
 
 use std::time::Instant;
 
@@ -26,7 +27,7 @@ use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
-/// The route at which servers of other datacenters execute their prepared queries here for failover.
+/// The route at which servers of earlier versions in other datacenters execute their prepared queries for failover.
 const REMOTE_EXECUTE_PATH: &str = "/v1/internal/query/execute";
 
 /// Length of a UUID.

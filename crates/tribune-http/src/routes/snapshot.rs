@@ -11,7 +11,7 @@ use tribune_api::ApiError;
 use tribune_api::snapshot::{self, ArchiveError, ArchiveMeta, ArchiveServer};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{FeatureLevel, ReadConsistency};
+use tribune_core::{DatacenterName, FeatureLevel, ReadConsistency, State};
 use tribune_raft::StateBackup;
 
 use crate::error::Error;
@@ -71,11 +71,26 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
     let state = context.dc.replica.confirmed_state().await?;
     context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
-    if context.dc.config.name != context.dc.config.primary_datacenter {
+    if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
         hash_global_secrets(&mut records, state.feature_level());
     }
     context.dc.replica.admin().restore_state(records).await?;
     Ok(())
+}
+
+/// Returns the primary datacenter according to the later of the archived and the running promotion.
+fn primary_after_restore<'a>(
+    records: &'a [SnapshotRecord],
+    running: &'a State,
+    configured: &'a DatacenterName,
+) -> &'a DatacenterName {
+    let federation = running.federation();
+    let archived = records.iter().find_map(|record| match record {
+        SnapshotRecord::Promotion(promotion) => Some(promotion),
+        _ => None,
+    });
+    let later = archived.filter(|archived| federation.promotion().is_none_or(|known| !known.supersedes(archived)));
+    later.map_or(federation.primary(configured), |promotion| &promotion.datacenter)
 }
 
 /// Hashes the global secrets in an archive to keep them out of a secondary datacenter's log. While some servers cannot

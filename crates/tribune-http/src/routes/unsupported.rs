@@ -33,8 +33,6 @@ pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S>
     use UnsupportedReason::{ConnectDisabled, NotImplemented};
     routes(&[
         ("/v1/operator/{*rest}", ALL, NotImplemented("this operator endpoint")),
-        ("/v1/config", WRITE, NotImplemented("configuration entries")),
-        ("/v1/config/{*rest}", MethodFilter::DELETE, NotImplemented("configuration entries")),
         ("/v1/discovery-chain/{*rest}", READ.or(POST), ConnectDisabled),
         ("/v1/peering/{*rest}", ALL, NotImplemented("cluster peering")),
         ("/v1/internal/ui/{*rest}", READ, NotImplemented("Consul's internal web UI API")),

@@ -113,8 +113,10 @@ const CATALOG: &[Row] = &[
     ("GET /v1/coordinate/node/far", "", "node:far r", Refused),
     ("PUT /v1/coordinate/update", COORDINATE, "node:far w", Refused),
     ("GET /v1/tribune/services", "", "service:db r", Hidden("db")),
+    ("GET /v1/tribune/services/db/datacenters", "", "service:db r", Refused),
     ("GET /v1/tribune/nodes", "", "node:far r", Hidden("far")),
     ("GET /v1/tribune/instances", "", "node:far r, service:db r", Hidden("db")),
+    ("GET /v1/tribune/datacenters", "", "operator: r", Hidden("ClusterID")),
     ("GET /v1/tribune/clients", "", "node: r", Refused),
     ("GET /v1/tribune/history?service=db", "", "node:far r, service:db r", Hidden("db-check")),
     ("GET /v1/tribune/history?kind=check&node=ill", "", "node:ill r", Hidden("ill-check")),
@@ -169,6 +171,9 @@ const OPERATORS: &[Row] = &[
     ("PUT /v1/operator/autopilot/configuration", "{}", "operator: w", Refused),
     ("GET /v1/operator/autopilot/health", "", "operator: r", Refused),
     ("GET /v1/operator/autopilot/state", "", "operator: r", Refused),
+    ("PUT /v1/tribune/datacenters/dc9/admit", "", "operator: w", Refused),
+    ("DELETE /v1/tribune/datacenters/dc9", "", "operator: w", Refused),
+    ("PUT /v1/tribune/datacenters/dc1/primary", "", "operator: w, acl: w", Refused),
     ("GET /v1/operator/keyring", "", "keyring: r", Refused),
     ("PUT /v1/operator/keyring", r#"{"Key":"x"}"#, "keyring: w", Refused),
     ("POST /v1/operator/keyring", r#"{"Key":"x"}"#, "keyring: w", Refused),
@@ -187,9 +192,12 @@ const OPERATORS: &[Row] = &[
     ("GET /v1/connect/intentions/x", "", "", Same),
     ("PUT /v1/connect/intentions/x", "{}", "", Same),
     ("DELETE /v1/connect/intentions/x", "", "", Same),
-    ("PUT /v1/config", "{}", "", Same),
+    ("PUT /v1/config", r#"{"Kind":"exported-services","Name":"default"}"#, "operator: w", Refused),
+    ("GET /v1/config/exported-services", "", "mesh: r", Hidden("default")),
+    ("GET /v1/config/exported-services/default", "", "mesh: r", Refused),
+    ("GET /v1/config/sameness-group/x", "", "", Same),
     ("GET /v1/config/service-defaults", "", "", Same),
-    ("DELETE /v1/config/service-defaults/x", "", "", Same),
+    ("DELETE /v1/config/exported-services/default", "", "operator: w", Refused),
     ("GET /v1/discovery-chain/x", "", "", Same),
     ("POST /v1/discovery-chain/x", "{}", "", Same),
     ("GET /v1/exported-services", "", "mesh: r", Refused),
@@ -435,8 +443,8 @@ pub(crate) fn listed_routes() -> BTreeSet<&'static str> {
 
 /// Whether a path is of this route, and no other route is longer.
 fn route_of<'a>(routes: &BTreeSet<&'a str>, path: &str) -> Option<&'a str> {
-    let matches = |route: &&&'a str| match route.split_once("{*") {
-        Some((prefix, _)) => path.starts_with(prefix),
+    let matches = |route: &&&'a str| match route.split_once('{') {
+        Some((prefix, rest)) => path.starts_with(prefix) && path.ends_with(rest.split_once('}').unwrap().1),
         None => **route == path,
     };
     routes.iter().filter(matches).max_by_key(|route| (!route.contains('{'), route.len())).copied()
@@ -472,8 +480,7 @@ async fn every_route_gives_each_caller_what_they_may_have() {
         covered.entry(route).or_default().insert(method);
     }
     for route in routes {
-        let path = route.split("{*").next().unwrap();
-        let path = if path == route { path.to_owned() } else { format!("{path}x") };
+        let path = route.replace(['{', '*', '}'], "");
         let answer = matrix.ask(&format!("OPTIONS {path}"), "", Some(ROOT)).await;
         let allowed = answer.headers.get("allow").map(|allowed| allowed.to_str().unwrap()).unwrap_or_default();
         for method in allowed.split(',').filter(|method| !["OPTIONS", "HEAD", ""].contains(method)) {

@@ -163,11 +163,15 @@ impl TestNode {
             config.name = datacenter;
             change(config);
         };
-        let node = Self::build(EntrySettings::default(), change, authorizer).await;
-        node.replica.read(ReadConsistency::Default).await.unwrap();
+        Self::build(EntrySettings::default(), change, authorizer).await.with_all_features().await
+    }
+
+    /// Allows the commands of all feature levels, as an agent does once its servers support them.
+    pub(crate) async fn with_all_features(self) -> Self {
+        self.replica.read(ReadConsistency::Default).await.unwrap();
         let features = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() };
-        node.replica.set_common_features(node.replica.cluster().term, features);
-        node
+        self.replica.set_common_features(self.replica.cluster().term, features);
+        self
     }
 
     async fn build(

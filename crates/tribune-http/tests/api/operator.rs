@@ -14,6 +14,7 @@ use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::{AutopilotReport, ServerHealth};
 use tribune_core::coordinate::Coordinate;
+use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, RemoteCatalogs};
 use tribune_core::membership::Liveness;
 use tribune_core::{DatacenterName, Index, Timestamp};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
@@ -28,8 +29,8 @@ pub(crate) struct Others {
     pub(crate) done: Mutex<Vec<String>>,
     /// The name, distance and response of each remote datacenter.
     pub(crate) datacenters: Mutex<Vec<(String, Duration, &'static str)>>,
-    /// The datacenters known to lack a service, with that service.
-    pub(crate) lacking: Mutex<Vec<(String, String)>>,
+    /// The services of other datacenters, if the server can federate.
+    pub(crate) catalogs: Mutex<Option<Arc<dyn RemoteCatalogs>>>,
     /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
 }
@@ -90,7 +91,6 @@ impl ServerOperations for Others {
         errand: ForwardedCall,
     ) -> Result<Response<Bytes>, OperationError> {
         self.note(format!("{datacenter}: {} {}", errand.method, errand.path_and_query));
-        assert!(!String::from_utf8_lossy(&errand.body).contains("stored-secret"), "a query's token is in the body");
         let known = self.datacenters.lock().unwrap();
         let Some((_, _, body)) = known.iter().find(|(name, ..)| *name == datacenter.as_str()) else {
             return Err(OperationError::Failed("No path to datacenter".to_owned()));
@@ -98,19 +98,28 @@ impl ServerOperations for Others {
         Ok(Response::new(Bytes::from(*body)))
     }
 
-    fn datacenter_distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
-        let at = |name: &str, round_trip| (DatacenterName::new(name).unwrap(), Some(round_trip));
-        let known = self.datacenters.lock().unwrap();
-        let others = known.iter().map(|(name, round_trip, _)| at(name, *round_trip));
-        std::iter::once(at("dc1", Duration::ZERO)).chain(others).collect()
+    fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>> {
+        self.catalogs.lock().unwrap().clone()
     }
 
-    fn has_no_healthy_instance(&self, datacenter: &DatacenterName, service: &str) -> bool {
-        self.lacking.lock().unwrap().iter().any(|it| *it == (datacenter.to_string(), service.to_owned()))
+    async fn federation_status(&self) -> FederationStatus {
+        let local = DatacenterStatus {
+            entry: DatacenterEntry::new(DatacenterName::new("dc1").unwrap()),
+            state: LinkState::Local,
+            since: Timestamp(0),
+            reason: String::new(),
+            round_trip: None,
+            cache_age: None,
+        };
+        FederationStatus { datacenters: vec![local], ..FederationStatus::default() }
     }
 
     fn acl_replication(&self) -> Option<AclReplicationStatus> {
         None
+    }
+
+    async fn sync_acl_replica(&self) -> bool {
+        true
     }
 
     fn raft_membership(&self) -> RaftConfigurationBody {

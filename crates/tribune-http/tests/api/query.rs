@@ -1,7 +1,5 @@
 //! `/v1/query/…`.
 
-use std::time::Duration;
-
 use http::Request;
 use serde_json::{Value, json};
 
@@ -183,41 +181,9 @@ async fn an_execution_can_be_waited_for() {
 }
 
 #[tokio::test]
-async fn other_datacenters_answer_when_nobody_is_here() {
+async fn a_query_of_an_older_datacenter_is_executed() {
     let node = TestNode::start().await;
-    const EMPTY: &str = r#"{"Service":"web","Nodes":[],"DNS":{"TTL":""},"Datacenter":"dc2","Failovers":0}"#;
-    const FULL: &str =
-        r#"{"Service":"web","Nodes":[{"Node":{"Node":"far"}}],"DNS":{"TTL":"5s"},"Datacenter":"x","Failovers":0}"#;
-    let millis = Duration::from_millis;
-    *node.others.datacenters.lock().unwrap() = vec![
-        ("dc2".to_owned(), millis(5), EMPTY),
-        ("dc3".to_owned(), millis(9), "no json"),
-        ("dc4".to_owned(), millis(80), FULL),
-    ];
-    let failover = json!({"NearestN": 2, "Datacenters": ["dc9", "dc4", "dc2"]});
-    create(&node, json!({"Name": "q", "Token": "stored-secret", "Service": {"Service": "web", "Failover": failover}}))
-        .await;
-    let answer = node.get("/v1/query/q/execute?limit=3").await.json();
-    assert_eq!(answer["Nodes"][0]["Node"]["Node"], json!("far"));
-    assert_eq!((&answer["Datacenter"], &answer["Failovers"]), (&json!("dc4"), &json!(3)));
-    assert_eq!(answer["DNS"]["TTL"], json!("5s"));
-    let path = "GET /v1/internal/query/execute?limit=3";
-    assert_eq!(node.others.noted(), [format!("dc2: {path}"), format!("dc3: {path}"), format!("dc4: {path}")]);
-    // Who is known to have nothing is not asked, and counts as tried; unless checks are to be ignored.
-    *node.others.lacking.lock().unwrap() = vec![("dc2".to_owned(), "web".to_owned())];
-    let answer = node.get("/v1/query/q/execute?limit=3").await.json();
-    assert_eq!((&answer["Datacenter"], &answer["Failovers"]), (&json!("dc4"), &json!(3)));
-    assert_eq!(node.others.noted(), [format!("dc3: {path}"), format!("dc4: {path}")]);
-    let failover = json!({"NearestN": 1});
-    let service = json!({"Service": "web", "IgnoreCheckIDs": ["c"], "Failover": failover});
-    create(&node, json!({"Name": "ignoring", "Service": service})).await;
-    node.get("/v1/query/ignoring/execute?limit=3").await;
-    assert_eq!(node.others.noted(), [format!("dc2: {path}")]);
     register(&node, "a", "web", "passing", &[]).await;
-    let answer = node.get("/v1/query/q/execute").await.json();
-    assert_eq!((&answer["Datacenter"], &answer["Failovers"]), (&json!("dc1"), &json!(0)));
-    assert!(node.others.noted().is_empty());
-    // What the other side does with it.
     let body = json!({"ID": "1", "Name": "q", "Service": {"Service": "web"}, "DNS": {"TTL": "9s"}}).to_string();
     let answer = node.ask(Request::get("/v1/internal/query/execute?limit=1"), body).await.json();
     assert_eq!((&answer["Nodes"][0]["Node"]["Node"], &answer["DNS"]["TTL"]), (&json!("a"), &json!("9s")));

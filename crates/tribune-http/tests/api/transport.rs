@@ -35,7 +35,7 @@ async fn methods_paths_and_bodies_have_rules() {
         ("PUT", "/v1/agent/service/register", &deep, 400, "Request decode failed"),
         ("PUT", "/v1/agent/service/register", &large, 413, "too large, max size: 1048576 bytes"),
         ("GET", "/v1/config/proxy-defaults", "", 200, "[]"),
-        ("PUT", "/v1/config", "{}", 501, "configuration entries"),
+        ("PUT", "/v1/config", r#"{"Kind":"mesh"}"#, 501, "configuration entries"),
         ("GET", "/v1/acl/tokens", "", 401, "ACL support disabled"),
         ("PUT", "/v1/agent/token/default", "{}", 401, "ACL support disabled"),
         ("GET", "/v1/connect/ca/roots", "", 200, "ActiveRootID"),

@@ -11,8 +11,14 @@
 //!
 //! A slow response does not imply a dead connection. The nodes of a slow read are pinged, and the read keeps waiting if
 //! any of them responds.
+//!
+//! Between datacenters, a late ping is no failure either: only a node that sends no bytes at all is dead. See
+//! `liveness`.
 
+mod hedged_read;
+mod liveness;
 mod recovery;
+mod tracked_transport;
 mod wait_monitor;
 
 use std::borrow::Cow;
@@ -20,25 +26,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use http::{Request, Response};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tribune_core::{CallError, DatacenterName};
 
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
-use super::endpoint_health::{EndpointFailure, EndpointHealth, EndpointStatus};
+use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
-use super::response_markers::{has_no_leader_hint, is_leaderless, is_not_federated};
-use super::timeout_grace;
+use super::response_markers::{has_no_leader_hint, is_leaderless};
 use super::transport::NodeTransport;
 
+use hedged_read::HedgedRead;
+use liveness::{LivenessChecks, ServerLiveness, SilenceRule};
+use tracked_transport::{TrackedTransport, probe_until_healthy};
 use wait_monitor::WaitMonitors;
 
 /// Maximum time to wait for any response, including one to a ping, at typical latency.
@@ -53,10 +58,6 @@ const HEDGE_AFTER: Duration = Duration::from_millis(250);
 const HEDGE_FACTOR: u32 = 2;
 /// A node that responded within this time needs no ping.
 const PING_EXEMPTION: Duration = Duration::from_secs(3);
-/// Timeout for receiving a response body, sized for the largest body over a slow link.
-const BODY_TIME_MAX: Duration = Duration::from_secs(600);
-/// Probing of an ejected node stops after it has not been a candidate for this long.
-const PROBED_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent hedged requests, because hedging worsens a general slowdown.
 const HEDGES_MAX: usize = 256;
 /// Maximum number of nodes to try for one request.
@@ -76,6 +77,12 @@ pub enum RequestKind {
     Watch(Duration),
     /// A write. It is never resent once it may have been processed.
     Write,
+}
+
+impl RequestKind {
+    fn blocks(self) -> bool {
+        matches!(self, Self::Wait(_) | Self::Watch(_))
+    }
 }
 
 /// A request that any of several nodes can serve.
@@ -105,24 +112,56 @@ impl BalancedRequest {
     }
 }
 
+/// A request with its candidates and the rule that declares them dead.
+struct RoutedRequest<'a> {
+    request: &'a BalancedRequest,
+    candidates: &'a [DiscoveredEndpoint],
+    contact_timeout: Duration,
+    /// Set between datacenters.
+    silence: Option<SilenceRule>,
+}
+
+impl RoutedRequest<'_> {
+    /// Returns whether a node that was ranked for this request is still worth trying.
+    fn is_usable(&self, endpoint: &NodeEndpoint) -> bool {
+        self.silence.as_ref().is_none_or(|rule| rule.is_usable(endpoint))
+    }
+}
+
 /// A load balancer that sends requests and probes ejected nodes until they recover.
 pub struct Balancer {
     transport: Arc<TrackedTransport>,
     probes: Mutex<JoinSet<()>>,
     hedge_permits: Semaphore,
     wait_monitors: WaitMonitors,
+    /// Set between datacenters.
+    liveness: Option<Arc<LivenessChecks>>,
     /// Held by the caller that pings the nodes while all are ejected.
     recovery_turn: tokio::sync::Mutex<()>,
 }
 
-type SendAttempt<'a> = BoxFuture<'a, (NodeEndpoint, Instant, Result<Response<RemoteBody>, CallError>)>;
+/// The node that a request was sent to, the time at which it was sent, and the result.
+type AttemptOutcome = (NodeEndpoint, Instant, Result<Response<RemoteBody>, CallError>);
+type SendAttempt<'a> = BoxFuture<'a, AttemptOutcome>;
 
 impl Balancer {
     /// Creates a balancer. Nodes must respond to `ping` immediately. `seed` seeds the jitter.
     pub fn new(transport: Arc<dyn NodeTransport>, ping: Request<Bytes>, seed: u64) -> Self {
-        let rng = Mutex::new(StdRng::seed_from_u64(seed));
+        Self::with_transport(TrackedTransport::new(transport, ping, seed))
+    }
+
+    /// Creates a balancer for the servers of other datacenters. It ejects and disconnects a server that does not
+    /// respond only when no byte has arrived from it for the contact timeout, which is at least
+    /// [`WAN_SILENCE_MAX`](crate::WAN_SILENCE_MAX).
+    pub fn for_wan(transport: Arc<dyn NodeTransport>, ping: Request<Bytes>, seed: u64) -> Self {
+        Self::with_transport(TrackedTransport { is_wan: true, ..TrackedTransport::new(transport, ping, seed) })
+    }
+
+    fn with_transport(transport: TrackedTransport) -> Self {
+        let transport = Arc::new(transport);
         Self {
-            transport: Arc::new(TrackedTransport { transport, ping, health: Mutex::default(), rng }),
+            liveness: transport.is_wan.then(|| Arc::new(LivenessChecks::new(Arc::clone(&transport)))),
+            transport,
             probes: Mutex::default(),
             hedge_permits: Semaphore::new(HEDGES_MAX),
             wait_monitors: WaitMonitors::default(),
@@ -182,10 +221,12 @@ impl Balancer {
                 metrics::counter!("tribune.wan.failed_fast").increment(1);
                 return Err(no_answer());
             }
+            let silence = self.liveness.as_ref().map(|checks| checks.rule(&order, candidates, contact_timeout));
+            let routed = RoutedRequest { request, candidates, contact_timeout, silence };
             if request.kind == RequestKind::Read {
-                return self.send_read(&order, request, contact_timeout).await;
+                return self.send_read(&order, &routed).await;
             }
-            match self.send_one_by_one(order, candidates, request, contact_timeout).await {
+            match self.send_one_by_one(order, &routed).await {
                 // The query was moved: see `send_to_endpoint`.
                 Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
                 sent => return sent,
@@ -197,10 +238,9 @@ impl Balancer {
     async fn send_read(
         &self,
         order: &[NodeEndpoint],
-        request: &BalancedRequest,
-        contact_timeout: Duration,
+        routed: &RoutedRequest<'_>,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let response = HedgedRead::new(self, request, order, contact_timeout).run().await?;
+        let response = HedgedRead::new(self, routed, order).run().await?;
         if !has_no_leader_hint(&response) || is_leaderless(&response) {
             return Ok(response);
         }
@@ -210,8 +250,8 @@ impl Balancer {
             return Ok(response);
         }
         // The timeout outlasts the pings that eject silent servers, so that they delay only the first read.
-        let retry = Box::pin(HedgedRead::new(self, request, &others, contact_timeout).run());
-        match tokio::time::timeout(contact_timeout + HEDGE_AFTER, retry).await {
+        let retry = Box::pin(HedgedRead::new(self, routed, &others).run());
+        match timeout(routed.contact_timeout + HEDGE_AFTER, retry).await {
             Ok(Ok(newer)) if !has_no_leader_hint(&newer) && !is_leaderless(&newer) => Ok(newer),
             _ => Ok(response),
         }
@@ -219,19 +259,28 @@ impl Balancer {
 
     async fn send_one_by_one(
         &self,
-        order: Vec<NodeEndpoint>,
-        candidates: &[DiscoveredEndpoint],
-        request: &BalancedRequest,
-        contact_timeout: Duration,
+        mut order: Vec<NodeEndpoint>,
+        routed: &RoutedRequest<'_>,
     ) -> Result<Response<RemoteBody>, CallError> {
+        let (request, contact_timeout) = (routed.request, routed.contact_timeout);
+        if let Some(rule) = &routed.silence
+            && !order.first().is_some_and(|best| self.is_proven(best, routed))
+        {
+            // Pinging in turn would take one silence limit per dead server.
+            let found = timeout(request.answer_timeout.max(contact_timeout), Box::pin(rule.first_responsive())).await;
+            let responsive = found.ok().flatten().ok_or_else(no_answer)?;
+            order.retain(|endpoint| endpoint != responsive);
+            order.insert(0, responsive.clone());
+        }
         let mut ping_until = Instant::now() + contact_timeout;
         let (mut refusal, mut resort) = (None, None);
         for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
+            if !routed.is_usable(&endpoint) {
+                continue;
+            }
             // After a response that there is no leader, a write goes to another server with the time that is left.
-            let proven = refusal.is_none()
-                && self.transport.health.lock().answered_lately(&endpoint, Instant::now(), PING_EXEMPTION);
-            if !proven {
-                if !self.ping(&endpoint, ping_until).await {
+            if refusal.is_some() || !self.is_proven(&endpoint, routed) {
+                if !self.is_responsive(&endpoint, routed, ping_until).await {
                     continue;
                 }
                 if self.transport.health.lock().is_leaderless(&endpoint) {
@@ -244,7 +293,7 @@ impl Balancer {
                 (Some((_, deadline)), RequestKind::Write) => *deadline,
                 _ => whole,
             };
-            match self.send_to_endpoint(&endpoint, candidates, request, deadline).await {
+            match self.send_to_endpoint(&endpoint, routed, deadline).await {
                 Ok(response) if is_leaderless(&response) => refusal = Some((response, deadline)),
                 Err(CallError::NotSent(_)) => {}
                 over => return over,
@@ -256,7 +305,7 @@ impl Balancer {
             (Some((refusal, _)), _) => Ok(refusal),
             // During an election, every server waits for the result.
             (None, Some(endpoint)) => {
-                self.send_to_endpoint(&endpoint, candidates, request, Instant::now() + request.answer_timeout).await
+                self.send_to_endpoint(&endpoint, routed, Instant::now() + request.answer_timeout).await
             }
             (None, None) => Err(no_answer()),
         }
@@ -267,16 +316,15 @@ impl Balancer {
     async fn send_to_endpoint(
         &self,
         endpoint: &NodeEndpoint,
-        candidates: &[DiscoveredEndpoint],
-        request: &BalancedRequest,
+        routed: &RoutedRequest<'_>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
-        let (current, blocks) =
-            (request.current(), matches!(request.kind, RequestKind::Wait(_) | RequestKind::Watch(_)));
+        let request = routed.request;
+        let (current, blocks) = (request.current(), request.kind.blocks());
         let (_, sent, result) = tokio::select! {
             biased;
-            attempt = self.transport.attempt(endpoint.clone(), &current, deadline) => attempt,
-            () = self.wait_monitors.wait_for_move(&self.transport, endpoint, candidates), if blocks => {
+            attempt = self.attempt(endpoint.clone(), &current, routed, deadline) => attempt,
+            () = self.wait_monitors.wait_for_move(&self.transport, endpoint, routed), if blocks => {
                 return Err(CallError::Unknown("the server has lost its leader or stopped responding".to_owned()));
             }
         };
@@ -296,6 +344,30 @@ impl Balancer {
                 })
             }
         }
+    }
+
+    /// Sends `request`, which is the routed one or a copy with less time to wait, to one node.
+    fn attempt<'a>(
+        &'a self,
+        to: NodeEndpoint,
+        request: &'a Request<Bytes>,
+        routed: &'a RoutedRequest<'a>,
+        deadline: Instant,
+    ) -> SendAttempt<'a> {
+        let Some(rule) = &routed.silence else { return self.transport.attempt(to, request, deadline) };
+        Box::pin(rule.guard(to.clone(), routed.request, self.transport.attempt(to, request, deadline)))
+    }
+
+    /// Returns whether a request that must not be lost can be sent to the node without a ping.
+    fn is_proven(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>) -> bool {
+        let has_answered = self.transport.health.lock().answered_lately(endpoint, Instant::now(), PING_EXEMPTION);
+        has_answered && !routed.silence.as_ref().is_some_and(|rule| rule.is_suspect(endpoint))
+    }
+
+    /// Returns whether the node responds to a ping by `until`, or before it is silent if the request has such a rule.
+    async fn is_responsive(&self, endpoint: &NodeEndpoint, routed: &RoutedRequest<'_>, until: Instant) -> bool {
+        let Some(rule) = &routed.silence else { return self.ping(endpoint, until).await };
+        timeout(routed.request.answer_timeout, rule.check(endpoint)).await == Ok(ServerLiveness::Responsive)
     }
 
     /// Returns whether the node responds to a ping. If not, it is ejected and probed.
@@ -321,200 +393,4 @@ impl Balancer {
 
 fn no_answer() -> CallError {
     CallError::NotSent("no node responded".to_owned())
-}
-
-/// Pings an ejected node until it responds or has not been a candidate for a while.
-async fn probe_until_healthy(reach: Arc<TrackedTransport>, endpoint: NodeEndpoint) {
-    loop {
-        let next = reach.health.lock().next_probe(&endpoint, Instant::now(), PROBED_FOR);
-        let Some(next) = next else { return };
-        tokio::time::sleep_until(next).await;
-        match reach.ping(&endpoint, reach.ping_deadline(&endpoint)).await {
-            Ok(()) => {
-                tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, "node is reachable again");
-                return;
-            }
-            Err(error) => _ = reach.note_failure(&endpoint, &error, None),
-        }
-    }
-}
-
-/// The transport, together with the health of the endpoints.
-struct TrackedTransport {
-    transport: Arc<dyn NodeTransport>,
-    ping: Request<Bytes>,
-    health: Mutex<EndpointHealth>,
-    rng: Mutex<StdRng>,
-}
-
-impl TrackedTransport {
-    /// Returns the deadline for a ping sent now, allowing for the node's round-trip time.
-    fn ping_deadline(&self, endpoint: &NodeEndpoint) -> Instant {
-        let round_trip = self.health.lock().measured_round_trip(endpoint).unwrap_or_default();
-        Instant::now() + CONTACT_TIMEOUT + (round_trip * CONTACT_ROUND_TRIPS).min(LATENCY_ALLOWANCE_MAX)
-    }
-
-    /// Pings the node and records a successful response.
-    async fn ping(&self, endpoint: &NodeEndpoint, until: Instant) -> Result<(), CallError> {
-        let begun = Instant::now();
-        let (_, _, result) = self.attempt(endpoint.clone(), &self.ping, until).await;
-        result.map(|response| {
-            self.note_success(endpoint, Some(begun.elapsed()));
-            self.health.lock().note_leader(endpoint, !is_leaderless(&response), Instant::now());
-        })
-    }
-
-    fn attempt<'a>(&'a self, to: NodeEndpoint, request: &'a Request<Bytes>, deadline: Instant) -> SendAttempt<'a> {
-        Box::pin(async move {
-            let begun = Instant::now();
-            let sent = tokio::select! {
-                biased;
-                sent = self.transport.send(&to, request.clone(), deadline + BODY_TIME_MAX) => sent,
-                () = timeout_grace::sleep_with_grace(deadline) => {
-                    Err(CallError::Unknown("timed out waiting for a response".to_owned()))
-                }
-            };
-            let result = match sent {
-                // The server may have just started. Its peers may know this datacenter, or will propagate it.
-                Ok(response) if is_not_federated(&response) => {
-                    Err(CallError::Refused("the server does not know this datacenter".to_owned()))
-                }
-                Ok(response) => {
-                    if is_leaderless(&response) || has_no_leader_hint(&response) {
-                        self.health.lock().note_leader(&to, false, Instant::now());
-                    }
-                    Ok(response)
-                }
-                // Another node may accept a request that this one rejected.
-                Err(CallError::Refused(reason)) => Err(CallError::NotSent(reason)),
-                Err(error) => Err(error),
-            };
-            (to, begun, result)
-        })
-    }
-
-    fn note_success(&self, endpoint: &NodeEndpoint, took: Option<Duration>) {
-        let now = Instant::now();
-        let mut peers = self.health.lock();
-        peers.note_success(endpoint, took, now);
-        peers.note_contact(&endpoint.datacenter, now);
-    }
-
-    /// Records the failure of a request sent at `sent`, or of a ping if `None`. Returns whether the caller must start
-    /// probing the node.
-    fn note_failure(&self, endpoint: &NodeEndpoint, error: &CallError, sent: Option<Instant>) -> bool {
-        let failure = match (error, sent) {
-            (CallError::Refused(_), _) => EndpointFailure::NotFederated,
-            (CallError::Unknown(_), Some(sent)) => EndpointFailure::AnswerLost(sent),
-            (CallError::Unknown(_), None) => EndpointFailure::Silent,
-            (CallError::NotSent(_), _) => EndpointFailure::Unreachable,
-        };
-        metrics::counter!("tribune.wan.attempts_failed", "datacenter" => endpoint.datacenter.to_string()).increment(1);
-        metrics::counter!("client.rpc.failed", "server" => endpoint.address.to_string()).increment(1);
-        let salt = self.rng.lock().random();
-        let is_first = self.health.lock().note_failure(endpoint, failure, Instant::now(), salt);
-        if is_first {
-            tracing::info!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "node unreachable, trying other nodes");
-        } else {
-            tracing::debug!(address = %endpoint.address, datacenter = %endpoint.datacenter, %error, "request to node failed");
-        }
-        is_first
-    }
-}
-
-/// A read that may be sent to several nodes.
-struct HedgedRead<'a> {
-    balancer: &'a Balancer,
-    request: &'a BalancedRequest,
-    order: &'a [NodeEndpoint],
-    begun: Instant,
-    contact_timeout: Duration,
-}
-
-impl<'a> HedgedRead<'a> {
-    fn new(
-        balancer: &'a Balancer,
-        request: &'a BalancedRequest,
-        order: &'a [NodeEndpoint],
-        contact_timeout: Duration,
-    ) -> Self {
-        Self { balancer, request, order, begun: Instant::now(), contact_timeout }
-    }
-
-    /// Returns the delay before hedging: a multiple of the first endpoint's usual latency.
-    fn hedge_delay(&self) -> Duration {
-        let health = self.balancer.transport.health.lock();
-        let usual = self.order.first().and_then(|first| health.measured_round_trip(first));
-        HEDGE_AFTER.max(usual.unwrap_or_default() * HEDGE_FACTOR).min(self.contact_timeout)
-    }
-
-    async fn run(self) -> Result<Response<RemoteBody>, CallError> {
-        let (balancer, request) = (self.balancer, self.request);
-        let contact_deadline = self.begun + self.contact_timeout;
-        let deadline = self.begun + request.answer_timeout.max(self.contact_timeout);
-        let mut waiting = self.order.iter().take(ATTEMPTS_MAX).cloned();
-        let mut attempts = FuturesUnordered::new();
-        let mut pings = FuturesUnordered::new();
-        let mut under_way: Vec<NodeEndpoint> = Vec::new();
-        let mut opened = false;
-        let mut hedge = std::pin::pin!(tokio::time::sleep_until(self.begun + self.hedge_delay()));
-        let mut hedged = false;
-        let mut permits = Vec::new();
-        let mut give_up = std::pin::pin!(timeout_grace::sleep_with_grace(contact_deadline));
-        let mut refusal = None;
-        let mut send_next = |attempts: &mut FuturesUnordered<SendAttempt<'a>>, under_way: &mut Vec<NodeEndpoint>| {
-            let Some(next) = waiting.next() else { return false };
-            under_way.push(next.clone());
-            attempts.push(balancer.transport.attempt(next, &request.request, deadline));
-            true
-        };
-        send_next(&mut attempts, &mut under_way);
-        loop {
-            tokio::select! {
-                // Prefer a ready response over an expired timer.
-                biased;
-                Some((endpoint, begun, result)) = attempts.next() => {
-                    under_way.retain(|held| *held != endpoint);
-                    let has_time = match result {
-                        Ok(response) => {
-                            let is_refused = is_leaderless(&response);
-                            balancer.transport.note_success(&endpoint, (!is_refused).then(|| begun.elapsed()));
-                            if !is_refused {
-                                return Ok(response);
-                            }
-                            refusal = Some(response);
-                            // The next server may take equally long to report that it has no leader.
-                            Instant::now() + begun.elapsed() <= deadline
-                        }
-                        Err(error) => {
-                            balancer.note_failure(&endpoint, &error, Some(begun));
-                            Instant::now() < deadline
-                        }
-                    };
-                    if has_time {
-                        send_next(&mut attempts, &mut under_way);
-                    }
-                    if attempts.is_empty() {
-                        return refusal.ok_or_else(no_answer);
-                    }
-                }
-                Some(open) = pings.next(), if !pings.is_empty() => opened |= open,
-                () = &mut hedge, if !hedged => {
-                    hedged = true;
-                    for endpoint in under_way.clone() {
-                        pings.push(async move { balancer.ping(&endpoint, contact_deadline).await });
-                    }
-                    permits.extend(balancer.hedge_permits.try_acquire());
-                    if !permits.is_empty() && send_next(&mut attempts, &mut under_way) {
-                        metrics::counter!("tribune.wan.hedged").increment(1);
-                    }
-                }
-                () = &mut give_up, if !opened => {
-                    let silent = CallError::Unknown("timed out waiting for a ping response".to_owned());
-                    under_way.iter().for_each(|it| balancer.note_failure(it, &silent, None));
-                    return refusal.ok_or_else(no_answer);
-                }
-            }
-        }
-    }
 }

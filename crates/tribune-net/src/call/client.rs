@@ -17,9 +17,11 @@ use super::connection_pool::{ConnectionPool, connect_timed_out};
 use super::connector::{HttpVersion, NodeConnector, NodeTls};
 use super::discovery::NodeEndpoint;
 use super::http_connection::{KeepAlive, SendError};
+use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::reverse_tunnel::ReverseTunnel;
 use super::transport::{NodeTransport, post_request, read_answer};
+use crate::limits::DATACENTER_TCP_KEEPALIVE;
 use crate::peer_refusals::PeerRefusals;
 use crate::tls::certificates::TlsCredentials;
 use crate::tls::handshake::ALPN_REVERSE;
@@ -40,6 +42,8 @@ pub struct NodeClientConfig {
     pub keep_alive_interval: Duration,
     /// Timeout for the response to a keep-alive ping.
     pub keep_alive_timeout: Duration,
+    /// Idle time before the kernel sends a TCP keep-alive probe.
+    pub tcp_keep_alive: Duration,
     /// Time after which an unused connection is closed.
     pub idle_timeout: Duration,
     /// Maximum number of open connections. [`NodeClient::post_sequential`] has a separate pool with the same limit.
@@ -48,12 +52,26 @@ pub struct NodeClientConfig {
     pub source_address: Option<IpAddr>,
 }
 
+impl NodeClientConfig {
+    /// Returns the settings for other datacenters, whose idle connections carry almost no traffic. Callers must detect
+    /// dead connections themselves, with [`wait_for_silence`](crate::wait_for_silence).
+    pub fn for_wan() -> Self {
+        Self {
+            keep_alive_interval: KeepAlive::DATACENTERS.interval,
+            keep_alive_timeout: KeepAlive::DATACENTERS.timeout,
+            tcp_keep_alive: DATACENTER_TCP_KEEPALIVE,
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for NodeClientConfig {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(5),
             keep_alive_interval: KeepAlive::NODES.interval,
             keep_alive_timeout: KeepAlive::NODES.timeout,
+            tcp_keep_alive: KeepAlive::NODES.interval,
             idle_timeout: Duration::from_secs(90),
             connections_max: 1024,
             source_address: None,
@@ -180,8 +198,8 @@ impl NodeClient {
 
     /// Opens a reverse tunnel: a connection on which the peer sends requests and this node responds.
     pub async fn open_reverse(&self, to: &NodeEndpoint) -> Result<ReverseTunnel, CallError> {
-        let connector = &self.0.connector;
-        let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE)).await;
+        let (connector, clock) = (&self.0.connector, ReadClock::default());
+        let opened = timeout(connector.config.connect_timeout, connector.open_stream(to, ALPN_REVERSE, &clock)).await;
         let (stream, identity, _) =
             opened.unwrap_or_else(|_| Err(connect_timed_out())).map_err(|error| error.with_peer(to))?;
         Ok(ReverseTunnel { stream, identity, address: to.address.ip(), keep_alive: connector.keep_alive() })
@@ -207,5 +225,13 @@ impl NodeTransport for NodeClient {
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
         self.send_over(false, to, request, deadline).await
+    }
+
+    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.0.http2.last_heard(to)
+    }
+
+    fn disconnect(&self, to: &NodeEndpoint) {
+        self.0.http2.disconnect(to);
     }
 }

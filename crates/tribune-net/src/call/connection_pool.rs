@@ -1,7 +1,7 @@
 //! The pool of connections to other nodes: one per endpoint, opened on demand.
 //!
 //! ```text
-//!   Connecting ──▶ Connected ──▶ Closed  (idle, new certificates, peer gone)
+//!   Connecting ──▶ Connected ──▶ Closed  (idle, new certificates, peer gone, disconnected)
 //!        └───────▶ Failed  (all waiters get the error; the next caller reconnects)
 //! ```
 //!
@@ -20,12 +20,15 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tribune_core::CallError;
 
 use super::connector::{HttpVersion, NodeConnector};
 use super::discovery::NodeEndpoint;
 use super::http_connection::{HttpConnection, RequestPermit, SendError};
+use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
+use super::silence::WAN_SILENCE_MAX;
 use crate::tls::certificates::CertificateMaterial;
 use crate::tls::handshake;
 
@@ -57,6 +60,22 @@ impl ConnectionPool {
         self.connections.lock().get(to).is_some_and(|pooled| pooled.is_busy())
     }
 
+    /// Returns when a byte last arrived from this endpoint.
+    pub(crate) fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.connections.lock().get(to)?.last_heard()
+    }
+
+    /// Aborts the connection to an endpoint and its requests. A recent connection attempt continues, because it is not
+    /// the one that the caller found silent.
+    pub(crate) fn disconnect(&self, to: &NodeEndpoint) {
+        let mut connections = self.connections.lock();
+        if connections.get(to).is_some_and(|pooled| !pooled.is_recent_attempt())
+            && let Some(pooled) = connections.remove(to)
+        {
+            pooled.abort();
+        }
+    }
+
     /// Returns the pooled connection to an endpoint, opening one if necessary.
     pub(crate) fn connection(&self, to: &NodeEndpoint) -> Result<Arc<PooledConnection>, CallError> {
         let material = self.connector.material();
@@ -74,10 +93,13 @@ impl ConnectionPool {
                 evict_idle(&mut connections)?;
             }
         }
-        let pooled = Arc::new(PooledConnection::new(ConnectionState::Connecting, material));
+        // Replacing a connection must not look like silence.
+        let clock = connections.get(to).map(|previous| previous.clock.clone()).unwrap_or_default();
+        let pooled = Arc::new(PooledConnection::new(ConnectionState::Connecting, material, clock));
         connections.insert(to.clone(), Arc::clone(&pooled));
         drop(connections);
-        self.spawn(run_connection(self.connector.clone(), self.version, Arc::clone(&pooled), to.clone()));
+        let running = Box::pin(run_connection(self.connector.clone(), self.version, Arc::clone(&pooled), to.clone()));
+        self.spawn(pooled.until_aborted(running));
         Ok(pooled)
     }
 
@@ -111,7 +133,7 @@ async fn run_connection(
     to: NodeEndpoint,
 ) {
     let _closing = CloseGuard(Arc::clone(&pooled));
-    let connected = timeout(connector.config.connect_timeout, connector.connect(&to, version)).await;
+    let connected = timeout(connector.config.connect_timeout, connector.connect(&to, version, &pooled.clock)).await;
     match connected.unwrap_or_else(|_| Err(connect_timed_out())) {
         Err(why) => {
             metrics::counter!("tribune.net.dials_failed").increment(1);
@@ -123,10 +145,9 @@ async fn run_connection(
             metrics::counter!("tribune.net.dials").increment(1);
             connector.refusals.note(to.address, Ok(()));
             pooled.mark_connected(connection);
-            let mut state = pooled.state.subscribe();
             let enough = async {
                 tokio::select! {
-                    _ = state.wait_for(|state| matches!(state, ConnectionState::Closed)) => {}
+                    () = pooled.wait_until_closed() => {}
                     () = handshake::wait_until_expired(identity.as_ref()) => {}
                 }
             };
@@ -140,6 +161,9 @@ pub(crate) struct PooledConnection {
     state: watch::Sender<ConnectionState>,
     /// The certificates that it was opened with.
     material: Option<Arc<CertificateMaterial>>,
+    clock: ReadClock,
+    created_at: Instant,
+    aborted: CancellationToken,
 }
 
 #[derive(Clone)]
@@ -151,8 +175,28 @@ pub(crate) enum ConnectionState {
 }
 
 impl PooledConnection {
-    pub(crate) fn new(state: ConnectionState, material: Option<Arc<CertificateMaterial>>) -> Self {
-        Self { state: watch::Sender::new(state), material }
+    pub(crate) fn new(state: ConnectionState, material: Option<Arc<CertificateMaterial>>, clock: ReadClock) -> Self {
+        let (created_at, aborted) = (Instant::now(), CancellationToken::new());
+        Self { state: watch::Sender::new(state), material, clock, created_at, aborted }
+    }
+
+    /// Returns when a byte last arrived.
+    pub(crate) fn last_heard(&self) -> Option<Instant> {
+        self.clock.last_read()
+    }
+
+    /// Returns a future that runs the connection's `driver`, and drops it when the connection is aborted.
+    pub(crate) fn until_aborted<F: Future<Output = ()>>(&self, driver: F) -> impl Future<Output = ()> + use<F> {
+        let aborted = self.aborted.clone();
+        async move {
+            aborted.run_until_cancelled(driver).await;
+        }
+    }
+
+    /// Resolves when the connection accepts no more requests.
+    pub(crate) async fn wait_until_closed(&self) {
+        let mut state = self.state.subscribe();
+        let _closed = state.wait_for(|state| matches!(state, ConnectionState::Closed)).await;
     }
 
     /// Sends a request once the connection is established.
@@ -202,6 +246,10 @@ impl PooledConnection {
         }
     }
 
+    fn is_recent_attempt(&self) -> bool {
+        matches!(&*self.state.borrow(), ConnectionState::Connecting) && self.created_at.elapsed() < WAN_SILENCE_MAX
+    }
+
     fn is_busy(&self) -> bool {
         matches!(&*self.state.borrow(), ConnectionState::Connected(connection) if connection.idle_since().is_none())
     }
@@ -222,6 +270,19 @@ impl PooledConnection {
             }
             is_awaited
         });
+    }
+
+    /// Closes the connection immediately. In-flight requests fail, and so do those that wait for it to be established.
+    pub(crate) fn abort(&self) {
+        self.state.send_modify(|state| {
+            *state = match state {
+                ConnectionState::Connecting => {
+                    ConnectionState::Failed { why: connect_timed_out(), since: Instant::now() }
+                }
+                _ => ConnectionState::Closed,
+            };
+        });
+        self.aborted.cancel();
     }
 
     /// Stops accepting requests. In-flight requests complete.

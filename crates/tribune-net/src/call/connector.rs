@@ -10,6 +10,7 @@ use tribune_core::CallError;
 use super::client::NodeClientConfig;
 use super::discovery::NodeEndpoint;
 use super::http_connection::{self, ConnectionDriver, HttpConnection, KeepAlive, RequestOrigin};
+use super::read_clock::{ClockedStream, ReadClock};
 use crate::peer_refusals::PeerRefusals;
 use crate::socket;
 use crate::tls;
@@ -66,20 +67,22 @@ impl NodeConnector {
         KeepAlive { interval: self.config.keep_alive_interval, timeout: self.config.keep_alive_timeout }
     }
 
-    /// Opens a connection with the given HTTP version. Also returns the peer's identity.
+    /// Opens a connection with the given HTTP version. Also returns the peer's identity. `clock` records all reads,
+    /// including those of the handshake.
     pub(crate) async fn connect(
         &self,
         to: &NodeEndpoint,
         version: HttpVersion,
+        clock: &ReadClock,
     ) -> Result<(HttpConnection, ConnectionDriver, Option<PeerIdentity>), CallError> {
         match version {
             HttpVersion::Http1 => {
-                let (stream, identity, origin) = self.open_stream(to, ALPN_HTTP1).await?;
+                let (stream, identity, origin) = self.open_stream(to, ALPN_HTTP1, clock).await?;
                 let (connection, driver) = http_connection::open_http1(stream, origin).await?;
                 Ok((connection, driver, identity))
             }
             HttpVersion::Http2 => {
-                let (stream, identity, origin) = self.open_stream(to, ALPN_H2).await?;
+                let (stream, identity, origin) = self.open_stream(to, ALPN_H2, clock).await?;
                 let (connection, mut driver, protocol) =
                     http_connection::open_http2(stream, origin, self.keep_alive()).await?;
                 driver.wait_for_preface(protocol).await?;
@@ -89,38 +92,51 @@ impl NodeConnector {
     }
 
     /// Opens a stream for this ALPN protocol, using TLS if configured.
-    pub(crate) async fn open_stream(&self, to: &NodeEndpoint, alpn: &[u8]) -> Result<OpenedStream, CallError> {
-        let Some(tls) = &self.tls else { return self.open_plain(to, alpn).await };
-        match self.open_tls(tls, to, alpn).await {
-            Err(error) if tls.is_optional && tls::error::is_without_tls(&error) => self.open_plain(to, alpn).await,
+    pub(crate) async fn open_stream(
+        &self,
+        to: &NodeEndpoint,
+        alpn: &[u8],
+        clock: &ReadClock,
+    ) -> Result<OpenedStream, CallError> {
+        let Some(tls) = &self.tls else { return self.open_plain(to, alpn, clock).await };
+        match self.open_tls(tls, to, alpn, clock).await {
+            Err(error) if tls.is_optional && tls::error::is_without_tls(&error) => {
+                self.open_plain(to, alpn, clock).await
+            }
             opened => opened,
         }
     }
 
-    async fn open_plain(&self, to: &NodeEndpoint, alpn: &[u8]) -> Result<OpenedStream, CallError> {
+    async fn open_plain(&self, to: &NodeEndpoint, alpn: &[u8], clock: &ReadClock) -> Result<OpenedStream, CallError> {
         if alpn == ALPN_REVERSE {
             let why = "a reverse tunnel needs TLS: set cert_file, key_file and ca_file";
             return Err(CallError::Refused(why.to_owned()));
         }
         let authority = request_authority(&to.address.to_string(), to);
-        let stream = Box::new(self.open_tcp(to).await?);
+        let stream = Box::new(self.open_tcp(to, clock).await?);
         Ok((stream, None, RequestOrigin { scheme: Scheme::HTTP, authority }))
     }
 
-    async fn open_tls(&self, tls: &NodeTls, to: &NodeEndpoint, alpn: &[u8]) -> Result<OpenedStream, CallError> {
-        let stream = self.open_tcp(to).await?;
+    async fn open_tls(
+        &self,
+        tls: &NodeTls,
+        to: &NodeEndpoint,
+        alpn: &[u8],
+        clock: &ReadClock,
+    ) -> Result<OpenedStream, CallError> {
+        let stream = self.open_tcp(to, clock).await?;
         let name = identity::certificate_name(PeerRole::Server, &to.datacenter, tls.credentials.domain());
         let expected = tls.verify_server_name.then(|| to.datacenter.clone());
         let origin = RequestOrigin { scheme: Scheme::HTTPS, authority: request_authority(&name, to) };
-        let (stream, identity) = handshake::connect_tls(tls, stream, &name, expected, alpn).await?;
+        let (stream, identity) = handshake::connect_tls(tls, stream, to.address.ip(), &name, expected, alpn).await?;
         Ok((Box::new(stream), identity, origin))
     }
 
-    async fn open_tcp(&self, to: &NodeEndpoint) -> Result<TcpStream, CallError> {
+    async fn open_tcp(&self, to: &NodeEndpoint, clock: &ReadClock) -> Result<ClockedStream<TcpStream>, CallError> {
         let unreachable = |error: std::io::Error| CallError::NotSent(error.to_string());
         let stream = socket::connect(to.address, self.config.source_address).await.map_err(unreachable)?;
-        socket::tune(&stream, self.config.keep_alive_interval, UNACKNOWLEDGED_MAX).map_err(unreachable)?;
-        Ok(stream)
+        socket::tune(&stream, self.config.tcp_keep_alive, UNACKNOWLEDGED_MAX).map_err(unreachable)?;
+        Ok(clock.track(stream))
     }
 }
 

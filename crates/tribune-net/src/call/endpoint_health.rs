@@ -167,6 +167,11 @@ impl EndpointHealth {
         score.is_probed || score.ejected_until.is_some_and(|until| until > now)
     }
 
+    /// Returns whether the node is ejected until a probe succeeds.
+    pub(crate) fn is_probed(&self, endpoint: &NodeEndpoint) -> bool {
+        self.scores.get(endpoint).is_some_and(|score| score.is_probed)
+    }
+
     /// Returns whether the server recently reported having no leader.
     pub(crate) fn lacks_leader(&self, endpoint: &NodeEndpoint, now: Instant) -> bool {
         let said = self.scores.get(endpoint).and_then(|score| score.leaderless_at);

@@ -53,6 +53,9 @@ pub(crate) struct KeepAlive {
 impl KeepAlive {
     /// Settings between nodes, which detect a dead connection within six seconds.
     pub(crate) const NODES: Self = Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
+    /// Settings between datacenters. The pings only keep the state of NATs and firewalls alive, and their responses may
+    /// be queued behind bulk data.
+    pub(crate) const DATACENTERS: Self = Self { interval: Duration::from_secs(120), timeout: Duration::from_secs(20) };
 }
 
 /// The client side of a connection. Clones share it.

@@ -19,6 +19,7 @@ use super::connection_pool::{ConnectionState, PooledConnection};
 use super::connection_tasks::ConnectionTasks;
 use super::connector::IoStream;
 use super::http_connection::{self, KeepAlive, RequestOrigin, SendError, describe_error};
+use super::read_clock::ReadClock;
 use super::remote_body::RemoteBody;
 use super::transport::TwoWayTransport;
 use crate::connection_activity::ConnectionActivity;
@@ -34,6 +35,10 @@ const NEVER_IDLE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Time to wait for in-flight responses when the tunnel closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum idle time before the side that opened a tunnel pings. Only that side can replace a broken tunnel, and some
+/// NATs drop their state after a minute.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
 /// The client side of a reverse tunnel, which the other side opened. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ReverseConnection {
@@ -41,7 +46,7 @@ pub(crate) struct ReverseConnection {
     pub(crate) identity: PeerIdentity,
     /// The peer's address.
     pub(crate) address: IpAddr,
-    connection: Arc<PooledConnection>,
+    pub(super) connection: Arc<PooledConnection>,
 }
 
 impl ReverseConnection {
@@ -65,21 +70,31 @@ impl ReverseConnection {
     }
 }
 
-/// Registers a reverse tunnel with the transport and runs it until it closes or `enough` resolves.
+/// Registers a reverse tunnel with the transport and runs it until it closes or `enough` resolves. The peer is
+/// pinged after `keep_alive_interval` without a response.
 pub(crate) async fn run_reverse_connection(
     stream: impl IoStream + 'static,
     identity: PeerIdentity,
     address: IpAddr,
     transport: &TwoWayTransport,
+    keep_alive_interval: Duration,
     enough: impl Future<Output = ()>,
 ) -> Result<(), CallError> {
     let name = identity::certificate_name(identity.role, &identity.datacenter, "peer");
     let authority = name.parse().unwrap_or_else(|_| Authority::from_static("peer"));
     let origin = RequestOrigin { scheme: Scheme::HTTPS, authority };
-    let (connection, driver, _) = http_connection::open_http2(stream, origin, KeepAlive::NODES).await?;
-    let connection = Arc::new(PooledConnection::new(ConnectionState::Connected(connection), None));
+    let (clock, keep_alive) =
+        (ReadClock::default(), KeepAlive { interval: keep_alive_interval, ..KeepAlive::DATACENTERS });
+    let (connection, driver, _) = http_connection::open_http2(clock.track(stream), origin, keep_alive).await?;
+    let connection = Arc::new(PooledConnection::new(ConnectionState::Connected(connection), None, clock));
     transport.register_connection(ReverseConnection { identity, address, connection: connection.clone() });
-    driver.run(NEVER_IDLE, enough, || connection.close()).await;
+    let enough = async {
+        tokio::select! {
+            () = enough => {}
+            () = connection.wait_until_closed() => {}
+        }
+    };
+    connection.until_aborted(Box::pin(driver.run(NEVER_IDLE, enough, || connection.close()))).await;
     Ok(())
 }
 
@@ -101,9 +116,10 @@ impl ReverseTunnel {
     /// Serves the peer's requests until the connection closes or `stop` resolves. In-flight requests then get a few
     /// seconds to finish. As with an acceptor, requests carry the peer's identity and address as extensions.
     pub async fn serve(self, service: impl RequestHandler, stop: impl Future<Output = ()>) -> Result<(), CallError> {
-        let (tasks, limits) = (ConnectionTasks::default(), AcceptorLimits::for_nodes());
+        let (tasks, limits) = (ConnectionTasks::default(), AcceptorLimits::for_nodes().for_datacenters());
         let mut builder = http2_builder(tasks.executor(), &limits);
-        builder.keep_alive_interval(self.keep_alive.interval).keep_alive_timeout(self.keep_alive.timeout);
+        let ping_interval = self.keep_alive.interval.min(PING_INTERVAL_MAX);
+        builder.keep_alive_interval(ping_interval).keep_alive_timeout(self.keep_alive.timeout);
         let service = ConnectionService {
             handler: SharedHandler::new(service),
             client: ClientAddress(self.address),

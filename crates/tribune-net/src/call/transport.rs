@@ -35,6 +35,16 @@ pub trait NodeTransport: Send + Sync + 'static {
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError>;
 
+    /// Returns when a byte last arrived on the connection or reverse tunnel that [`send`](Self::send) uses for `to`, if
+    /// known. Bytes of a handshake count, even if it failed.
+    fn last_heard(&self, _to: &NodeEndpoint) -> Option<Instant> {
+        None
+    }
+
+    /// Aborts that connection and its requests immediately. The next request reconnects. A connection attempt is
+    /// cancelled only once it is older than [`WAN_SILENCE_MAX`](crate::WAN_SILENCE_MAX).
+    fn disconnect(&self, _to: &NodeEndpoint) {}
+
     /// Posts a message and returns the whole response body, if the status is 200.
     async fn post(&self, to: &NodeEndpoint, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
         self.fetch(to, post_request(path, body)?, deadline).await
@@ -88,6 +98,18 @@ impl TwoWayTransport {
         datacenters
     }
 
+    /// Returns whether a datacenter has an open tunnel to this node.
+    pub fn has_tunnel(&self, datacenter: &DatacenterName) -> bool {
+        let opened = self.reverse_connections.lock();
+        opened.get(datacenter).is_some_and(|connections| connections.iter().any(ReverseConnection::is_open))
+    }
+
+    /// Closes a datacenter's tunnels to this node. In-flight requests complete, and new ones connect directly.
+    pub fn close_tunnels(&self, datacenter: &DatacenterName) {
+        let tunnels = self.reverse_connections.lock().remove(datacenter);
+        tunnels.into_iter().flatten().for_each(|tunnel| tunnel.connection.close());
+    }
+
     /// Returns a tunnel opened by the target node, or else by any node of its datacenter. Nodes behind a shared address
     /// are indistinguishable, and each serves requests for its whole datacenter.
     fn reverse_connection(&self, to: &NodeEndpoint) -> Option<ReverseConnection> {
@@ -130,5 +152,19 @@ impl NodeTransport for TwoWayTransport {
             }
         }
         self.client.send(to, request, deadline).await
+    }
+
+    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+        match self.reverse_connection(to) {
+            Some(tunnel) => tunnel.connection.last_heard(),
+            None => self.client.last_heard(to),
+        }
+    }
+
+    fn disconnect(&self, to: &NodeEndpoint) {
+        match self.reverse_connection(to) {
+            Some(tunnel) => tunnel.connection.abort(),
+            None => self.client.disconnect(to),
+        }
     }
 }

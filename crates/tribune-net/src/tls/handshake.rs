@@ -1,6 +1,7 @@
 //! The client and server sides of the TLS handshake.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -9,14 +10,13 @@ use rustls::client::Resumption;
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{DnsName, ServerName};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::either::Either;
 use tribune_core::{CallError, DatacenterName};
 
-use crate::call::NodeTls;
+use crate::call::{IoStream, NodeTls};
 use crate::listener::AcceptedStream;
 use crate::refusal;
 use crate::tls;
@@ -211,16 +211,17 @@ pub(crate) async fn wait_until_expired(identity: Option<&PeerIdentity>) {
 }
 
 /// Performs the client side of the handshake. Returns the stream and the server's identity.
-pub(crate) async fn connect_tls(
+pub(crate) async fn connect_tls<S: IoStream>(
     node_tls: &NodeTls,
-    stream: TcpStream,
+    stream: S,
+    address: IpAddr,
     name: &str,
     expected: Option<DatacenterName>,
     alpn: &[u8],
-) -> Result<(client::TlsStream<TcpStream>, Option<PeerIdentity>), CallError> {
+) -> Result<(client::TlsStream<S>, Option<PeerIdentity>), CallError> {
     let name = match DnsName::try_from(name.to_owned()) {
         Ok(name) => ServerName::DnsName(name),
-        Err(_) => ServerName::IpAddress(stream.peer_addr().map_err(connection_lost)?.ip().into()),
+        Err(_) => ServerName::IpAddress(address.into()),
     };
     let tls = &node_tls.credentials;
     let config = client_config(node_tls, expected.clone(), alpn)?;
@@ -242,10 +243,6 @@ pub(crate) async fn connect_tls(
         return Err(CallError::Refused(why.to_owned()));
     }
     Ok((stream, identity))
-}
-
-fn connection_lost(error: io::Error) -> CallError {
-    CallError::NotSent(format!("the connection closed immediately: {error}"))
 }
 
 fn client_config(node_tls: &NodeTls, expected: Option<DatacenterName>, alpn: &[u8]) -> Result<ClientConfig, CallError> {

@@ -12,5 +12,7 @@ mod certificates;
 mod datacenter_rules;
 mod dialer;
 mod invalid_peers;
+mod quiet_connections;
 mod reload;
 mod reverse;
+mod wan_balancer;

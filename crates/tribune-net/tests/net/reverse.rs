@@ -123,6 +123,34 @@ async fn a_gateway_that_stops_lets_answers_come_and_closes_the_road() {
 }
 
 #[tokio::test]
+async fn disconnect_aborts_a_tunnel_and_its_requests() {
+    let Both { gateway: _gateway, transport, serving, .. } = both(&ca()).await;
+    let edge = NodeEndpoint { address: SocketAddr::from(([127, 0, 0, 3], 1)), datacenter: dc("dc2") };
+    let (pending, ()) = tokio::join!(ask_back(&transport, "/wait/60000"), async {
+        let sent = Instant::now();
+        ask_back(&transport, "/wait/20").await.unwrap();
+        assert!(transport.last_heard(&edge) > Some(sent));
+        transport.disconnect(&edge);
+    });
+    assert!(matches!(pending, Err(CallError::Unknown(_))));
+    assert!(!transport.has_tunnel(&dc("dc2")));
+    let _ended = timeout(PATIENCE, serving).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn closing_tunnels_lets_requests_finish() {
+    let Both { gateway: _gateway, transport, serving, .. } = both(&ca()).await;
+    let (pending, ()) = tokio::join!(ask_back(&transport, "/wait/200"), async {
+        ask_back(&transport, "/who").await.unwrap();
+        assert!(transport.has_tunnel(&dc("dc2")));
+        transport.close_tunnels(&dc("dc2"));
+        assert!(!transport.has_tunnel(&dc("dc2")));
+    });
+    assert_eq!(text(pending.unwrap()).await, "waited");
+    let _ended = timeout(PATIENCE, serving).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn a_road_is_built_anew_after_a_reload() {
     let ca = ca();
     let Both { gateway: _gateway, gateway_tls, transport, serving } = both(&ca).await;

@@ -59,7 +59,10 @@ fn operation(command: &Command) -> Option<Operation> {
             SessionChange::KeepLeases { .. } | SessionChange::EndDelays(_) => return None,
         },
         Command::Acl(_) => ("fsm.acl", None),
-        Command::RaiseFeatureLevel(_) | Command::SetDatacenterLink { .. } => return None,
+        Command::RaiseFeatureLevel(_)
+        | Command::SetDatacenterLink { .. }
+        | Command::Federation(_)
+        | Command::Config(_) => return None,
     })
 }
 

@@ -55,7 +55,9 @@ impl WriteMetrics {
             | Command::SetAutopilot { .. }
             | Command::PutCoordinates(_)
             | Command::RaiseFeatureLevel(_)
-            | Command::SetDatacenterLink { .. } => return None,
+            | Command::SetDatacenterLink { .. }
+            | Command::Federation(_)
+            | Command::Config(_) => return None,
         };
         Some(TimedWrite { begun: Instant::now(), time: time.clone() })
     }

@@ -104,6 +104,13 @@ impl ForwardError {
         response
     }
 
+    /// Builds a response that tells another node to try a different route, because the request was not processed.
+    pub(crate) fn to_peer_as_unreachable(&self) -> Response<RemoteBody> {
+        let mut response = Self::Unreachable.to_peer();
+        (*response.status_mut(), *response.body_mut()) = (self.status(), full_body(Bytes::from(self.to_string())));
+        response
+    }
+
     /// Builds the response for a client.
     pub(crate) fn to_response(&self) -> Response<RemoteBody> {
         text_response(self.status(), self.to_string())

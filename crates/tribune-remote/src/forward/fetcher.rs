@@ -12,7 +12,9 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tribune_api::headers::{self, CacheControl};
-use tribune_api::{ApiError, EntrySettings};
+use tribune_api::query_parameters::routed_path;
+use tribune_api::read_scope::is_served_from_remote_cache;
+use tribune_api::{ApiError, EntrySettings, OriginAgent};
 use tribune_core::DatacenterName;
 use tribune_core::acl::TokenSecret;
 use tribune_net::{BodyError, CollectError, RemoteBody, collect_body};
@@ -133,6 +135,8 @@ struct ShareableRequest {
     mode: FetchMode,
     /// Whether a stale response may be served if the fetch fails.
     allows_stale: bool,
+    /// The client's limits for that response.
+    stale_limits: CacheControl,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -209,8 +213,7 @@ impl ResponseFetcher {
             Ok(answer) => Ok(build_response(&answer)),
             Err(SharedFetchError::TooLong) => self.stream_response(datacenter, forwarded).await,
             Err(SharedFetchError::Failure(failure)) if question.allows_stale => {
-                let any_age = CacheControl::default();
-                self.last_good_answer(datacenter, &question.key, &any_age).ok_or(failure)
+                self.last_good_answer(datacenter, &question.key, &question.stale_limits).ok_or(failure)
             }
             Err(SharedFetchError::Failure(failure)) => Err(failure),
         }
@@ -250,7 +253,10 @@ impl ResponseFetcher {
                 .last_good_answer(datacenter, &question.key, &control)
                 .unwrap_or_else(|| build_response(&answer))),
             // The server could not reach the source and responded from its own cache, without knowing this client's
-            // limits.
+            // limits. For a client without any, the server's limit applies.
+            Ok(answer) if !answer.age.is_zero() && control == CacheControl::default() => {
+                Ok(cache_hit(&answer, answer.age))
+            }
             Ok(answer) if !answer.age.is_zero() => {
                 self.last_good_answer(datacenter, &question.key, &control).ok_or(ForwardError::Unreachable)
             }
@@ -305,7 +311,7 @@ impl ResponseFetcher {
         };
         let is_kept = question.allows_stale || accepts.is_some();
         let cache = is_kept.then(|| self.cache.clone());
-        let has_fallback = is_kept && self.fallback(datacenter, &key, &accepts.unwrap_or_default()).is_some();
+        let has_fallback = is_kept && self.fallback(datacenter, &key, &question.stale_limits).is_some();
         let hold = if has_fallback { HoldPolicy::Never } else { forwarded.hold };
         let forwarded = ForwardedRequest { hold, ..forwarded.clone() };
         let (transport, datacenter) = (self.transport.clone(), datacenter.clone());
@@ -366,16 +372,36 @@ impl ResponseFetcher {
             self.transport.resolve_token(&token).await;
             version = self.transport.token_version(datacenter, &token);
         }
-        let mode = if accepts_cached && version.is_some() {
-            FetchMode::Cached(cache_control(&forwarded.headers)?)
+        let is_delegated = self.is_cached_by_server(forwarded);
+        let stale_limits = if accepts_cached { cache_control(&forwarded.headers)? } else { CacheControl::default() };
+        let mode = if accepts_cached && version.is_some() && !is_delegated {
+            FetchMode::Cached(stale_limits)
         } else if waits || query.has_flag("stale") || query.get_non_empty("max_stale").is_some() {
             FetchMode::New(JoinPolicy::Any)
         } else {
             FetchMode::New(JoinPolicy::NotStarted)
         };
         let token_version = version.unwrap_or_default();
-        let key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
-        Ok(Some(ShareableRequest { key, mode, allows_stale: is_discovery && version.is_some() }))
+        let mut key = cache_key(datacenter, token_version, forwarded, matches!(mode, FetchMode::Cached(_)));
+        if is_delegated {
+            key = format!("{key}\n{:?} {wants_cached} {stale_limits:?}", query.datacenter()).into();
+        }
+        Ok(Some(ShareableRequest { key, mode, allows_stale: is_discovery && version.is_some(), stale_limits }))
+    }
+
+    /// Returns whether the responding server builds the response from its cache of other datacenters. Only that server
+    /// knows the age of the data, so a copy here is never fresh.
+    fn is_cached_by_server(&self, forwarded: &ForwardedRequest) -> bool {
+        let query = &forwarded.query;
+        let is_for_other = |origin: &Arc<OriginAgent>| {
+            query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(origin.datacenter.as_str()))
+        };
+        let is_mirrored = || {
+            self.config.keeps_catalog_answers
+                && forwarded.origin.as_ref().map_or(query.datacenter().is_some(), is_for_other)
+                && is_served_from_remote_cache(&routed_path(forwarded.target.path()), query)
+        };
+        query.sameness_group().is_some() || query.names_all_datacenters() || is_mirrored()
     }
 }
 

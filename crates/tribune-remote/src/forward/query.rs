@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use tribune_api::query_parameters::PercentEncoded;
 use tribune_api::{ApiError, QueryParameters};
+use tribune_core::federation::ALL_DATACENTERS;
 
 /// A query string and its parameters. Edits keep both in step, and leave the escaping of other parameters unchanged.
 #[derive(Debug, Clone, Default)]
@@ -22,9 +23,20 @@ impl ForwardedQuery {
         &self.raw
     }
 
-    /// Returns the value of the `dc` parameter.
-    pub(crate) fn datacenter(&self) -> Option<&str> {
-        self.get_non_empty("dc")
+    /// Replaces `datacenter` with its short form `dc`, the only one that servers of earlier versions understand.
+    pub(crate) fn shorten_datacenter(&mut self) {
+        if self.get("datacenter").is_none() {
+            return;
+        }
+        if let Some(name) = self.datacenter().map(str::to_owned) {
+            self.set("dc", &name);
+        }
+        self.remove("datacenter");
+    }
+
+    /// Returns whether the query asks for the union of all datacenters.
+    pub(crate) fn names_all_datacenters(&self) -> bool {
+        self.datacenter().is_some_and(|name| name.eq_ignore_ascii_case(ALL_DATACENTERS))
     }
 
     /// Removes every occurrence of a parameter, however it is escaped.

@@ -27,8 +27,12 @@ use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
 pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");
 /// The datacenter whose gateway responded.
 pub(crate) const FROM_HEADER: HeaderName = HeaderName::from_static("x-tribune-from");
+/// The cluster ID of the server that sent a request. A relay states its own.
+pub(crate) const CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-cluster");
+/// The cluster ID of the only datacenter that may process a request.
+pub(crate) const TO_CLUSTER_HEADER: HeaderName = HeaderName::from_static("x-tribune-to-cluster");
 /// The caller's token.
-const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
+pub(crate) const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOKEN);
 /// Replaces a token that is not a valid header value. It matches no token, which differs from presenting none.
 const NO_TOKEN: &str = "invalid";
 /// Prefix of the headers reserved for node-to-node requests.
@@ -119,6 +123,7 @@ impl ForwardedRequest {
         // The agent has already checked the origin, and node-to-node ports reject requests that have one.
         headers.remove(header::ORIGIN);
         query.remove("token");
+        query.shorten_datacenter();
         Ok(Self { method: head.method, target, query, headers, body, kind, origin, hold: HoldPolicy::Always })
     }
 
@@ -158,6 +163,15 @@ impl ForwardedRequest {
     pub(crate) fn token(&self) -> TokenSecret {
         let shown = self.headers.get(TOKEN_HEADER).and_then(|value| value.to_str().ok());
         shown.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+    }
+
+    /// Returns the size of the URL, headers and body if this is a blocking query, which holds them while it waits.
+    pub(crate) fn blocking_bytes(&self) -> Option<usize> {
+        let blocks = matches!(self.kind, RequestKind::Wait(_) | RequestKind::Watch(_));
+        (blocks && self.target.path() != SNAPSHOT_PATH).then(|| {
+            let headers: usize = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+            self.target.path().len() + self.query.as_str().len() + headers + self.body.len()
+        })
     }
 
     /// Returns the timeout for a response from a reachable node.
@@ -348,7 +362,10 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
 pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
-    let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && name != headers::POLICY_WARNINGS;
+    let is_internal = |name: &str| {
+        name.starts_with(INTERNAL_PREFIX)
+            && ![headers::POLICY_WARNINGS, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE].contains(&name)
+    };
     let stays_here = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
     let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
     for name in removed {

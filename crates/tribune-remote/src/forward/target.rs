@@ -28,8 +28,14 @@ pub enum NodeCall {
     Slice,
     /// Reads or watches the result of a prepared query.
     Query,
-    /// Reads or watches the instance counts of services.
-    Summary,
+    /// Looks up services of other datacenters in a server's cache, for a client agent.
+    Lookup,
+    /// Waits for changes to the directory of datacenters, and for a heartbeat.
+    Link,
+    /// Waits for changes to the services that another datacenter caches.
+    Feed,
+    /// Tells the other servers of a datacenter which remote services to cache.
+    Prefetch,
     /// Proposes a write command.
     Propose,
     /// Resolves a token's permissions.
@@ -83,8 +89,18 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 7] =
-        [Self::Ping, Self::Slice, Self::Query, Self::Summary, Self::Propose, Self::Authorize, Self::AclCopy];
+    pub const ALL: [Self; 10] = [
+        Self::Ping,
+        Self::Slice,
+        Self::Query,
+        Self::Lookup,
+        Self::Link,
+        Self::Feed,
+        Self::Prefetch,
+        Self::Propose,
+        Self::Authorize,
+        Self::AclCopy,
+    ];
 
     /// Returns the call's request path.
     pub const fn path(self) -> &'static str {
@@ -92,7 +108,10 @@ impl NodeCall {
             Self::Ping => "/rpc/knock",
             Self::Slice => "/rpc/slice",
             Self::Query => "/rpc/query",
-            Self::Summary => "/rpc/summary",
+            Self::Lookup => "/rpc/lookup",
+            Self::Link => "/rpc/link",
+            Self::Feed => "/rpc/feed",
+            Self::Prefetch => "/rpc/prefetch",
             Self::Propose => "/rpc/propose",
             Self::Authorize => "/rpc/authorize",
             Self::AclCopy => "/rpc/acl-copy",
@@ -104,14 +123,15 @@ impl NodeCall {
         match self {
             Self::Propose => Some("commands can be written only in the agent's own datacenter"),
             Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
-            Self::Ping | Self::Slice | Self::Query | Self::Summary | Self::AclCopy => None,
+            Self::Lookup | Self::Prefetch => Some("the cache of remote services serves only its own datacenter"),
+            Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,
         }
     }
 
     /// Returns whether the call is restricted to servers of other datacenters, which are trusted to keep the data
     /// confidential.
     pub(crate) fn is_between_datacenters(self) -> bool {
-        matches!(self, Self::Summary | Self::AclCopy)
+        matches!(self, Self::Link | Self::Feed | Self::Prefetch | Self::AclCopy)
     }
 }
 

@@ -7,8 +7,11 @@ use std::time::Duration;
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use tribune_core::acl::{AclChange, GLOBAL_MANAGEMENT};
+use tribune_core::federation::ClusterId;
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, CallError, DatacenterName, Index, ReadConsistency, State, Timestamp, Topic};
+use tribune_core::{
+    Authority, CallError, DatacenterName, FeatureLevel, Index, ReadConsistency, State, Timestamp, Topic,
+};
 
 use super::admission::forbidden;
 use super::server::result_response;
@@ -22,6 +25,9 @@ use crate::wan::forwarder::Forwarder;
 
 /// Encoded size after which no further bucket is added to a response. The caller requests the rest immediately.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
+
+/// A first bucket beyond the last one. Primaries of every version compare nothing then, and report only their index.
+const NO_BUCKET: u16 = u16::MAX;
 
 /// A request to the primary datacenter for the objects that differ from a replica.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,11 +47,21 @@ pub struct AclCopyRequest {
 }
 
 impl AclCopyRequest {
+    /// Creates a request that waits for an index other than `known`. It carries no digests and returns no objects.
+    pub fn index_only(known: Index, wait: Duration) -> Self {
+        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+        Self { known, first: NO_BUCKET, digests: AclDigests::default(), wait_ms, accepts_hashes: true }
+    }
+
+    fn may_wait(&self) -> bool {
+        self.known > Index(0) && self.wait_ms > 0
+    }
+
     /// Returns the request's retry semantics.
     pub(super) fn kind(&self) -> RequestKind {
-        match self.known {
-            Index(0) => RequestKind::Read,
-            _ => RequestKind::Watch(Duration::from_millis(self.wait_ms).min(WAIT_MAX)),
+        match self.may_wait() {
+            false => RequestKind::Read,
+            true => RequestKind::Watch(Duration::from_millis(self.wait_ms).min(WAIT_MAX)),
         }
     }
 }
@@ -57,6 +73,9 @@ pub struct AclUpdate {
     pub index: Index,
     /// The bucket to continue from, if the update is incomplete.
     pub next: Option<u16>,
+    /// The cluster that first created the objects. Older versions omit it.
+    #[serde(default)]
+    pub origin: Option<ClusterId>,
     differing: Vec<AclBucket>,
 }
 
@@ -87,25 +106,20 @@ impl RpcService {
     pub(crate) async fn answer_acl_copy(
         &self,
         forwarded: &ForwardedRequest,
-        via: &[String],
+        via: &[DatacenterName],
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let own = &self.own;
-        if let Some(primary) = &self.primary {
-            let text =
-                format!("datacenter {own} replicates ACLs from {primary}: set primary_datacenter to that datacenter");
-            return Err(forbidden(text));
-        }
         if !self.has_access_control() {
             return Err(forbidden(format!("datacenter {own} has ACLs disabled: set acl.enabled on its servers")));
         }
         // Only the last hop is verified against a certificate.
-        let Some(from) = via.first().filter(|_| via.len() == 1).and_then(|name| DatacenterName::new(name).ok()) else {
+        let [from] = via else {
             return Err(forbidden(format!(
                 "ACLs are not replicated through a relay: restore the direct link to {own}"
             )));
         };
         let question: AclCopyRequest = decode_message(&forwarded.body)?;
-        let read = self.read_acl(&from, forwarded, &question).await.inspect_err(|refusal| {
+        let read = self.read_acl(from, forwarded, &question).await.inspect_err(|refusal| {
             metrics::counter!("tribune.acl.replication_refused", "datacenter" => from.to_string()).increment(1);
             tracing::debug!(datacenter = %from, %refusal, "rejected ACL replication request");
         });
@@ -128,15 +142,11 @@ impl RpcService {
     ) -> Result<Result<Arc<State>, CallError>, ForwardError> {
         let (topic, everything) = (Topic::Acl, Authority::unrestricted());
         let mut read = self.catalog.read(&topic, ReadConsistency::Default, &everything).await;
-        let mut may_wait = question.known > Index(0);
+        let mut may_wait = question.may_wait();
         // Runs twice if the call waits, so that the caller is authorized again afterwards.
         loop {
             let Ok(state) = read else { return Ok(read) };
-            if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
-                // An empty replica would lock out all clients.
-                let text = format!("datacenter {} is still initializing its ACLs", self.own);
-                return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
-            }
+            self.check_serves_replication(&state)?;
             match self.authorize_replication(from, forwarded, state.acl()).await? {
                 Ok(admission) => self.record_admission(admission, state.acl()).await,
                 Err(error) => return Ok(Err(error)),
@@ -155,14 +165,32 @@ impl RpcService {
             read = self.catalog.wait_for_current(&topic, question.known, wait, &everything).await;
         }
     }
+
+    fn check_serves_replication(&self, state: &State) -> Result<(), ForwardError> {
+        let (own, primary) = (&self.own, state.federation().primary(&self.configured_primary));
+        if primary != own {
+            let text =
+                format!("datacenter {own} replicates ACLs from {primary}: set primary_datacenter to that datacenter");
+            return Err(forbidden(text));
+        }
+        // An empty replica would lock out all clients, and one without an origin could be erased by a rebuilt primary.
+        let lacks_origin =
+            state.feature_level() >= FeatureLevel::FEDERATION && state.federation().acl_origin().is_none();
+        if lacks_origin || state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
+            let text = format!("datacenter {own} is still initializing its ACLs");
+            return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, text));
+        }
+        Ok(())
+    }
 }
 
 fn compare(question: &AclCopyRequest, state: &State) -> AclUpdate {
     let (index, acl) = (state.index_of(&Topic::Acl), state.acl());
-    if index == question.known {
-        return AclUpdate { index, next: None, differing: Vec::new() };
+    let origin = state.federation().acl_origin().cloned();
+    if index == question.known || question.first == NO_BUCKET {
+        return AclUpdate { index, next: None, origin, differing: Vec::new() };
     }
     let (differing, next) =
         AclDigests::new(acl).differing_buckets(&question.digests, question.first, acl, OBJECT_BYTES_MAX);
-    AclUpdate { index, next, differing }
+    AclUpdate { index, next, origin, differing }
 }

@@ -1,4 +1,4 @@
-//! Decides what another datacenter may read on its own behalf: the ACL objects and the summary of services.
+//! Decides what another datacenter may read on its own behalf: the ACL objects and the catalog.
 //!
 //! A certificate only proves a datacenter's name. Permission comes from the primary, which admits a datacenter by that
 //! name or because it presents a replication token.
@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::StatusCode;
-use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource, Rule};
+use tribune_core::acl::{Access, AclChange, DatacenterAdmission, Resource};
 use tribune_core::state::AclTable;
-use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, Topic};
+use tribune_core::{Authority, AuthorizeError, CallError, DatacenterName, State};
 
 use super::RpcService;
 use crate::forward::error::ForwardError;
@@ -74,37 +74,10 @@ impl RpcService {
         }
     }
 
-    /// Returns the authority with which a summary is read. An admitted datacenter that enforces ACLs itself gets all
-    /// services. Any other caller needs a token that may read them all, because a partial summary would report services
-    /// as absent.
-    pub(super) async fn authorize_summary(
-        &self,
-        is_guarded: bool,
-        forwarded: &ForwardedRequest,
-        via: &[String],
-    ) -> Result<Authority, ForwardError> {
-        if is_guarded && via.iter().all(|name| self.is_admitted(name)) {
-            return Ok(Authority::unrestricted());
-        }
-        let caller = self.authorizer.authorize(&forwarded.token()).await;
-        let caller = caller.map_err(|error| forbidden(error.to_string()))?;
-        let is_hiding = |rule: Rule| rule.resource == Resource::Service && !rule.level.includes(Access::Read);
-        let hides_some = matches!(&caller, Authority::Token(token) if token.rights.rules().any(is_hiding));
-        match !hides_some && caller.allows(Resource::Service, "", Access::Read) {
-            true => Ok(caller),
-            false => Err(forbidden(
-                "the token lacks permission 'service:read' on some services: grant it on all services, or run \
-                 `tribune acl datacenter admit` for the calling datacenter in the primary"
-                    .to_owned(),
-            )),
-        }
-    }
-
-    fn is_admitted(&self, name: &str) -> bool {
-        let Ok(datacenter) = DatacenterName::new(name) else { return false };
-        let state = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted);
-        self.primary.as_ref() == Some(&datacenter)
-            || state.is_some_and(|state| state.acl().admission(&datacenter).is_some())
+    /// Returns whether a datacenter is the primary or has been admitted by it.
+    pub(crate) fn is_admitted(&self, state: &State, datacenter: &DatacenterName) -> bool {
+        state.federation().primary(&self.configured_primary) == datacenter
+            || state.acl().admission(datacenter).is_some()
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tribune_core::Index;
 
-use super::{AclCopyRequest, PreparedQueryRequest, SliceRequest, SummaryRequest, WAIT_MAX, decode_message};
+use super::{AclCopyRequest, FeedRequest, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message};
 use crate::forward::request::RequestKind;
 use crate::forward::target::NodeCall;
 
@@ -14,8 +14,8 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         NodeCall::Slice => {
             decode_message::<SliceRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
         }
-        NodeCall::Summary => {
-            decode_message::<SummaryRequest>(body).ok().filter(|it| it.index > Index(0)).map(|it| it.wait_ms)
+        NodeCall::Feed => {
+            return decode_message::<FeedRequest>(body).map_or(RequestKind::Read, |request| request.kind());
         }
         NodeCall::Query => {
             decode_message::<PreparedQueryRequest>(body).ok().filter(|it| it.known.is_some()).map(|it| it.wait_ms)
@@ -23,7 +23,7 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
         NodeCall::AclCopy => {
             return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
         }
-        NodeCall::Ping | NodeCall::Authorize => None,
+        NodeCall::Ping | NodeCall::Authorize | NodeCall::Lookup | NodeCall::Link | NodeCall::Prefetch => None,
         NodeCall::Propose => return RequestKind::Write,
     };
     wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))

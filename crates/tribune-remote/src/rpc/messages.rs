@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -10,10 +11,9 @@ use serde::{Deserialize, Serialize};
 use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_core::acl::{AclId, DefaultPolicy, Rights, Rule, TokenSecret};
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryOrigin};
-use tribune_core::state::{InstanceCounts, SnapshotRecord};
+use tribune_core::state::SnapshotRecord;
 use tribune_core::{
-    Authority, AuthorizeError, CallError, DatacenterName, FoldedName, Index, ServiceName, Timestamp, TokenAuthority,
-    TokenSource, Topic,
+    Authority, AuthorizeError, CallError, DatacenterName, Index, Timestamp, TokenAuthority, TokenSource, Topic,
 };
 
 use crate::forward::error::ForwardError;
@@ -64,6 +64,10 @@ pub(crate) struct SliceRequest {
     /// Requests the service at this address instead of the topic.
     #[serde(default)]
     pub(crate) address: Option<IpAddr>,
+    /// Adds the sameness group that plain names fail over in to the slice of a service. Earlier versions cannot decode
+    /// it.
+    #[serde(default)]
+    pub(crate) with_failover_group: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -96,6 +100,9 @@ pub(crate) struct QueryResultVersion {
     /// it.
     #[serde(default)]
     pub(crate) context: Option<Index>,
+    /// Whether the failover datacenter is unreachable.
+    #[serde(default)]
+    pub(crate) is_stale: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,24 +113,9 @@ pub(crate) struct PreparedQueryResponse {
     /// The datacenter of the instances.
     pub(crate) datacenter: DatacenterName,
     pub(crate) records: Vec<SnapshotRecord>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SummaryRequest {
-    pub(crate) index: Index,
-    pub(crate) wait_ms: u64,
-    /// Whether the calling datacenter enforces ACLs, and so filters the summary by each reader's permissions here.
+    /// The age of the records, if their datacenter is unreachable.
     #[serde(default)]
-    pub(crate) is_guarded: bool,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SummaryResponse {
-    pub(crate) index: Index,
-    /// Whether this is a full summary, so that unlisted services do not exist.
-    pub(crate) whole: bool,
-    pub(crate) changed: Vec<(ServiceName, InstanceCounts)>,
-    pub(crate) gone: Vec<FoldedName>,
+    pub(crate) age: Option<Duration>,
 }
 
 /// A token's resolved permissions.

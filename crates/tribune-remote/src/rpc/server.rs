@@ -9,14 +9,11 @@ use http::{Request, Response, StatusCode};
 use http_body::Body;
 use serde::Serialize;
 use tokio::time::Instant;
-use tribune_core::{
-    AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Index, Topic,
-};
+use tribune_core::{AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Topic};
 use tribune_net::add_no_leader_hint;
 
 use super::messages::{
-    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SummaryRequest, SummaryResponse, decode_message,
-    encode_message, leaderless_error,
+    AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SliceRequest, decode_message, encode_message,
 };
 use super::slice::SharedSlices;
 use super::{ANSWER_BYTES_MAX, AdmissionWriter, WAIT_MAX, call_kind};
@@ -26,13 +23,14 @@ use crate::forward::response_body::{RemoteBody, full_body};
 use crate::forward::target::{NodeCall, RequestTarget};
 use crate::wan::forwarder::Forwarder;
 use crate::wan::query_failover::{PreparedQueryExecutor, QueryFailure};
+use crate::wan::restriction::RemoteCaller;
 
 /// Serves calls from other nodes on a server. Clones are cheap.
 #[derive(Clone)]
 pub struct RpcService {
     pub(super) own: DatacenterName,
-    /// The datacenter that ACLs are replicated from, or `None` in the primary itself.
-    pub(super) primary: Option<DatacenterName>,
+    /// The primary datacenter, until a promotion overrides it.
+    pub(super) configured_primary: DatacenterName,
     /// Records the admission of datacenters that present a replication token.
     pub(super) admission_writer: Option<Arc<dyn AdmissionWriter>>,
     pub(super) authorizer: Arc<dyn Authorizer>,
@@ -53,10 +51,10 @@ impl RpcService {
         forwarder: Option<Forwarder>,
     ) -> Self {
         let executor = PreparedQueryExecutor::new(own.clone(), catalog.clone());
-        let (primary, shared_slices) = (None, Arc::default());
+        let (configured_primary, shared_slices) = (own.clone(), Arc::default());
         Self {
             own,
-            primary,
+            configured_primary,
             admission_writer: None,
             authorizer,
             catalog,
@@ -66,11 +64,11 @@ impl RpcService {
         }
     }
 
-    /// Sets the primary datacenter for ACL replication. Unless that is the local datacenter, this service then rejects
-    /// replication requests.
+    /// Sets the configured primary datacenter. This service rejects replication requests while the local datacenter is
+    /// not the primary.
     #[must_use]
     pub fn with_primary(self, primary: DatacenterName) -> Self {
-        Self { primary: Some(primary).filter(|primary| *primary != self.own), ..self }
+        Self { configured_primary: primary, ..self }
     }
 
     /// Sets the prepared query executor. The default one does not fail over to other datacenters.
@@ -91,7 +89,7 @@ impl RpcService {
         }
     }
 
-    fn has_leader(&self) -> bool {
+    pub(super) fn has_leader(&self) -> bool {
         self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted)
     }
 
@@ -130,19 +128,31 @@ impl RpcService {
         answered.unwrap_or_else(|failure| failure.to_peer())
     }
 
-    /// Serves a call from a server of another datacenter. `via` lists the datacenters that the call has passed; the
-    /// gateway has verified the last one against its certificate.
+    /// Serves a call from a server of another datacenter.
     pub(crate) async fn answer_datacenter(
         &self,
         call: NodeCall,
         forwarded: &ForwardedRequest,
-        via: &[String],
+        caller: &RemoteCaller,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
-            NodeCall::AclCopy => self.answer_acl_copy(forwarded, via).await,
-            NodeCall::Summary => self.answer_summary(forwarded, via).await,
+            NodeCall::AclCopy => self.answer_acl_copy(forwarded, &caller.via).await,
+            NodeCall::Feed => self.answer_feed(&forwarded.body, caller).await,
+            NodeCall::Slice => {
+                // Sameness groups apply only within their datacenter.
+                let request = SliceRequest { with_failover_group: false, ..decode_message(&forwarded.body)? };
+                self.answer_locally(call, &ForwardedRequest { body: encode_message(&request)?, ..forwarded.clone() })
+                    .await
+            }
             call => self.answer_locally(call, forwarded).await,
         }
+    }
+
+    /// Caches the remote services that another server of this datacenter names.
+    pub(crate) fn answer_prefetch(&self, body: &[u8]) -> Result<Response<RemoteBody>, ForwardError> {
+        let wanted: Vec<(DatacenterName, Topic)> = decode_message(body)?;
+        self.query_executor.mirror().into_iter().for_each(|mirror| mirror.prefetch(&wanted));
+        encoded_response(())
     }
 
     /// Serves a call from local state. The caller is authorized by its token; the node's certificate alone grants
@@ -184,46 +194,10 @@ impl RpcService {
                     let command: AgentCommand = decode_message(body)?;
                     result_response(self.catalog.propose(command, &caller).await)
                 }
-                NodeCall::Summary | NodeCall::AclCopy => Err(agent_refusal()),
+                NodeCall::Lookup => self.answer_lookup(decode_message(body)?, caller).await,
+                NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }
         })
-    }
-
-    async fn answer_summary(
-        &self,
-        forwarded: &ForwardedRequest,
-        via: &[String],
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let question: SummaryRequest = decode_message(&forwarded.body)?;
-        let is_guarded = question.is_guarded;
-        let caller = self.authorize_summary(is_guarded, forwarded, via).await?;
-        let summary = self.read_summary(question, &caller).await;
-        if self.authorize_summary(is_guarded, forwarded, via).await? != caller {
-            return Err(ForwardError::refused(StatusCode::FORBIDDEN, "the caller's permissions have changed: retry"));
-        }
-        match summary {
-            Ok(answer) => encoded_response(answer),
-            Err(error) => {
-                let text = error.reason().to_owned();
-                Ok(mark_leaderless(text_response(StatusCode::INTERNAL_SERVER_ERROR, text)))
-            }
-        }
-    }
-
-    async fn read_summary(&self, question: SummaryRequest, caller: &Authority) -> Result<SummaryResponse, CallError> {
-        let SummaryRequest { index, wait_ms, .. } = question;
-        let (topic, wait) = (Topic::Catalog, Duration::from_millis(wait_ms).min(WAIT_MAX));
-        let mut state = self.catalog.cached(&topic, caller).ok_or_else(leaderless_error)?;
-        if index > Index(0) {
-            state = self.catalog.wait_for_change(&topic, index, wait, caller).await?;
-        }
-        // A caller that is ahead of this server was following another one, so send a full summary.
-        let known = Some(index).filter(|index| *index <= state.index());
-        let changes = known.and_then(|index| state.instance_counts_after(index, caller));
-        let whole = changes.is_none() || index == Index(0);
-        let changes = changes.or_else(|| state.instance_counts_after(Index(0), caller)).unwrap_or_default();
-        let index = state.index_of(&Topic::Catalog);
-        Ok(SummaryResponse { index, whole, changed: changes.changed, gone: changes.removed })
     }
 }
 

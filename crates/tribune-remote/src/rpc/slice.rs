@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-use tribune_core::state::View;
+use tribune_core::state::{SnapshotRecord, View};
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
 
 use super::server::{bounded_response, refuse_caller, result_response};
@@ -30,6 +30,7 @@ pub(super) struct SharedSlices(Mutex<VecDeque<(SharedSliceKey, Arc<OnceCell<Byte
 struct SharedSliceKey {
     authority: Authority,
     topic: Topic,
+    with_failover_group: bool,
     state_index: Index,
     rights_index: Index,
 }
@@ -53,7 +54,7 @@ impl RpcService {
                 let records = read.state.view(&read.authority).address_slice(address);
                 result_response(Ok(SliceResponse { index: Index(0), records }))
             }
-            None => Box::pin(self.encode_slice(request.topic, read)).await,
+            None => Box::pin(self.encode_slice(request, read)).await,
         }
     }
 
@@ -65,7 +66,7 @@ impl RpcService {
             false => (catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),
         };
         let authority = if caller.predates(&state) { authorizer.renew(&caller).await? } else { caller };
-        let topics = &slice_topics(&request.topic, state.view(&authority));
+        let topics = &slice_topics(request, state.view(&authority));
         if request.index == Index(0) || topics.visible_index(state.view(&authority)) > request.index {
             return Ok(WatchOutcome { state, authority });
         }
@@ -74,17 +75,25 @@ impl RpcService {
         Watch { catalog, authorizer, topics, consistency }.wait(&authority, request.index, wait).await
     }
 
-    async fn encode_slice(&self, topic: Topic, read: WatchOutcome) -> Result<Response<RemoteBody>, ForwardError> {
+    async fn encode_slice(
+        &self,
+        request: SliceRequest,
+        read: WatchOutcome,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
         let WatchOutcome { state, authority } = read;
-        let is_long = state.estimated_bytes(&topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
+        let is_long = state.estimated_bytes(&request.topic, SHARED_SLICE_BYTES_MIN) >= SHARED_SLICE_BYTES_MIN;
         let shared = is_long.then(|| {
             let (state_index, rights_index) = (state.index(), authority.rights_index(&state));
-            let (authority, topic) = (authority.clone(), topic.clone());
-            self.shared_slices.cell(SharedSliceKey { authority, topic, state_index, rights_index })
+            let (authority, topic, with_failover_group) =
+                (authority.clone(), request.topic.clone(), request.with_failover_group);
+            self.shared_slices.cell(SharedSliceKey { authority, topic, with_failover_group, state_index, rights_index })
         });
         let response = move || {
             let view = state.view(&authority);
-            SliceResponse { index: slice_topics(&topic, view).visible_index(view), records: view.slice(&topic) }
+            let mut records = view.slice(&request.topic);
+            let group = state.default_failover_group().filter(|_| includes_group(&request));
+            records.extend(group.map(|group| SnapshotRecord::ConfigEntry(Box::new(group.clone()))));
+            SliceResponse { index: slice_topics(&request, view).visible_index(view), records }
         };
         let Some(shared) = shared else { return result_response(Ok(response())) };
         let encode = async || {
@@ -112,9 +121,17 @@ impl SharedSlices {
 }
 
 /// Returns the topics that a slice depends on. An unknown node name may be a node ID, which any node change can affect.
-fn slice_topics(topic: &Topic, view: View<'_>) -> WatchedTopics {
-    WatchedTopics::new(match topic {
+fn slice_topics(request: &SliceRequest, view: View<'_>) -> WatchedTopics {
+    let mut topics = WatchedTopics::new(match &request.topic {
         Topic::Node(key) if view.node(key.as_str()).is_none() => Topic::Nodes,
         topic => topic.clone(),
-    })
+    });
+    if includes_group(request) {
+        topics.add_topic(Topic::Config);
+    }
+    topics
+}
+
+fn includes_group(request: &SliceRequest) -> bool {
+    request.with_failover_group && matches!(request.topic, Topic::Service(_))
 }

@@ -1,117 +1,105 @@
-//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged; all others are forwarded.
+//! Routing by datacenter. Requests with no `?dc` or the local one pass through unchanged, as do the reads that the local
+//! routes serve from the cache of remote services. All others are forwarded.
 
 use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::response::IntoResponse;
-use http::{Method, Response, StatusCode, request};
-use tribune_api::query_parameters::{decode_path_segment, may_name};
-use tribune_api::{Layout, QueryParameters};
-use tribune_core::acl::{Access, Resource, TokenSecret};
-use tribune_core::{AuthorizeError, Authorizer, DatacenterName};
+use http::{Method, StatusCode};
+use tribune_api::query_parameters::{may_name, routed_path};
+use tribune_api::read_scope::{is_served_from_remote_cache, supports_all_datacenters};
+use tribune_api::{OriginAgent, QueryParameters};
+use tribune_core::acl::TokenSecret;
+use tribune_core::federation::ALL_DATACENTERS;
+use tribune_core::{Authorizer, DatacenterName};
 
 use crate::forward::error::ForwardError;
 use crate::forward::request::request_token;
-use crate::forward::response_body::RemoteBody;
 use crate::forward::target::ApiPath;
 use crate::wan::forwarder::Forwarder;
-use crate::wan::service_summary::ServiceSummaries;
 
 /// Endpoints that ignore `?dc`: agent state, received events, and datacenter lists.
-const LOCAL_PREFIXES: [&str; 4] =
-    ["/v1/agent/", "/v1/event/list", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"];
-/// Path prefix of the endpoint that lists the datacenters where a service is healthy.
-const SUMMARY_PREFIX: &str = "/v1/tribune/services/";
-/// Path suffix of that endpoint.
-const SUMMARY_SUFFIX: &str = "/datacenters";
+const LOCAL_PREFIXES: [&str; 5] =
+    ["/v1/agent/", "/v1/event/list", "/v1/catalog/datacenters", "/v1/coordinate/datacenters", "/v1/tribune/services/"];
+/// The error for `?dc=_all` on any other route.
+const ALL_IS_UNSUPPORTED: &str = "?dc=_all is supported only for GET on /v1/health/service/, /v1/catalog/service/ and \
+                                  /v1/catalog/services; name one datacenter";
 
 /// A layer in front of a node's single-datacenter routes.
 pub struct DcLayer {
     own: DatacenterName,
     forwarder: Option<Forwarder>,
-    summaries: Option<ServiceSummaries>,
     authorizer: Arc<dyn Authorizer>,
+    use_cache: bool,
 }
 
 impl DcLayer {
-    /// Creates a layer for a node in datacenter `own`. Without a forwarder, all other datacenters are unknown. With
-    /// summaries, it serves `GET /v1/tribune/services/<name>/datacenters`, which shows authorized callers where a
-    /// service is healthy.
-    pub fn new(
-        own: DatacenterName,
-        forwarder: Option<Forwarder>,
-        summaries: Option<ServiceSummaries>,
-        authorizer: Arc<dyn Authorizer>,
-    ) -> Self {
-        Self { own, forwarder, summaries, authorizer }
+    /// Creates a layer for a node in datacenter `own`. Without a forwarder, all other datacenters are unknown.
+    pub fn new(own: DatacenterName, forwarder: Option<Forwarder>, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { own, forwarder, authorizer, use_cache: true }
     }
 
-    /// Returns whether a request concerns other datacenters and must go to [`DcLayer::answer`].
+    /// Sets whether `?cached` has an effect on the requests that enter at this node (`http_config.use_cache`).
+    #[must_use]
+    pub fn with_use_cache(self, use_cache: bool) -> Self {
+        Self { use_cache, ..self }
+    }
+
+    /// Returns whether a request must go to [`DcLayer::answer`] instead of the local routes.
     pub fn is_remote(&self, request: &Request) -> bool {
-        let is_summary = self.summaries.is_some() && summarized_service(request).is_some();
-        is_summary || remote_datacenter(&self.own, request.uri()).is_some()
+        let Some(query) = remote_query(&self.own, request.uri()) else { return false };
+        if request.method() != Method::GET {
+            return true;
+        }
+        let (path, name) = (routed_path(request.uri().path()), query.datacenter().unwrap_or_default());
+        if name.eq_ignore_ascii_case(ALL_DATACENTERS) {
+            return !supports_all_datacenters(&path);
+        }
+        !(is_served_from_remote_cache(&path, &query) && self.may_use_cache(name, &query, request))
     }
 
     /// Handles a request that concerns other datacenters.
     pub async fn answer(&self, request: Request) -> axum::response::Response {
-        if let Some(summaries) = &self.summaries
-            && let Some(service) = summarized_service(&request)
-        {
-            let answered = Box::pin(self.answer_summary(summaries, &service, request.into_parts().0)).await;
-            return answered.unwrap_or_else(|failure| failure.to_response()).into_response();
+        let named = remote_datacenter(&self.own, request.uri()).map(|name| name.to_lowercase());
+        if named.as_deref() == Some(ALL_DATACENTERS) {
+            return ForwardError::refused(StatusCode::BAD_REQUEST, ALL_IS_UNSUPPORTED).to_response().into_response();
         }
-        let named = remote_datacenter(&self.own, request.uri());
-        match (named.and_then(|name| DatacenterName::new(name.to_lowercase()).ok()), &self.forwarder) {
+        match (named.and_then(|name| DatacenterName::new(name).ok()), &self.forwarder) {
             (Some(datacenter), Some(forwarder)) => forwarder.answer(&datacenter, request).await.into_response(),
             _ => ForwardError::UnknownDatacenter.to_response().into_response(),
         }
     }
-}
 
-impl DcLayer {
-    /// Serves a service summary. Checks ACLs here, because no later layer does.
-    async fn answer_summary(
-        &self,
-        summaries: &ServiceSummaries,
-        service: &str,
-        request: request::Parts,
-    ) -> Result<Response<RemoteBody>, ForwardError> {
-        let query = QueryParameters::parse(request.uri.query().unwrap_or_default())?;
-        let layout = if query.is_pretty() { Layout::Pretty } else { Layout::Compact };
-        let forbidden = |text: String| ForwardError::refused(StatusCode::FORBIDDEN, text);
-        let secret = request_token(&query, &request.headers);
-        let caller = match self.authorizer.authorize(&secret.map_or(TokenSecret::ANONYMOUS, TokenSecret::new)).await {
-            Ok(caller) => caller,
-            Err(AuthorizeError::UnknownToken) => return Err(forbidden(AuthorizeError::UnknownToken.to_string())),
-            Err(AuthorizeError::Call(error)) => {
-                return Err(ForwardError::refused(StatusCode::INTERNAL_SERVER_ERROR, error.reason()));
-            }
+    /// Returns whether the cache of remote services may serve a caller. A token that is unknown here may be known in
+    /// the other datacenter, so its requests are forwarded.
+    fn may_use_cache(&self, name: &str, query: &QueryParameters, request: &Request) -> bool {
+        let (Some(forwarder), Ok(datacenter)) = (&self.forwarder, DatacenterName::new(name.to_lowercase())) else {
+            return false;
         };
-        let required = caller.require(Resource::Service, service, Access::Read);
-        required.map_err(|denied| forbidden(denied.to_string()))?;
-        let default = self.authorizer.default_policy().unwrap_or_default();
-        Ok(summaries.respond(service, &caller, default, layout))
+        let origin = request.extensions().get::<Arc<OriginAgent>>();
+        let secret = || request_token(query, request.headers()).map_or(TokenSecret::ANONYMOUS, TokenSecret::new);
+        origin.map_or(self.use_cache, |origin| origin.settings.use_cache)
+            && !matches!(forwarder.topology().route(&datacenter), Err(ForwardError::UnknownDatacenter))
+            && (self.authorizer.default_policy().is_none() || self.authorizer.cached(&secret()).is_some())
     }
 }
 
-/// Returns the service named in a summary request.
-fn summarized_service(request: &Request) -> Option<String> {
-    let name = request.uri().path().strip_prefix(SUMMARY_PREFIX)?.strip_suffix(SUMMARY_SUFFIX)?;
-    let is_one_name = request.method() == Method::GET && !name.is_empty() && !name.contains('/');
-    is_one_name.then(|| decode_path_segment(name).ok()).flatten()
+/// Returns the remote datacenter that an API request targets, which may be `_all`.
+pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
+    remote_query(own, uri)?.datacenter().map(str::to_owned)
 }
 
-/// Returns the remote datacenter that an API request targets. A request with a malformed query stays local, where it is
-/// rejected with the reason.
-pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
-    let raw = uri.query().filter(|raw| may_name(raw, "dc"))?;
+/// Returns the query of an API request that names another datacenter. A request with a malformed query stays local,
+/// where it is rejected with the reason.
+fn remote_query(own: &DatacenterName, uri: &http::Uri) -> Option<QueryParameters> {
+    let raw = uri.query().filter(|raw| may_name(raw, "dc") || may_name(raw, "datacenter"))?;
     let path = ApiPath::new(uri.path())?;
     let path = path.routed();
     if LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
         return None;
     }
     let query = QueryParameters::parse(raw).ok()?;
-    query.get_non_empty("dc").filter(|dc| !dc.eq_ignore_ascii_case(own.as_str())).map(str::to_owned)
+    query.datacenter().is_some_and(|name| !name.eq_ignore_ascii_case(own.as_str())).then_some(query)
 }
 
 #[cfg(test)]
@@ -122,7 +110,7 @@ mod tests {
     use super::*;
 
     async fn ask(uri: &str) -> (u16, String) {
-        let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, None, Arc::new(NoAccessControl));
+        let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
         let request = Request::get(uri).body(Body::empty()).unwrap();
         let response = match layer.is_remote(&request) {
             false => request.uri().to_string().into_response(),
@@ -150,9 +138,22 @@ mod tests {
             "/rpc/propose?dc=dc2",
             "/gossip/packet?dc=dc2",
             "/?dc=dc2",
+            "/v1/catalog/nodes?datacenter=dc1",
+            "/v1/catalog/nodes?dc=dc1&datacenter=dc2",
+            "/v1/catalog/services?dc=_all",
+            "/v1/health/service/web?datacenter=_ALL",
         ] {
             assert_eq!(ask(uri).await, (200, uri.to_owned()));
         }
+    }
+
+    #[tokio::test]
+    async fn only_some_reads_cover_all_datacenters() {
+        assert_eq!(ask("/v1/kv/a?dc=_all").await, (400, ALL_IS_UNSUPPORTED.to_owned()));
+        let layer = DcLayer::new(DatacenterName::new("dc1").unwrap(), None, Arc::new(NoAccessControl));
+        let write = Request::put("/v1/catalog/services?dc=_all").body(Body::empty()).unwrap();
+        assert!(layer.is_remote(&write));
+        assert_eq!(layer.answer(write).await.status(), 400);
     }
 
     #[tokio::test]
@@ -162,6 +163,8 @@ mod tests {
             "/v1/catalog/nodes?%64%63=x",
             "/v1/health/service/web?passing&dc=%64c2",
             "/v1/status/leader?dc=x",
+            "/v1/catalog/nodes?datacenter=dc2",
+            "/v1/health/service/web?cached&dc=dc2",
             "/v1/event/fire/deploy?dc=dc2",
         ] {
             assert_eq!(ask(uri).await, (500, "No path to datacenter".to_owned()));

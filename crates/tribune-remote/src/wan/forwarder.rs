@@ -2,31 +2,36 @@
 //! one third datacenter.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use http::{Request, Response};
+use bytes::Bytes;
+use futures::future::join_all;
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName};
 use tribune_net::{
-    BalancedRequest, Balancer, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery, EndpointStatus, NodeTransport,
-    RemoteBody, without_leaderless_mark,
+    BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint,
+    NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_leaderless_mark,
 };
 
 use crate::forward::error::ForwardError;
 use crate::forward::fetcher::{DatacenterTransport, ForwardingConfig, ResponseFetcher};
-use crate::forward::request::{self, ForwardedRequest};
+use crate::forward::request::{self, CLUSTER_HEADER, ForwardedRequest, RequestKind, TO_CLUSTER_HEADER};
 use crate::forward::target::NodeCall;
+use crate::rpc::COLLECT_MAX;
 use crate::wan::outbound_tokens::OutboundTokens;
+use crate::wan::topology::{WanRoute, WanTopology};
 
 /// These routes need no token, so none is sent. `tribune status` and the web UI call them in every datacenter.
 const STATUS_PREFIX: &str = "/v1/status/";
-/// The share of the contact timeout given to the direct route when relays are available.
-const DIRECT_TIME_SHARE: f64 = 0.5;
+/// Time after which an unanswered read has the link checked, so that the route is up to date soon after the read fails.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Time for which a datacenter that failed to reach another is not used as a relay to it.
 const FAILED_RELAY_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of remembered failed relay pairs.
@@ -45,21 +50,27 @@ impl Forwarder {
         own: DatacenterName,
         catalog: Arc<dyn Catalog>,
         transport: Arc<dyn NodeTransport>,
-        discovery: Arc<dyn EndpointDiscovery>,
+        topology: Arc<dyn WanTopology>,
         config: ForwardingConfig,
     ) -> Self {
-        let balancer = Balancer::new(transport, request::ping_request(&own), config.seed);
-        let (tokens, failed_relays) = (OutboundTokens::new(catalog), Mutex::default());
-        let route = Arc::new(FederationTransport { own, tokens, balancer, discovery, failed_relays });
-        let exchange = Arc::new(ResponseFetcher::new(route.clone(), config));
-        Self { transport: route, fetcher: exchange }
+        let transport = Arc::new(FederationTransport {
+            balancer: Balancer::for_wan(transport.clone(), request::ping_request(&own), config.seed),
+            own,
+            tokens: OutboundTokens::new(catalog.clone()),
+            catalog,
+            nodes: transport,
+            topology,
+            failed_relays: Mutex::default(),
+        });
+        let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
+        Self { transport, fetcher }
     }
 
     /// Serves a client's request for `datacenter`, from the cache if the client allows it. Failures become responses
     /// with Consul's error messages.
     pub async fn answer<B>(&self, datacenter: &DatacenterName, request: Request<B>) -> Response<RemoteBody>
     where
-        B: Body<Data = bytes::Bytes>,
+        B: Body<Data = Bytes>,
         B::Error: std::error::Error + 'static,
     {
         // Boxed to keep the futures of local requests small.
@@ -76,33 +87,17 @@ impl Forwarder {
 
     /// Returns all known datacenters, including the local one.
     pub fn datacenters(&self) -> Vec<DatacenterName> {
-        self.transport.discovery.datacenters()
-    }
-
-    /// Returns all known datacenters with their median round-trip time, nearest first. The local one has zero; those
-    /// without a measurement come last.
-    pub fn distances(&self) -> Vec<(DatacenterName, Option<Duration>)> {
-        let distance = |datacenter: DatacenterName| {
-            let there = self.transport.discovery.gateways(&datacenter);
-            let mut trips: Vec<Duration> = there.iter().filter_map(|it| it.round_trip).collect();
-            trips.sort_unstable();
-            let median = trips.get(trips.len() / 2).copied();
-            let is_own = datacenter == self.transport.own;
-            (datacenter, if is_own { Some(Duration::ZERO) } else { median })
-        };
-        let mut all: Vec<_> = self.datacenters().into_iter().map(distance).collect();
-        all.sort_by_key(|(name, distance)| (distance.unwrap_or(Duration::MAX), name.clone()));
-        all
+        self.transport.topology.datacenters()
     }
 
     /// Returns the recent health of a datacenter's gateways, best first.
     pub fn gateway_statuses(&self, datacenter: &DatacenterName) -> Vec<EndpointStatus> {
-        self.transport.balancer.statuses(&self.transport.discovery.gateways(datacenter))
+        self.transport.balancer.statuses(&self.transport.topology.gateways(datacenter))
     }
 
     /// Returns the time of the last contact with a datacenter, or `None` if there was none.
     pub fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
-        self.transport.balancer.last_contact(datacenter)
+        self.transport.last_contact(datacenter)
     }
 
     /// Relays another datacenter's request directly, without a further relay.
@@ -111,17 +106,42 @@ impl Forwarder {
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let FederationTransport { own, balancer, discovery, .. } = &*self.transport;
-        if !discovery.datacenters().contains(datacenter) {
-            return Err(ForwardError::UnknownDatacenter);
+        let transport = &*self.transport;
+        let route = transport.topology.route(datacenter)?;
+        if !route.is_direct {
+            return Err(ForwardError::Unreachable);
         }
         metrics::counter!("tribune.wan.relayed").increment(1);
-        let request = forwarded.via(own).to_balanced()?;
-        let gateways = discovery.gateways(datacenter);
-        let contact_timeout = CONTACT_TIMEOUT.mul_f64(1.0 - DIRECT_TIME_SHARE) + balancer.latency_allowance(&gateways);
-        let sent = balancer.send(&gateways, &request, contact_timeout).await;
-        let response = sent.map_err(|error| ForwardError::from_call(error, request.kind))?;
-        self.transport.check_response(datacenter, response)
+        if forwarded.target.node_call() == Some(NodeCall::Feed) {
+            let endpoint = transport.topology.stream_endpoint(datacenter, false).await;
+            let endpoint = endpoint.map_err(|_| ForwardError::Unreachable)?;
+            return Box::pin(transport.send_pinned(datacenter, &endpoint, forwarded)).await;
+        }
+        let request = transport.address(forwarded, &route)?;
+        let sent = transport.send_directly(datacenter, &request).await;
+        transport.check_response(datacenter, sent.map_err(|error| ForwardError::from_call(error, request.kind))?)
+    }
+
+    /// Sends a call to the WAN port of each server of this datacenter, including this one. Failures are only logged.
+    pub(crate) async fn notify_own_servers(&self, call: NodeCall, body: Bytes) {
+        let FederationTransport { own, nodes, topology, .. } = &*self.transport;
+        let forwarded = ForwardedRequest::node_call(call, body, RequestKind::Read).via(own);
+        let Ok(request) = forwarded.to_request() else { return };
+        let (servers, deadline) = (topology.gateways(own), Instant::now() + WAN_SILENCE_MAX);
+        let calls: Vec<_> = servers.iter().map(|to| nodes.fetch(&to.endpoint, request.clone(), deadline)).collect();
+        for error in join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(?call, %error, "failed to notify a server of this datacenter");
+        }
+    }
+
+    /// Returns the members of the federation and the routes to them.
+    pub(crate) fn topology(&self) -> &Arc<dyn WanTopology> {
+        &self.transport.topology
+    }
+
+    /// Returns the catalog of this datacenter.
+    pub(crate) fn catalog(&self) -> &Arc<dyn Catalog> {
+        &self.transport.catalog
     }
 
     /// Returns the underlying uncached transport.
@@ -133,9 +153,12 @@ impl Forwarder {
 /// Reaches other datacenters, directly or by relay.
 struct FederationTransport {
     own: DatacenterName,
+    catalog: Arc<dyn Catalog>,
     tokens: OutboundTokens,
     balancer: Balancer,
-    discovery: Arc<dyn EndpointDiscovery>,
+    /// For the calls that go to one particular server.
+    nodes: Arc<dyn NodeTransport>,
+    topology: Arc<dyn WanTopology>,
     /// Maps `(relay, target)` pairs that failed to the time at which the entry expires.
     failed_relays: Mutex<HashMap<(DatacenterName, DatacenterName), Instant>>,
 }
@@ -147,45 +170,38 @@ impl DatacenterTransport for FederationTransport {
         datacenter: &DatacenterName,
         forwarded: ForwardedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let known = self.discovery.datacenters();
-        if !known.contains(datacenter) {
-            return Err(ForwardError::UnknownDatacenter);
+        if matches!(forwarded.target.node_call(), Some(NodeCall::Feed | NodeCall::AclCopy)) {
+            return Box::pin(self.send_stream_call(datacenter, forwarded)).await;
         }
-        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. It goes to the
-        // configured primary, which this datacenter may not have learned to trust yet.
-        let (shown, relays) = match forwarded.target.node_call() {
-            Some(NodeCall::AclCopy) => (forwarded.token(), Vec::new()),
-            _ if forwarded.target.path().starts_with(STATUS_PREFIX) => {
-                (TokenSecret::ANONYMOUS, self.usable_relays(known, datacenter))
-            }
-            _ => (self.tokens.shown_in(datacenter, forwarded.token())?, self.usable_relays(known, datacenter)),
+        let route = self.topology.route(datacenter)?;
+        if !route.exists() {
+            metrics::counter!("tribune.wan.failed_fast").increment(1);
+            return Err(ForwardError::Unreachable);
+        }
+        let shown = match forwarded.target.path().starts_with(STATUS_PREFIX) {
+            true => TokenSecret::ANONYMOUS,
+            false => self.tokens.shown_in(datacenter, forwarded.token())?,
         };
-        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown));
-        let request = forwarded.with_datacenter(datacenter).via(&self.own).to_balanced()?;
-        let gateways = self.discovery.gateways(datacenter);
-        let distance = self.balancer.latency_allowance(&gateways);
-        let contact_timeout = match relays.is_empty() {
-            true => CONTACT_TIMEOUT,
-            false => CONTACT_TIMEOUT.mul_f64(DIRECT_TIME_SHARE),
+        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
+        let request = self.address(forwarded, &route)?;
+        if !route.is_direct {
+            let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
+            return relayed.inspect_err(|_| self.topology.suspect(datacenter));
+        }
+        let is_rejected = match self.send_directly(datacenter, &request).await {
+            Ok(response) => return self.check_response(datacenter, response),
+            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_call(error, request.kind)),
+            Err(error) => matches!(error, CallError::Refused(_)),
         };
-        match self.balancer.send(&gateways, &request, contact_timeout + distance).await {
-            Ok(response) => self.check_response(datacenter, response),
-            Err(error @ CallError::Unknown(_)) => Err(ForwardError::from_call(error, request.kind)),
-            Err(CallError::NotSent(_)) => self.send_by_relay(datacenter, &relays, &request).await,
-            Err(CallError::Refused(_)) => {
-                let relayed = self.send_by_relay(datacenter, &relays, &request).await;
-                relayed.map_err(|failure| match failure {
-                    ForwardError::Unreachable => {
-                        ForwardError::NotFederated { from: self.own.clone(), there: datacenter.clone() }
-                    }
-                    other => other,
-                })
-            }
+        match Box::pin(self.send_by_relay(datacenter, self.neighbors(), &request)).await {
+            Err(ForwardError::Unreachable) if is_rejected => Err(self.not_federated(datacenter)),
+            relayed => relayed,
         }
     }
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
-        self.balancer.last_contact(datacenter)
+        let confirmed_at = self.topology.route(datacenter).ok().and_then(|route| route.confirmed_at);
+        self.balancer.last_contact(datacenter).max(confirmed_at)
     }
 
     fn token_version(&self, datacenter: &DatacenterName, secret: &TokenSecret) -> Option<u64> {
@@ -194,36 +210,142 @@ impl DatacenterTransport for FederationTransport {
 }
 
 impl FederationTransport {
-    /// Sends a request through the relay datacenters, one at a time, nearest first.
+    /// Names the sending and the receiving cluster, so that no other cluster of the same name processes the request.
+    fn address(&self, mut forwarded: ForwardedRequest, route: &WanRoute) -> Result<BalancedRequest, ForwardError> {
+        for (name, cluster) in [(CLUSTER_HEADER, &self.topology.identity()), (TO_CLUSTER_HEADER, &route.cluster)] {
+            if let Some(value) = cluster.as_ref().and_then(|cluster| HeaderValue::from_str(&cluster.0).ok()) {
+                forwarded.headers.insert(name, value);
+            }
+        }
+        forwarded.via(&self.own).to_balanced()
+    }
+
+    /// Returns the time without a byte after which these servers count as unreachable.
+    fn silence_limit(&self, gateways: &[DiscoveredEndpoint]) -> Duration {
+        WAN_SILENCE_MAX + self.balancer.latency_allowance(gateways)
+    }
+
+    /// Sends a request to a server of the datacenter, and has the link checked if that fails.
+    async fn send_directly(
+        &self,
+        datacenter: &DatacenterName,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let gateways = self.topology.gateways(datacenter);
+        let mut sending = pin!(self.balancer.send(&gateways, request, self.silence_limit(&gateways)));
+        let sent = match request.kind {
+            RequestKind::Read => match timeout(SUSPECT_AFTER, &mut sending).await {
+                Ok(sent) => sent,
+                Err(_) => {
+                    self.topology.suspect(datacenter);
+                    sending.await
+                }
+            },
+            RequestKind::Wait(_) | RequestKind::Watch(_) | RequestKind::Write => sending.await,
+        };
+        sent.inspect_err(|_| self.topology.suspect(datacenter))
+    }
+
+    /// Sends a feed or ACL replication call to the server that the link is connected to.
+    async fn send_stream_call(
+        &self,
+        datacenter: &DatacenterName,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        // ACL replication is authenticated by the certificates of both ends, so it takes no relay. Its token goes to
+        // the primary, which this datacenter may not have learned to trust yet.
+        let is_feed = forwarded.target.node_call() == Some(NodeCall::Feed);
+        let endpoint = self.topology.stream_endpoint(datacenter, is_feed).await?;
+        if endpoint.datacenter != *datacenter && !self.may_relay(&endpoint.datacenter) {
+            return Err(ForwardError::Unreachable);
+        }
+        let shown = if is_feed { TokenSecret::ANONYMOUS } else { forwarded.token() };
+        let forwarded = forwarded.on_authority_of(&Authority::Bearer(shown)).with_datacenter(datacenter);
+        self.send_pinned(datacenter, &endpoint, forwarded).await
+    }
+
+    /// Sends a call to one server without pings, and abandons it when the link leaves that server.
+    async fn send_pinned(
+        &self,
+        datacenter: &DatacenterName,
+        endpoint: &NodeEndpoint,
+        forwarded: ForwardedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let BalancedRequest { request, kind, answer_timeout, begun, .. } =
+            self.address(forwarded, &self.topology.route(datacenter)?)?;
+        let silence = self.silence_limit(&self.topology.gateways(&endpoint.datacenter));
+        let sent = tokio::select! {
+            biased;
+            sent = self.nodes.send(endpoint, request, begun + answer_timeout + COLLECT_MAX) => sent,
+            () = self.topology.wait_for_move(datacenter, endpoint) => return Err(ForwardError::Unreachable),
+            () = wait_for_silence(&*self.nodes, endpoint, begun, silence), if kind == RequestKind::Read => {
+                Err(CallError::NotSent("the server is silent".to_owned()))
+            }
+        };
+        let is_rejection = |response: &Response<RemoteBody>| {
+            response.headers().get(FAILURE_HEADER).is_some_and(|code| code == NOT_FEDERATED)
+        };
+        let failure = match sent {
+            Ok(response) if is_rejection(&response) => self.not_federated(&endpoint.datacenter),
+            Ok(response) => match self.check_response(datacenter, response) {
+                // A relay that does not know the datacenter says nothing about its existence.
+                Err(_) => ForwardError::Unreachable,
+                answered => return answered,
+            },
+            Err(CallError::Refused(reason)) => ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, reason),
+            Err(error) => ForwardError::from_call(error, kind),
+        };
+        self.topology.suspect(datacenter);
+        Err(failure)
+    }
+
+    /// Sends a request through those of the candidates that may relay it, one at a time, nearest first.
     async fn send_by_relay(
         &self,
         datacenter: &DatacenterName,
-        relays: &[DatacenterName],
+        candidates: Vec<DatacenterName>,
         request: &BalancedRequest,
     ) -> Result<Response<RemoteBody>, ForwardError> {
-        let mut left: Vec<DiscoveredEndpoint> = relays.iter().flat_map(|dc| self.discovery.gateways(dc)).collect();
-        let contact_timeout = CONTACT_TIMEOUT.mul_f64(1.0 - DIRECT_TIME_SHARE);
-        let ends = Instant::now() + contact_timeout + self.balancer.latency_allowance(&left);
+        let relays = self.usable_relays(candidates, datacenter);
+        let mut left: Vec<DiscoveredEndpoint> = relays.iter().flat_map(|dc| self.topology.gateways(dc)).collect();
+        let silence = self.silence_limit(&left);
+        let ends = Instant::now() + silence;
         while !left.is_empty() && Instant::now() < ends {
-            let sent = self.balancer.send(&left, request, ends - Instant::now()).await;
+            let sent = self.balancer.send(&left, request, silence).await;
             let response = sent.map_err(|error| ForwardError::from_call(error, request.kind))?;
             if ForwardError::from_response(&response).is_none() {
                 return self.check_response(datacenter, response);
             }
-            let Some(through) = answering_datacenter(&response) else { break };
+            let Some(through) = answering_datacenter(&response).filter(|it| relays.contains(it)) else { break };
             self.note_failed_relay(&through, datacenter);
             left.retain(|held| held.endpoint.datacenter != through);
         }
         Err(ForwardError::Unreachable)
     }
 
-    /// Returns the third datacenters that may be able to relay to `to`.
-    fn usable_relays(&self, known: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
-        let now = Instant::now();
-        let others = known.into_iter().filter(|dc| *dc != self.own && dc != to && self.tokens.may_relay(dc));
-        let mut relays = self.failed_relays.lock();
-        relays.retain(|_, until| *until > now);
-        others.filter(|dc| !relays.contains_key(&(dc.clone(), to.clone()))).collect()
+    /// Returns the datacenters that have a direct link. They stand in as relays from the failure of a direct request
+    /// until the link has noticed it too and the route names the relays that are known to work.
+    fn neighbors(&self) -> Vec<DatacenterName> {
+        let mut others = self.topology.nearest();
+        others.retain(|other| self.topology.route(other).is_ok_and(|route| route.is_direct));
+        others
+    }
+
+    /// Returns the candidates that may be able to relay to `to`.
+    fn usable_relays(&self, mut candidates: Vec<DatacenterName>, to: &DatacenterName) -> Vec<DatacenterName> {
+        candidates.retain(|dc| *dc != self.own && dc != to && self.may_relay(dc));
+        let (now, mut failed) = (Instant::now(), self.failed_relays.lock());
+        failed.retain(|_, until| *until > now);
+        candidates.retain(|dc| !failed.contains_key(&(dc.clone(), to.clone())));
+        candidates
+    }
+
+    fn may_relay(&self, datacenter: &DatacenterName) -> bool {
+        self.tokens.may_relay(datacenter) && !self.topology.is_restricted(datacenter)
+    }
+
+    fn not_federated(&self, there: &DatacenterName) -> ForwardError {
+        ForwardError::NotFederated { from: self.own.clone(), there: there.clone() }
     }
 
     fn note_failed_relay(&self, through: &DatacenterName, to: &DatacenterName) {
@@ -250,7 +372,7 @@ impl FederationTransport {
 }
 
 /// Returns the datacenter that a response claims to come from.
-fn answering_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
+pub(crate) fn answering_datacenter(response: &Response<RemoteBody>) -> Option<DatacenterName> {
     let name = response.headers().get(request::FROM_HEADER)?.to_str().ok()?;
     DatacenterName::new(name).ok()
 }

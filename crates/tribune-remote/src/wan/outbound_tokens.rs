@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use http::StatusCode;
 use tribune_api::error::NO_CLUSTER_LEADER;
-use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
+use tribune_core::acl::{DefaultPolicy, TokenSecret};
 use tribune_core::state::AccessScope;
 use tribune_core::{Authority, Catalog, DatacenterName, State, Timestamp, TokenAuthority, Topic};
 
@@ -63,27 +63,6 @@ fn is_withheld(state: &State, datacenter: &DatacenterName, secret: &TokenSecret)
     let Some(token) = state.acl().token_by_secret(secret) else { return false };
     let is_valid = || token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
     (token.is_local || !state.acl().trusts(datacenter)) && is_valid()
-}
-
-/// Returns whether a caller may read a service in another datacenter, according to the local replicas of tokens and
-/// policies.
-pub(crate) fn may_read_service_elsewhere(
-    state: &State,
-    caller: &Authority,
-    datacenter: &DatacenterName,
-    default: DefaultPolicy,
-    service: &str,
-) -> bool {
-    match caller {
-        Authority::Unrestricted | Authority::Anonymous => true,
-        Authority::Bearer(_) => false,
-        Authority::Token(token) => {
-            let secret =
-                if is_withheld(state, datacenter, &token.secret) { &TokenSecret::ANONYMOUS } else { &token.secret };
-            let there = authorize_in(state, secret, datacenter, default);
-            there.is_some_and(|there| there.rights.allows(Resource::Service, service, Access::Read))
-        }
-    }
 }
 
 /// Resolves a token's permissions in a datacenter from local ACL data, with `default` as that datacenter's default

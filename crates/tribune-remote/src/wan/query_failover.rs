@@ -1,27 +1,20 @@
-//! Prepared query execution for DNS: returns local instances, or else those of the first failover datacenter that has
-//! any.
+//! DNS lookups on a server that its own state cannot answer: prepared queries, other datacenters, and searches across
+//! datacenters. The records of other datacenters come from the [`CatalogMirror`].
 //!
-//! ```text
-//!  own state ─ some ─▶ found here
-//!      ╰─ none ─▶ the other datacenters in the order of the query ─▶ cached slice, else fetch ─ some ─▶ found there
-//!                      ╰─ skipping recently unresponsive ones, if the caller cannot wait
-//! ```
-//!
-//! Datacenters are queried a few at a time with short timeouts, because DNS clients do not wait long. If a datacenter
-//! that may have instances does not respond, the result is an error rather than an empty answer.
+//! If nothing is found and a datacenter that may have instances is unreachable, the result of a prepared query is an
+//! error rather than an empty answer.
 
-use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::select_all;
-use futures::{StreamExt as _, stream};
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep};
 use tribune_core::acl::TokenSecret;
+use tribune_core::config_entry::SERVER_SERVICE;
 use tribune_core::dns::DnsSubject;
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs, SearchScope, ServiceSearch};
 use tribune_core::prepared_query::{
     NEAR_AGENT, NEAR_CLIENT, PreparedQueryDefinition, QueryOrigin, ServiceQuery, failover_datacenters, has_match,
 };
@@ -31,23 +24,11 @@ use tribune_core::{
     ReadConsistency, RemoteLookup, State, Topic, Watch, WatchedTopics, reauthorize_after,
 };
 
-use crate::catalog_cache::{CachedRecords, CatalogCache, SliceKey};
 use crate::forward::error::ForwardError;
 use crate::rpc::{self, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion};
-use crate::wan::forwarder::Forwarder;
+use crate::wan::mirror::{CatalogMirror, local_records};
 use crate::wan::outbound_tokens::authorize_in;
-use crate::wan::service_summary::ServiceSummaries;
 
-/// Total timeout for failover. It is shorter than a client agent's timeout for its server.
-const SEARCH_TIME: Duration = Duration::from_millis(2500);
-/// Timeout per datacenter, long enough for a handshake over a high-latency link.
-const DATACENTER_TIME: Duration = Duration::from_millis(1500);
-/// Number of datacenters queried concurrently.
-const CONCURRENT_DATACENTERS: usize = 4;
-/// Time for which an unresponsive datacenter is skipped before one query retries it.
-const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(5);
-/// Interval at which watched queries check other datacenters for changes.
-const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between results that are sent only because nodes or coordinates changed.
 const CONTEXT_PAUSE: Duration = Duration::from_secs(2);
 
@@ -75,73 +56,103 @@ impl From<CallError> for QueryFailure {
 struct QueryExecutorInner {
     own: DatacenterName,
     catalog: Arc<dyn Catalog>,
-    remotes: Option<RemoteDatacenters>,
+    mirror: Option<CatalogMirror>,
 }
 
-/// The other datacenters.
-struct RemoteDatacenters {
-    forwarder: Forwarder,
-    catalog_cache: CatalogCache,
-    summaries: ServiceSummaries,
-    /// The time at which each datacenter last failed to respond. Contains only known datacenters.
-    unresponsive: Mutex<HashMap<DatacenterName, Instant>>,
+/// A search for the first datacenter that has a matching instance.
+struct FailoverPlan {
+    local: FoundRecords,
+    order: Vec<DatacenterName>,
+    service: FoldedName,
+    criteria: ServiceQuery,
+}
+
+impl FailoverPlan {
+    fn matches(&self, found: &FoundRecords) -> bool {
+        has_match(found.state.view(&found.authority), &self.criteria)
+    }
+
+    /// Returns the result without a remote call, if possible.
+    fn peek(&self, mirror: Option<&CatalogMirror>) -> Option<FederatedRecords> {
+        let Some(mirror) = mirror else {
+            let is_found = self.order.contains(&self.local.datacenter) && self.matches(&self.local);
+            let parts = is_found.then(|| self.local.clone()).into_iter().collect();
+            return Some(FederatedRecords { parts, unreachable: Vec::new() });
+        };
+        mirror.peek_first_match(&self.local, &self.order, &self.service, &|found| self.matches(found))
+    }
+
+    async fn run(&self, mirror: Option<&CatalogMirror>) -> FederatedRecords {
+        match mirror {
+            Some(mirror) => {
+                mirror.first_match(&self.local, &self.order, &self.service, &|found| self.matches(found)).await
+            }
+            None => self.peek(None).unwrap_or_default(),
+        }
+    }
+
+    /// Converts the outcome to the result of the prepared query.
+    fn to_query_result(&self, mut records: FederatedRecords) -> Result<FoundRecords, CallError> {
+        let found = match records.parts.pop() {
+            Some(found) => found,
+            None if !records.unreachable.is_empty() => {
+                return Err(CallError::Unknown("a datacenter that may have instances did not respond".to_owned()));
+            }
+            // A sameness group may exclude the local instances.
+            None => FoundRecords { state: Arc::default(), ..self.local.clone() },
+        };
+        Ok(FoundRecords { query: self.local.query.clone(), ..found })
+    }
 }
 
 impl PreparedQueryExecutor {
     /// Creates an executor without failover, for datacenter `own`.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, remotes: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None }))
     }
 
-    /// Creates an executor that fails over to other datacenters. The catalog cache and summaries must belong to the
-    /// forwarder.
-    pub fn with_failover(
-        own: DatacenterName,
-        catalog: Arc<dyn Catalog>,
-        forwarder: Forwarder,
-        catalog_cache: CatalogCache,
-        summaries: ServiceSummaries,
-    ) -> Self {
-        let remotes = RemoteDatacenters { forwarder, catalog_cache, summaries, unresponsive: Mutex::default() };
-        Self(Arc::new(QueryExecutorInner { own, catalog, remotes: Some(remotes) }))
+    /// Creates an executor that fails over to other datacenters.
+    pub fn with_failover(own: DatacenterName, catalog: Arc<dyn Catalog>, mirror: CatalogMirror) -> Self {
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror) }))
+    }
+
+    pub(crate) fn mirror(&self) -> Option<&CatalogMirror> {
+        self.0.mirror.as_ref()
+    }
+
+    /// Returns the records of a service or node in another datacenter. Only an unknown datacenter is a rejection.
+    pub(crate) async fn read_remote(
+        &self,
+        datacenter: &DatacenterName,
+        topic: &Topic,
+        caller: &Authority,
+    ) -> Result<FoundRecords, CallError> {
+        let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
+        if !matches!(topic, Topic::Service(_) | Topic::Node(_)) {
+            return Err(CallError::NotSent("only services and nodes can be looked up".to_owned()));
+        }
+        let found = mirror.read(datacenter, topic, caller).await;
+        found.map_err(|error| if error.is_denied() { CallError::NotSent(error.reason().to_owned()) } else { error })
     }
 
     /// Returns the result of the query with this ID or name, if it is available without a remote call.
     fn peek(&self, name: &str, caller: &Authority) -> Option<FoundRecords> {
-        let (local, remotes) = self.0.look_up_locally(name, caller).ok()?;
-        let (Some(remotes), Some(query)) = (remotes, &local.query) else { return Some(local) };
-        let authority = &local.authority;
-        let topic = service_topic(query);
-        let mut all_known = true;
-        for datacenter in remotes.failover_order(&self.0.own, query) {
-            match remotes.catalog_cache.peek(&SliceKey::of_topic(&datacenter, &topic, authority)) {
-                Some(CachedRecords { records, is_current: true }) => {
-                    if has_match(records.state.view(&records.authority), &query.service) {
-                        return Some(FoundRecords { query: local.query, ..records });
-                    }
-                }
-                _ if remotes.was_unresponsive(&datacenter) => all_known = false,
-                _ => return None,
-            }
+        match self.0.look_up_locally(name, caller).ok()? {
+            (local, None) => Some(local),
+            (_, Some(plan)) => plan.to_query_result(plan.peek(self.mirror())?).ok(),
         }
-        all_known.then_some(local)
     }
 
     /// Executes a query, calling other datacenters if necessary.
     async fn execute(&self, name: &str, caller: &Authority) -> Result<FoundRecords, QueryFailure> {
-        let (local, remotes) = self.0.look_up_locally(name, caller)?;
-        Ok(self.fail_over(&local, remotes).await?.unwrap_or(local))
+        let (local, plan) = self.0.look_up_locally(name, caller)?;
+        Ok(self.fail_over(plan).await?.unwrap_or(local))
     }
 
-    /// Returns the result from another datacenter, if the query fails over.
-    async fn fail_over(
-        &self,
-        local: &FoundRecords,
-        remotes: Option<&RemoteDatacenters>,
-    ) -> Result<Option<FoundRecords>, CallError> {
-        let (Some(remotes), Some(query)) = (remotes, &local.query) else { return Ok(None) };
-        let found = remotes.search(&self.0.own, query, &local.authority).await?;
-        Ok(found.map(|found| FoundRecords { query: local.query.clone(), ..found }))
+    /// Returns the result of a query that fails over.
+    async fn fail_over(&self, plan: Option<FailoverPlan>) -> Result<Option<FoundRecords>, CallError> {
+        let Some(plan) = plan else { return Ok(None) };
+        plan.to_query_result(plan.run(self.mirror()).await).map(Some)
     }
 
     /// Returns the result of a query as soon as it differs from the version that the caller knows, or at `until`.
@@ -154,12 +165,14 @@ impl PreparedQueryExecutor {
     ) -> Result<PreparedQueryResponse, QueryFailure> {
         let (known, mut has_waited) = (request.known.as_ref(), false);
         loop {
-            let (local, remotes) = self.0.look_up_locally(&request.name, &caller)?;
+            let generation = self.mirror().map(|mirror| (mirror, mirror.generation()));
+            let (local, plan) = self.0.look_up_locally(&request.name, &caller)?;
             if caller.predates(&local.state) {
                 caller = authorizer.renew(&caller).await?;
                 continue;
             }
-            let remote = self.fail_over(&local, remotes).await?;
+            let generation = generation.filter(|_| plan.is_some());
+            let remote = self.fail_over(plan).await?;
             let (topics, context) = (query_topics(local.query.as_deref()), context_topics(local.query.as_deref()));
             let version = result_version(&local, remote.as_ref(), &topics, &context);
             if known.is_none_or(|known| version.is_newer_than(known, has_waited)) || Instant::now() >= until {
@@ -168,10 +181,11 @@ impl PreparedQueryExecutor {
                 authorizer.renew(&caller).await?;
                 return Ok(build_response(remote.unwrap_or(local), version, &request.origin));
             }
-            let mut wait = until.saturating_duration_since(Instant::now());
-            if remotes.is_some() {
-                wait = wait.min(REMOTE_CHECK_INTERVAL);
-            }
+            let wait = until.saturating_duration_since(Instant::now());
+            let remote_change = async {
+                let Some((mirror, seen)) = generation else { return pending().await };
+                mirror.wait_for_change(seen).await;
+            };
             let FoundRecords { authority, state, .. } = local;
             drop(state);
             let watch =
@@ -182,6 +196,7 @@ impl PreparedQueryExecutor {
                 tokio::select! {
                     changed = watch.wait(&authority, version.index, wait) => changed.map(drop),
                     changed = self.wait_for_context(&context, seen, wait, &authority) => Ok(changed?),
+                    () = remote_change => Ok(()),
                 }
             };
             let (changed, renewed) = reauthorize_after(authorizer, &caller, changed).await?;
@@ -229,7 +244,10 @@ impl RemoteLookup for PreparedQueryExecutor {
     ) -> Option<FoundRecords> {
         match self.own_query(datacenter, subject) {
             Some(name) => self.peek(name, authority),
-            None => self.0.remotes.as_ref()?.catalog_cache.cached(datacenter, subject, origin, authority),
+            None => match subject.topic() {
+                Some(topic) => self.mirror()?.peek(datacenter, &topic, authority)?.ok(),
+                None => self.mirror()?.per_token().cached(datacenter, subject, origin, authority),
+            },
         }
     }
 
@@ -240,14 +258,33 @@ impl RemoteLookup for PreparedQueryExecutor {
         origin: &QueryOrigin,
         authority: &Authority,
     ) -> Result<FoundRecords, CallError> {
-        match (self.own_query(datacenter, subject), &self.0.remotes) {
+        match (self.own_query(datacenter, subject), subject.topic()) {
             (Some(name), _) => self.execute(name, authority).await.map_err(|failure| match failure {
                 QueryFailure::Caller(error) => error.into(),
                 QueryFailure::QueryToken => CallError::Unknown(failure.to_string()),
             }),
-            (None, Some(remotes)) => remotes.catalog_cache.fetch(datacenter, subject, origin, authority).await,
-            (None, None) => Err(ForwardError::UnknownDatacenter.into()),
+            (None, Some(topic)) => self.read_remote(datacenter, &topic, authority).await,
+            (None, None) => {
+                let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
+                mirror.per_token().fetch(datacenter, subject, origin, authority).await
+            }
         }
+    }
+
+    fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
+        let plan = self.0.plan_search(search, authority).ok()?;
+        match (&search.scope, self.mirror()) {
+            (SearchScope::All, Some(mirror)) => mirror.peek_union(&plan.local, &plan.service),
+            _ => plan.peek(self.mirror()),
+        }
+    }
+
+    async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError> {
+        let plan = self.0.plan_search(search, authority)?;
+        Ok(match (&search.scope, self.mirror()) {
+            (SearchScope::All, Some(mirror)) => mirror.union(&plan.local, &plan.service).await,
+            _ => plan.run(self.mirror()).await,
+        })
     }
 }
 
@@ -256,20 +293,45 @@ impl QueryExecutorInner {
         self.catalog.cached(&Topic::Queries, authority).ok_or_else(rpc::leaderless_error)
     }
 
-    /// Executes a query locally. Also returns the remote datacenters if the query fails over.
+    fn other_datacenters(&self) -> Vec<DatacenterName> {
+        self.mirror.as_ref().map(CatalogMirror::nearest).unwrap_or_default()
+    }
+
+    /// Executes a query locally. Also returns the search to run instead, if the query fails over.
     fn look_up_locally(
         &self,
         name: &str,
         caller: &Authority,
-    ) -> Result<(FoundRecords, Option<&RemoteDatacenters>), QueryFailure> {
+    ) -> Result<(FoundRecords, Option<FailoverPlan>), QueryFailure> {
         let state = self.newest_state(caller)?;
-        let own = |query, state, authority| FoundRecords { query, datacenter: self.own.clone(), state, authority };
         let Some(query) = state.find_prepared_query(name).ok().flatten().map(|found| Arc::new(found.value)) else {
-            return Ok((own(None, state, caller.clone()), None));
+            return Ok((FoundRecords::new(self.own.clone(), state, caller.clone()), None));
         };
-        let authority = self.executing_authority(&state, &query, caller)?;
-        let goes_on = query.service.fails_over() && !has_match(state.view(&authority), &query.service);
-        Ok((own(Some(query), state, authority), self.remotes.as_ref().filter(|_| goes_on)))
+        let (authority, criteria) = (self.executing_authority(&state, &query, caller)?, &query.service);
+        let is_settled = !criteria.fails_over()
+            || (criteria.sameness_group.is_empty() && has_match(state.view(&authority), criteria));
+        let local =
+            FoundRecords { query: Some(query.clone()), ..FoundRecords::new(self.own.clone(), state, authority) };
+        if is_settled {
+            return Ok((local, None));
+        }
+        let order = failover_datacenters(criteria, &local.state, &self.own, &self.other_datacenters());
+        let order = order.ok_or_else(|| CallError::Unknown("the query's sameness group does not exist".to_owned()))?;
+        let (service, criteria) = (FoldedName::new(&criteria.service), criteria.clone());
+        Ok((local.clone(), Some(FailoverPlan { local, order, service, criteria })))
+    }
+
+    fn plan_search(&self, search: &ServiceSearch, caller: &Authority) -> Result<FailoverPlan, CallError> {
+        let local = local_records(&self.own, self.newest_state(caller)?, &search.service, caller);
+        let mut order = vec![self.own.clone()];
+        if let SearchScope::Group(name) = &search.scope {
+            let group = local.state.sameness_group(name.as_str());
+            let group = group.ok_or_else(|| CallError::Refused("the sameness group does not exist".to_owned()))?;
+            if search.service.as_str() != SERVER_SERVICE {
+                order = group.failover_order(&self.own, &self.other_datacenters());
+            }
+        }
+        Ok(FailoverPlan { local, order, service: search.service.clone(), criteria: search.to_query() })
     }
 
     /// Returns the authority of the token stored in the query, or the caller's if there is none.
@@ -290,94 +352,6 @@ impl QueryExecutorInner {
     }
 }
 
-impl RemoteDatacenters {
-    /// Returns the failover datacenters in order, omitting those known to have no instances.
-    fn failover_order(&self, own: &DatacenterName, query: &PreparedQueryDefinition) -> Vec<DatacenterName> {
-        let mut order = failover_datacenters(&query.service, own, &self.forwarder.distances());
-        if !query.service.may_return_critical() {
-            order.retain(|datacenter| !self.summaries.lacks(datacenter, &query.service.service));
-        }
-        order
-    }
-
-    fn was_unresponsive(&self, datacenter: &DatacenterName) -> bool {
-        let since = self.unresponsive.lock().get(datacenter).copied();
-        since.is_some_and(|since| since.elapsed() < UNRESPONSIVE_PAUSE)
-    }
-
-    fn note_response(&self, datacenter: &DatacenterName, is_silent: bool) {
-        let mut silent = self.unresponsive.lock();
-        match is_silent {
-            true => _ = silent.insert(datacenter.clone(), Instant::now()),
-            false => _ = silent.remove(datacenter),
-        }
-    }
-
-    /// Returns the result from the first datacenter that has instances. Cached data from an unresponsive datacenter is
-    /// the last resort.
-    async fn search(
-        &self,
-        own: &DatacenterName,
-        query: &PreparedQueryDefinition,
-        authority: &Authority,
-    ) -> Result<Option<FoundRecords>, CallError> {
-        let topic = service_topic(query);
-        let (deadline, mut resort, mut is_unsure) = (Instant::now() + SEARCH_TIME, None, false);
-        let asked = self
-            .failover_order(own, query)
-            .into_iter()
-            .map(|datacenter| self.fetch_service(datacenter, &topic, authority));
-        let mut answers = stream::iter(asked).buffered(CONCURRENT_DATACENTERS);
-        loop {
-            match timeout_at(deadline, answers.next()).await {
-                Ok(None) => break,
-                Ok(Some(Ok(CachedRecords { records, is_current }))) => {
-                    if has_match(records.state.view(&records.authority), &query.service) {
-                        if is_current {
-                            return Ok(Some(records));
-                        }
-                        resort.get_or_insert(records);
-                    }
-                    is_unsure |= !is_current;
-                }
-                // There is no such datacenter.
-                Ok(Some(Err(CallError::Refused(_)))) => {}
-                Ok(Some(Err(CallError::NotSent(_) | CallError::Unknown(_)))) => is_unsure = true,
-                Err(_) => {
-                    is_unsure = true;
-                    break;
-                }
-            }
-        }
-        if resort.is_none() && is_unsure {
-            let reason = "a datacenter that may have instances did not respond";
-            return Err(CallError::Unknown(reason.to_owned()));
-        }
-        Ok(resort)
-    }
-
-    /// Returns one datacenter's records for the service.
-    async fn fetch_service(
-        &self,
-        datacenter: DatacenterName,
-        topic: &Topic,
-        authority: &Authority,
-    ) -> Result<CachedRecords, CallError> {
-        let key = SliceKey::of_topic(&datacenter, topic, authority);
-        if let Some(cached) = self.catalog_cache.peek(&key) {
-            self.note_response(&datacenter, !cached.is_current);
-            return Ok(cached);
-        }
-        let asked = timeout(DATACENTER_TIME, self.catalog_cache.get(key)).await;
-        let asked = asked.unwrap_or_else(|_| Err(ForwardError::Unreachable.into()));
-        if let Err(error) = &asked {
-            tracing::debug!(%datacenter, %error, "skipping datacenter in prepared query failover");
-        }
-        self.note_response(&datacenter, matches!(asked, Err(CallError::NotSent(_) | CallError::Unknown(_))));
-        asked.map(|records| CachedRecords { records, is_current: true })
-    }
-}
-
 fn service_topic(query: &PreparedQueryDefinition) -> Topic {
     Topic::Service(FoldedName::new(&query.service.service))
 }
@@ -387,6 +361,9 @@ fn query_topics(query: Option<&PreparedQueryDefinition>) -> WatchedTopics {
     let mut topics = WatchedTopics::new(Topic::Queries);
     if let Some(query) = query {
         topics.add_topic(service_topic(query));
+        if !query.service.sameness_group.is_empty() {
+            topics.add_topic(Topic::Config);
+        }
         if query.service.near_node().is_some() {
             topics.add_topic(Topic::Coordinates);
         }
@@ -416,6 +393,7 @@ fn result_version(
         index: topics.visible_index(local.state.view(&local.authority)),
         elsewhere: remote.zip(local.query.as_deref()).map(there),
         context: Some(context.iter().map(|topic| local.state.index_of(topic)).max().unwrap_or_default()),
+        is_stale: remote.is_some_and(|remote| remote.age.is_some()),
     }
 }
 
@@ -424,18 +402,19 @@ impl QueryResultVersion {
     /// difference counts only after a wait. A lagging server's version is never newer.
     fn is_newer_than(&self, known: &Self, has_waited: bool) -> bool {
         let has_new_context = known.context.is_some() && self.context > known.context;
-        let differs = (self.elsewhere != known.elsewhere || has_new_context) && has_waited;
+        let differs =
+            (self.elsewhere != known.elsewhere || self.is_stale != known.is_stale || has_new_context) && has_waited;
         self.index > known.index || (self.index == known.index && differs)
     }
 }
 
 fn build_response(result: FoundRecords, mark: QueryResultVersion, origin: &QueryOrigin) -> PreparedQueryResponse {
-    let FoundRecords { query, datacenter, state, authority } = result;
+    let FoundRecords { query, datacenter, state, authority, age, .. } = result;
     let records: Vec<SnapshotRecord> = match &query {
         Some(query) => state.view(&authority).prepared_query_slice(&query.service, origin),
         None => State::default().view(&authority).slice(&Topic::Queries),
     };
-    PreparedQueryResponse { mark, query: query.as_deref().map(public_part), datacenter, records }
+    PreparedQueryResponse { mark, query: query.as_deref().map(public_part), datacenter, records, age }
 }
 
 /// Returns the fields that a caller needs to order the selected instances. Reading the rest of the definition requires

@@ -9,6 +9,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
+use crate::random_run::datacenters;
 use crate::world::World;
 
 /// Does one bad thing after the other until `end`, or until a promise is broken.
@@ -18,7 +19,7 @@ pub(crate) async fn rage(world: &Arc<World>, dice: &mut StdRng, end: Instant) {
         match dice.random_range(0..24) {
             0..4 => cut_datacenters(world, dice),
             4..6 => cut_gateways(world, dice),
-            6..9 => isolate(world, dice),
+            6..9 => isolate(world, any(world, dice)),
             9..11 => mend_some(world, dice),
             11 => kill(world, dice),
             // Some runs never see all links mended, so that the dead are taken for dead.
@@ -29,7 +30,7 @@ pub(crate) async fn rage(world: &Arc<World>, dice: &mut StdRng, end: Instant) {
             }
             13..15 => break_lines(world, dice),
             15..17 => kill(world, dice),
-            17..20 => restart_some(world, dice).await,
+            17..20 => restart_some(world, dice),
             20 => trouble(world, dice),
             21..23 => be_slow(world, dice),
             _ => lose_leader(world, dice),
@@ -38,7 +39,7 @@ pub(crate) async fn rage(world: &Arc<World>, dice: &mut StdRng, end: Instant) {
 }
 
 fn any(world: &World, dice: &mut StdRng) -> usize {
-    dice.random_range(0..world.sites.len())
+    dice.random_range(0..datacenters(world))
 }
 
 /// Cuts everything from one datacenter to another, or both ways.
@@ -49,7 +50,7 @@ fn cut_datacenters(world: &World, dice: &mut StdRng) {
     cut_all(world, &ones, &others, is_one_way);
 }
 
-fn cut_all(world: &World, ones: &[SocketAddr], others: &[SocketAddr], is_one_way: bool) {
+pub(crate) fn cut_all(world: &World, ones: &[SocketAddr], others: &[SocketAddr], is_one_way: bool) {
     world.network.cut(|cuts| {
         for one in ones {
             for other in others.iter().filter(|other| *other != one) {
@@ -71,12 +72,11 @@ fn cut_gateways(world: &World, dice: &mut StdRng) {
 }
 
 /// Cuts a datacenter off from all others.
-fn isolate(world: &World, dice: &mut StdRng) {
-    let alone = any(world, dice);
+pub(crate) fn isolate(world: &World, alone: usize) {
     world.oracle.note(&format!("dc{alone} is alone"));
-    let others = (0..world.sites.len()).filter(|other| *other != alone);
-    let others: Vec<SocketAddr> = others.flat_map(|other| world.addresses(other)).collect();
-    cut_all(world, &world.addresses(alone), &others, false);
+    let inside = world.addresses(alone);
+    let others: Vec<_> = world.plans.iter().map(|plan| plan.address).filter(|it| !inside.contains(it)).collect();
+    cut_all(world, &inside, &others, false);
 }
 
 fn mend_some(world: &World, dice: &mut StdRng) {
@@ -86,7 +86,7 @@ fn mend_some(world: &World, dice: &mut StdRng) {
     world.network.cut(|cuts| cuts.retain(|(from, to)| !inside.contains(from) && !inside.contains(to)));
 }
 
-fn mend_all(world: &World) {
+pub(crate) fn mend_all(world: &World) {
     world.oracle.note("all links are mended");
     world.network.cut(BTreeSet::clear);
 }
@@ -105,19 +105,18 @@ fn kill(world: &World, dice: &mut StdRng) {
     world.kill(dice.random_range(0..world.plans.len()), dice.random());
 }
 
-async fn restart_some(world: &World, dice: &mut StdRng) {
+fn restart_some(world: &World, dice: &mut StdRng) {
     for number in 0..world.plans.len() {
         if !world.is_alive(number) && dice.random_range(0..4) > 0 {
-            world.start(number).await;
+            world.start(number);
         }
     }
 }
 
 fn trouble(world: &World, dice: &mut StdRng) {
-    let lost = [0, 20, 150][dice.random_range(0..3)];
     let in_pieces = [0, 100, 400][dice.random_range(0..3)];
-    world.oracle.note(&format!("of a thousand packets {lost} get lost, {in_pieces} answers come in pieces"));
-    world.network.trouble(lost, in_pieces);
+    world.oracle.note(&format!("of a thousand answers {in_pieces} come in pieces"));
+    world.network.trouble(in_pieces);
 }
 
 fn be_slow(world: &World, dice: &mut StdRng) {
@@ -133,16 +132,16 @@ fn lose_leader(world: &World, dice: &mut StdRng) {
 }
 
 /// Makes everything good again.
-pub(crate) async fn mend(world: &World) {
+pub(crate) fn mend(world: &World) {
     mend_all(world);
-    world.network.trouble(0, 0);
+    world.network.trouble(0);
     for site in &world.sites {
         site.set_slow(false);
         site.set_leaderless(false);
     }
     for number in 0..world.plans.len() {
         if !world.is_alive(number) {
-            world.start(number).await;
+            world.start(number);
         }
     }
 }

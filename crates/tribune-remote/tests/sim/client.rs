@@ -10,18 +10,20 @@ use http_body_util::{BodyExt, Full};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
-use tower::ServiceExt;
-use tribune_core::{Authority, Catalog, FoldedName, ReadConsistency, Topic};
 
-use crate::gateway::{Alive, SLICE_STALE_MAX};
-use crate::network::SILENCE_MAX;
+use crate::gateway::Alive;
+use crate::mirror_reader::MirrorReader;
 use crate::oracle::Verdict;
-use crate::site::{LOCAL_PATH, NO_LEADER, SERVICE, SERVICE_PATH, Site, WRITE_PATH, version_of};
+use crate::random_run::datacenters;
+use crate::site::{LOCAL_PATH, NO_LEADER, SERVICE_PATH, Site, WRITE_PATH};
 use crate::world::World;
 
-/// Time limit for a request to an unreachable datacenter at zero distance: the direct route, one relay, a final attempt
-/// that starts at the last moment, and a preceding wait for a shared flight.
-const UNREACHABLE_MAX: Duration = Duration::from_millis(1_600);
+/// Time limit for a request to an unreachable datacenter: the silence on the direct route, then that on a relay's.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(9);
+/// Time after which a partition has been noticed without any request: a late heartbeat, a probe, and the reports.
+const NOTICED_AFTER: Duration = Duration::from_secs(22);
+/// Time for which a partition can go unnoticed by a waiting request, directly and at a relay.
+const UNNOTICED_MAX: Duration = Duration::from_secs(12);
 /// Time limit for a response from a peer that was alive three seconds ago. A write may hit one connection that is dead
 /// but not yet detected.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -35,23 +37,18 @@ const WRITE_MAX: Duration = Duration::from_secs(25);
 const WAIT_BEYOND_MAX: Duration = Duration::from_secs(45);
 /// Maximum age of the result for callers that join a running flight.
 const FLIGHT_MAX: Duration = Duration::from_secs(45);
-/// Maximum propagation delay of a change, and maximum gap between two responses.
-const GOSSIP_PROPAGATION_MAX: Duration = Duration::from_millis(500);
 /// Maximum age that counts as current. Heartbeats arrive once a second.
 const CURRENT_MAX: Duration = Duration::from_secs(2);
 /// Default maximum age of a stale response that is served because no fresh one is available.
 const STALE_MAX: u64 = 600;
 /// Default maximum age of a cached response.
 const AGE_MAX: u64 = 10;
-/// Timeout for fetching a slice.
-const SLICE_MAX: Duration = Duration::from_secs(3);
 /// A nonexistent datacenter.
 const NOWHERE: &str = "nowhere";
 
-const UNREACHABLE: &str = "Remote DC has no server currently reachable";
-const NO_PATH: &str = "No path to datacenter";
+pub(crate) const UNREACHABLE: &str = "Remote DC has no server currently reachable";
+pub(crate) const NO_PATH: &str = "No path to datacenter";
 const UNSURE: &str = "the outcome is unknown";
-const NOT_FEDERATED: &str = "is not federated with";
 const BROKE_OFF: &str = "the response was interrupted";
 
 pub(crate) struct Client {
@@ -70,12 +67,8 @@ struct Said {
     headers: HeaderMap,
     body: String,
     sent: Instant,
-    /// Whether the target was unreachable throughout.
-    alone: bool,
-    /// The additional time that network distance adds to detecting that.
-    distance: Duration,
-    /// Whether the gateway knew of the datacenter the whole time.
-    knew: bool,
+    /// For how long the target had been unreachable, if it was throughout.
+    alone_for: Option<Duration>,
 }
 
 impl Said {
@@ -99,17 +92,18 @@ impl Client {
         while !self.world.is_calm() {
             sleep(Duration::from_millis(self.dice.random_range(20..1_500))).await;
             let Some(gateway) = self.world.any_alive(self.home, &mut self.dice) else { continue };
-            let other = self.dice.random_range(1..self.world.sites.len());
-            let target = (self.home + other) % self.world.sites.len();
-            match self.dice.random_range(0..20) {
+            let other = self.dice.random_range(1..datacenters(&self.world));
+            let target = (self.home + other) % datacenters(&self.world);
+            let reader = MirrorReader { world: &self.world, gateway: &gateway };
+            match self.dice.random_range(0..24) {
                 0..2 => self.ask_home(&gateway).await,
                 2..6 => self.ask_plain(&gateway, target).await,
                 6 => self.ask_stale(&gateway, target).await,
                 7..12 => self.ask_cached(&gateway, target).await,
                 12..14 => self.wait_for_change(&gateway, target).await,
                 14..17 => self.write(&gateway, target).await,
-                17 => self.ask_slice(&gateway, target).await,
-                18 => self.look_at_summaries(&gateway),
+                17..22 => drop(reader.read(target).await),
+                22 => reader.read_all(datacenters(&self.world)).await,
                 _ => self.ask_nowhere(&gateway).await,
             }
         }
@@ -126,16 +120,8 @@ impl Client {
     /// Returns the response, unless the gateway stops first.
     async fn ask(&self, gateway: &Alive, target: usize, request: Request<Full<Bytes>>) -> Option<Said> {
         let (sent, asked) = (Instant::now(), format!("{} {}", request.method(), request.uri()));
-        let datacenter = self.site(target).name.clone();
-        let known = || gateway.forwarder.datacenters().contains(&datacenter);
-        let knew = known();
-        let distance = self.world.distances(gateway, target);
         let answered = async {
-            let response = match gateway.layer.clone().oneshot(request).await {
-                Ok(response) => response,
-                Err(never) => match never {},
-            };
-            let (head, body) = response.into_parts();
+            let (head, body) = gateway.answer(request).await.into_parts();
             (head, body.collect().await)
         };
         let (head, body) = tokio::select! {
@@ -146,8 +132,8 @@ impl Client {
         let [there, here] = [target, self.home].map(|at| self.world.network.alone_since(&self.site(at).name));
         // Whoever is on the way to help may be cut off too, and is waited for.
         let is_calm = self.world.network.changed_at() <= sent;
-        let alone = target != self.home && is_calm && [there, here].into_iter().flatten().any(|since| since <= sent);
-        let knew = knew && known();
+        let since = [there, here].into_iter().flatten().min().filter(|_| target != self.home && is_calm);
+        let alone_for = since.map(|since| sent - since);
         let body = match body {
             Ok(body) => String::from_utf8(body.to_bytes().to_vec()).unwrap(),
             Err(error) => format!("{BROKE_OFF}: {error}"),
@@ -157,7 +143,7 @@ impl Client {
         self.world.oracle.note(&format!("client {} asked {asked}: {status} {body} {kept:?}", self.number));
         let ours = headers.keys().all(|name| !name.as_str().starts_with("x-tribune-"));
         self.expect(ours, || format!("what nodes say to one another reached a client: {headers:?}"));
-        Some(Said { status, headers, body, sent, alone, distance, knew })
+        Some(Said { status, headers, body, sent, alone_for })
     }
 
     fn get(&self, target: usize, more: &str) -> Request<Full<Bytes>> {
@@ -220,7 +206,7 @@ impl Client {
                 self.expect(!given_up, || format!("an old answer, where {control:?} was asked for"));
                 // A connection may have been dead undetected, or two, one after the other, where
                 // a third datacenter passes the question on. Ages are cut to seconds.
-                let slack = CURRENT_MAX + SILENCE_MAX * 2 + GOSSIP_PROPAGATION_MAX + Duration::from_secs(1);
+                let slack = CURRENT_MAX + UNNOTICED_MAX + Duration::from_secs(1);
                 let known = Instant::now() - Duration::from_secs(age) - slack;
                 self.told(&said, target, known);
                 self.world.oracle.count(if is_last_good { "last good" } else { "hit" });
@@ -263,7 +249,7 @@ impl Client {
         };
         match verdict {
             Verdict::Done => {
-                let expected = format!("{} wrote", self.site(target).name);
+                let expected = format!("{} wrote", self.site(target).label);
                 self.expect(said.body == expected, || format!("{expected} was expected, {} came", said.body));
             }
             Verdict::NotDone => self.refused(&said, target),
@@ -271,51 +257,6 @@ impl Client {
         }
         self.world.oracle.count(&format!("write {verdict:?}"));
         self.world.oracle.judged(id, verdict);
-    }
-
-    async fn ask_slice(&self, gateway: &Alive, target: usize) {
-        let (sent, site) = (Instant::now(), self.site(target));
-        let (topic, authority) = (Topic::Service(FoldedName::new(SERVICE)), Authority::anonymous());
-        let catalog = gateway.slices.catalog(site.name.clone());
-        let fetched = tokio::select! {
-            biased;
-            () = gateway.fate.over() => return,
-            fetched = catalog.read(&topic, ReadConsistency::Stale, &authority) => fetched,
-        };
-        let took = sent.elapsed();
-        self.expect(took <= SLICE_MAX, || format!("a slice took {took:?}"));
-        self.world.oracle.note(&format!(
-            "client {} fetched a slice of {}: {}",
-            self.number,
-            site.name,
-            fetched.is_ok()
-        ));
-        match fetched {
-            Ok(state) => {
-                let version = version_of(&state, site.name.as_str());
-                self.expect(version.is_some(), || format!("a slice that is not of {}", site.name));
-                self.is_true(version.unwrap_or_default(), target, Instant::now() - SLICE_STALE_MAX - SILENCE_MAX);
-                self.world.oracle.count("slice");
-            }
-            Err(_) => self.world.oracle.count("no slice"),
-        }
-    }
-
-    fn look_at_summaries(&self, gateway: &Alive) {
-        let now = Instant::now();
-        for presence in gateway.summaries.find_service(SERVICE, &Authority::anonymous(), Default::default()).unwrap() {
-            let site = self.world.sites.iter().find(|site| site.name == presence.datacenter).unwrap();
-            let slack = match site.number == self.home {
-                true => Duration::ZERO,
-                // What changes more often than once a second is told together.
-                false => CURRENT_MAX + SILENCE_MAX + GOSSIP_PROPAGATION_MAX + Duration::from_secs(1),
-            };
-            let oldest = site.version_at(now - presence.age - slack);
-            let total = presence.tally.total();
-            let was_so = (oldest..=site.version()).any(|version| Site::instances(version) == total);
-            self.expect(was_so, || format!("{} has {total} instances, {:?} ago?", site.name, presence.age));
-        }
-        self.world.oracle.count("summaries");
     }
 
     async fn ask_nowhere(&self, gateway: &Alive) {
@@ -330,13 +271,14 @@ impl Client {
         let took = said.sent.elapsed();
         self.world.oracle.took(kind, took.as_millis());
         self.expect(took <= most, || format!("{kind} took {took:?}"));
-        if said.alone {
+        if let Some(alone_for) = said.alone_for {
             let (what, most) = match kind {
-                "write" => ("unreachable for a write", UNREACHABLE_MAX + said.distance + ANSWER_MAX),
                 "waiting" => ("unreachable for what waits", most),
-                _ => ("unreachable", UNREACHABLE_MAX + said.distance),
+                _ if alone_for > NOTICED_AFTER => ("known to be unreachable", Duration::from_secs(1)),
+                "write" => ("unreachable for a write", UNREACHABLE_MAX + ANSWER_MAX),
+                _ => ("unreachable", UNREACHABLE_MAX),
             };
-            self.world.oracle.took(what, took.saturating_sub(said.distance).as_millis());
+            self.world.oracle.took(what, took.as_millis());
             self.expect(took <= most, || format!("{kind} took {took:?} to find out that nobody is there"));
         }
     }
@@ -349,7 +291,7 @@ impl Client {
             return None;
         }
         let (name, version) = said.body.split_once(' ').unwrap_or_default();
-        let (expected, version) = (self.site(target).name.as_str(), version.parse());
+        let (expected, version) = (self.site(target).label.as_str(), version.parse());
         self.expect(name == expected, || format!("asked for {expected}, and {} was told", said.body));
         let version = version.ok()?;
         self.is_true(version, target, known);
@@ -367,20 +309,18 @@ impl Client {
         });
     }
 
-    /// Checks that a rejection states a true reason.
+    /// Checks that a rejection states a true reason. A member of the federation is never unknown.
     fn refused(&self, said: &Said, target: usize) {
         let text = said.body.as_str();
         let is_known = match (said.status, text) {
             (500, UNREACHABLE) => true,
             (500, NO_LEADER) => self.site(target).was_leaderless_since(said.sent - FLIGHT_MAX),
-            (500, _) if text.contains(NO_PATH) => !said.knew,
-            (403, _) if text.contains(NOT_FEDERATED) => self.world.was_unaware(target),
             _ => said.status == 500 && text.contains(BROKE_OFF),
         };
         self.expect(is_known, || {
             format!("{} {text}, from {} for {}", said.status, self.site(self.home).name, self.site(target).name)
         });
-        let refusals = [UNREACHABLE, NO_LEADER, NO_PATH, NOT_FEDERATED, BROKE_OFF];
+        let refusals = [UNREACHABLE, NO_LEADER, BROKE_OFF];
         self.world.oracle.count(refusals.into_iter().find(|known| text.contains(known)).unwrap_or("refused"));
     }
 }

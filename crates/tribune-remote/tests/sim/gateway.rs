@@ -1,167 +1,168 @@
-//! A simulated gateway: the WAN gossip pool, the forwarder and their dependencies, wired as in `tribune`.
+//! A simulated server: the links, the forwarder, the gateway and the mirror, wired as in the agent.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
-use axum::response::IntoResponse;
+use axum::body::Body;
 use bytes::Bytes;
+use futures::future::join_all;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
-use tribune_core::{CallError, DatacenterName};
-use tribune_gossip::{Config, GossipPool, GossipTasks, GossipTiming, GossipTransport, MemberAddress, MemberStatus};
-use tribune_net::{
-    DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, RemoteBody, mark_leaderless, remote_body,
-};
+use tribune_core::federation::{ClusterId, FederationChange, LinkState, WanServer, WanServerStatus};
+use tribune_core::{CallError, DatacenterName, NoAccessControl};
+use tribune_net::{NodeEndpoint, NodeTransport, RemoteBody, mark_leaderless, remote_body};
 use tribune_remote::{
-    CatalogCache, CatalogCacheConfig, DcLayer, Forwarder, ForwardingConfig, Gateway, RpcService, ServiceSummaries,
+    CatalogMirror, DcLayer, FederationLog, Forwarder, ForwardingConfig, Gateway, InboundTunnels, LinkTransports, Links,
+    LinksConfig, MirrorConfig, MirrorStore, RpcService,
 };
 
 use crate::fate::Fate;
 use crate::network::{Network, Serve};
-use crate::site::{Leaderless, Site};
+use crate::site::{Leaderless, NO_LEADER, Site};
 
-const PACKET_PATH: &str = "/gossip/packet";
-const EXCHANGE_PATH: &str = "/gossip/exchange";
-/// The same value as in the binary.
-const PACKET_TIME: Duration = Duration::from_secs(3);
-const EXCHANGE_TIME: Duration = Duration::from_secs(10);
-/// Interval between join attempts of a gateway without peers.
-const REJOIN: Duration = Duration::from_secs(2);
-/// Maximum age of a slice. Lower than the default, so that a run is long enough to reach it.
-pub(crate) const SLICE_STALE_MAX: Duration = Duration::from_secs(50);
+/// Interval between attempts to join through an address.
+const REJOIN: Duration = Duration::from_secs(5);
+/// Time that the log takes to commit a change.
+const COMMIT_TIME: Duration = Duration::from_millis(5);
+/// The number of tags of a server. With them, its description has a realistic size.
+const TAGS: usize = 12;
 
-/// A gateway that runs. It ends with this.
+/// A running gateway.
 pub(crate) struct Alive {
-    pub(crate) pool: GossipPool,
-    pub(crate) forwarder: Forwarder,
-    pub(crate) layer: Router,
-    pub(crate) slices: CatalogCache,
-    pub(crate) summaries: ServiceSummaries,
+    pub(crate) site: Arc<Site>,
+    pub(crate) links: Links,
+    pub(crate) mirror: CatalogMirror,
     pub(crate) fate: Arc<Fate>,
-    _running: GossipTasks,
-    _tasks: JoinSet<()>,
+    pub(crate) has_restarted: bool,
+    layer: DcLayer,
+    tasks: Mutex<JoinSet<()>>,
 }
 
-/// The address and configuration of a gateway.
-#[derive(Clone)]
+/// The address, configuration and disk of a gateway.
 pub(crate) struct Plan {
     pub(crate) site: Arc<Site>,
     pub(crate) address: SocketAddr,
     pub(crate) name: String,
-    /// The addresses that the gateway joins.
+    pub(crate) is_leader: bool,
+    /// The addresses that the gateway joins, unless its log already lists other datacenters.
     pub(crate) others: Vec<SocketAddr>,
+    pub(crate) via: Vec<DatacenterName>,
+    pub(crate) max_stale: Duration,
+    pub(crate) disk: Arc<MemoryStore>,
     pub(crate) seed: u64,
 }
 
+/// The saved caches of a gateway, which survive its restarts.
+#[derive(Default)]
+pub(crate) struct MemoryStore(Mutex<BTreeMap<DatacenterName, Vec<u8>>>);
+
 impl Plan {
     /// Starts the gateway for the `life`th time.
-    pub(crate) async fn start(&self, network: &Network, life: u64) -> Alive {
-        let own = self.site.name.clone();
+    pub(crate) fn start(&self, network: &Network, life: u64) -> Alive {
+        let (site, own, seed) = (self.site.clone(), self.site.name.clone(), self.seed.wrapping_add(life));
         let fate = Arc::new(Fate::default());
-        let plug = Arc::new(Plug { network: network.clone(), here: self.address, fate: fate.clone() });
-        let mut config =
-            Config::new(format!("{}.{own}", self.name), format!("id-{}", self.name), own.clone(), self.address);
-        config.timing = GossipTiming::wan();
-        (config.seed, config.generation) = (self.seed.wrapping_add(life), life);
-        let (pool, running) = tribune_gossip::start_wan_pool(config, plug.clone()).await.expect("a pool starts");
-        let roster = Arc::new(WanRoster { pool: pool.clone(), own: own.clone() });
-        let exchange = ForwardingConfig { seed: self.seed ^ life, ..ForwardingConfig::default() };
-        let forwarder = Forwarder::new(own.clone(), self.site.clone(), plug, roster, exchange);
-        let summaries = ServiceSummaries::new(own.clone(), self.site.clone(), forwarder.clone());
-        let rpc = RpcService::new(
-            Arc::new(tribune_core::NoAccessControl),
-            own.clone(),
-            self.site.clone(),
-            Some(forwarder.clone()),
+        let plug =
+            |verifies| Arc::new(Plug { network: network.clone(), here: self.address, fate: fate.clone(), verifies });
+        let links = Links::new(
+            LinksConfig {
+                datacenter: own.clone(),
+                primary: own.clone(),
+                via: self.via.clone(),
+                seed,
+                address_filter: None,
+            },
+            site.clone(),
+            Arc::new(SiteLog { site: site.clone(), is_leader: self.is_leader }),
+            LinkTransports { requests: plug(true), direct: plug(true), unverified: plug(false), tunnels: plug(true) },
         );
-        let layer = DcLayer::new(
-            own.clone(),
-            Some(forwarder.clone()),
-            Some(summaries.clone()),
-            Arc::new(tribune_core::NoAccessControl),
-        );
-        let (layer, api) = (Arc::new(layer), self.site.api());
-        let layer = Router::new().fallback(move |request| {
-            let (layer, api) = (Arc::clone(&layer), api.clone());
-            async move {
-                match layer.is_remote(&request) {
-                    false => api.oneshot(request).await.into_response(),
-                    true => layer.answer(request).await,
-                }
-            }
-        });
-        let slices =
-            forwarder.catalog_cache(CatalogCacheConfig { stale_max: SLICE_STALE_MAX, ..CatalogCacheConfig::default() });
-        let gateway = Gateway::router(own.clone(), self.site.api(), rpc, forwarder.clone());
-        network.connect(self.address, &own, serve(pool.clone(), gateway));
-        let mut tasks = JoinSet::new();
-        let follower = summaries.clone();
-        tasks.spawn(async move { follower.follow(false).await });
-        tasks.spawn(stay_joined(pool.clone(), self.others.clone()));
-        Alive { pool, forwarder, layer, slices, summaries, fate, _running: running, _tasks: tasks }
+        links.describe_self(self.name.as_str().into(), self.description());
+        let config = ForwardingConfig { seed, ..ForwardingConfig::default() };
+        let forwarder = Forwarder::new(own.clone(), site.clone(), plug(true), Arc::new(links.clone()), config);
+        let config = MirrorConfig {
+            max_stale: self.max_stale,
+            store: Some(self.disk.clone()),
+            ..MirrorConfig::new(own.clone())
+        };
+        let mirror = CatalogMirror::new(config, site.clone(), forwarder.clone());
+        let rpc = RpcService::new(Arc::new(NoAccessControl), own.clone(), site.clone(), Some(forwarder.clone()));
+        let layer = DcLayer::new(own.clone(), Some(forwarder.clone()), Arc::new(NoAccessControl));
+        network.connect(self.address, &own, serve(Gateway::router(own.clone(), site.api(), rpc, forwarder)));
+        let (mut tasks, running) = (JoinSet::new(), (links.clone(), mirror.clone()));
+        tasks.spawn(async move { running.0.run().await });
+        tasks.spawn(async move { running.1.run().await });
+        if site.newest().federation().datacenters().next().is_none() {
+            tasks.spawn(join(links.clone(), self.others.clone()));
+        }
+        Alive { site, links, mirror, fate, has_restarted: life > 1, layer, tasks: Mutex::new(tasks) }
+    }
+
+    fn description(&self) -> WanServer {
+        WanServer {
+            version: 0,
+            status: WanServerStatus::Alive,
+            address: self.address,
+            tags: (0..TAGS).map(|tag| (format!("tag-{tag}"), format!("{:020}", self.seed))).collect(),
+            via: self.via.clone(),
+            primary: None,
+            is_primary_by_default: false,
+            needs_gossip: false,
+        }
     }
 }
 
 impl Alive {
-    /// Returns the extra time that a heartbeat may take from the nearest gateway in these datacenters: three round
-    /// trips, if known, and at most two seconds.
-    pub(crate) fn distance<'a>(&self, datacenters: impl Iterator<Item = &'a DatacenterName>) -> Duration {
-        let members = self.pool.members();
-        let told = |address| members.iter().find(|member| member.address == address)?.round_trip;
-        let links = datacenters.flat_map(|datacenter| self.forwarder.gateway_statuses(datacenter));
-        let known = links.filter_map(|link| told(link.endpoint.address).or(link.round_trip));
-        (known.min().unwrap_or_default() * 3).min(Duration::from_secs(2))
-    }
-}
-
-impl Drop for Alive {
-    fn drop(&mut self) {
-        self.fate.end();
-    }
-}
-
-/// Rejoins whenever the pool has no other members.
-async fn stay_joined(pool: GossipPool, others: Vec<SocketAddr>) {
-    loop {
-        if pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count() <= 1 {
-            pool.join(&others).await;
+    /// Serves a request of a local client.
+    pub(crate) async fn answer(&self, request: Request<Full<Bytes>>) -> Response<Body> {
+        let request = request.map(Body::new);
+        if self.layer.is_remote(&request) {
+            return self.layer.answer(request).await;
         }
-        sleep(REJOIN).await;
+        let Ok(response) = self.site.api().oneshot(request).await;
+        response
+    }
+
+    /// Returns the states of the other datacenters, as an operator sees them.
+    pub(crate) fn states(&self) -> BTreeMap<DatacenterName, LinkState> {
+        let others = self.links.status().datacenters.into_iter().filter(|it| it.state != LinkState::Local);
+        others.map(|it| (it.entry.name, it.state)).collect()
+    }
+
+    /// Stops the gateway, even if clients still refer to it.
+    pub(crate) fn stop(&self) {
+        self.fate.end();
+        self.tasks.lock().abort_all();
     }
 }
 
-/// Routes incoming requests: gossip to the pool, everything else through the gateway.
-fn serve(pool: GossipPool, gateway: Router) -> Serve {
+/// Joins through each address until that has succeeded.
+async fn join(links: Links, others: Vec<SocketAddr>) {
+    let join_one = async |address: SocketAddr| {
+        while links.join(address).await.is_err() {
+            sleep(REJOIN).await;
+        }
+    };
+    join_all(others.into_iter().map(&join_one)).await;
+}
+
+fn serve(gateway: Router) -> Serve {
     Arc::new(move |request: Request<Bytes>| {
-        let (pool, gateway) = (pool.clone(), gateway.clone());
+        let gateway = gateway.clone();
         Box::pin(async move {
-            match request.uri().path() {
-                PACKET_PATH => {
-                    pool.receive_packet(request.body());
-                    whole(Bytes::new())
-                }
-                EXCHANGE_PATH => whole(pool.receive_request(request.into_body()).await),
-                _ => match gateway.oneshot(request.map(Full::new)).await {
-                    Ok(response) => {
-                        let is_leaderless = response.extensions().get::<Leaderless>().is_some();
-                        let response = response.map(remote_body);
-                        if is_leaderless { mark_leaderless(response) } else { response }
-                    }
-                    Err(never) => match never {},
-                },
-            }
+            let Ok(response) = gateway.oneshot(request.map(Full::new)).await;
+            let is_leaderless = response.extensions().get::<Leaderless>().is_some();
+            let response = response.map(remote_body);
+            if is_leaderless { mark_leaderless(response) } else { response }
         })
     })
-}
-
-fn whole(bytes: Bytes) -> Response<RemoteBody> {
-    Response::new(remote_body(Full::new(bytes)))
 }
 
 /// A gateway's access to the network, until it ends.
@@ -169,30 +170,8 @@ struct Plug {
     network: Network,
     here: SocketAddr,
     fate: Arc<Fate>,
-}
-
-impl Plug {
-    async fn send(
-        &self,
-        to: SocketAddr,
-        expected: Option<&DatacenterName>,
-        request: Request<Bytes>,
-        deadline: Instant,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        tokio::select! {
-            biased;
-            () = self.fate.over() => futures::future::pending().await,
-            answered = self.network.ask((self.here, to), expected, request, deadline) => answered,
-        }
-    }
-
-    async fn gossip(&self, to: &MemberAddress, path: &str, bytes: Bytes, time: Duration) -> Result<Bytes, CallError> {
-        let request = Request::post(path).body(bytes).expect("a request");
-        let deadline = Instant::now() + time;
-        let response = self.send(to.socket, to.datacenter.as_ref(), request, deadline).await?;
-        let body = response.into_body().collect().await;
-        Ok(body.map_err(|error| CallError::Unknown(error.to_string()))?.to_bytes())
-    }
+    /// Whether the peer's certificate must name the expected datacenter.
+    verifies: bool,
 }
 
 #[async_trait]
@@ -203,42 +182,70 @@ impl NodeTransport for Plug {
         request: Request<Bytes>,
         deadline: Instant,
     ) -> Result<Response<RemoteBody>, CallError> {
-        Plug::send(self, to.address, Some(&to.datacenter), request, deadline).await
-    }
-}
-
-#[async_trait]
-impl GossipTransport for Plug {
-    async fn send_packet(&self, to: &MemberAddress, bytes: Bytes) {
-        if !self.network.is_lost() {
-            drop(self.gossip(to, PACKET_PATH, bytes, PACKET_TIME).await);
+        let expected = self.verifies.then_some(&to.datacenter);
+        tokio::select! {
+            biased;
+            () = self.fate.over() => futures::future::pending().await,
+            answered = self.network.ask((self.here, to.address), expected, request, deadline) => answered,
         }
     }
 
-    async fn send_request(&self, to: &MemberAddress, bytes: Bytes) -> Result<Bytes, CallError> {
-        self.gossip(to, EXCHANGE_PATH, bytes, EXCHANGE_TIME).await
+    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.network.last_heard((self.here, to.address))
+    }
+
+    fn disconnect(&self, to: &NodeEndpoint) {
+        if !self.fate.is_over() {
+            self.network.abort((self.here, to.address));
+        }
     }
 }
 
-/// The gateways known to the pool, reported as the agent reports them.
-struct WanRoster {
-    pool: GossipPool,
-    own: DatacenterName,
-}
-
-impl EndpointDiscovery for WanRoster {
-    fn gateways(&self, datacenter: &DatacenterName) -> Vec<DiscoveredEndpoint> {
-        let candidate = |member: tribune_gossip::GossipMember| DiscoveredEndpoint {
-            name: member.name,
-            endpoint: NodeEndpoint { address: member.address, datacenter: member.datacenter },
-            round_trip: member.round_trip,
-        };
-        self.pool.members_in(datacenter).into_iter().map(candidate).collect()
+impl InboundTunnels for Plug {
+    fn is_open(&self, _: &DatacenterName) -> bool {
+        false
     }
 
-    fn datacenters(&self) -> Vec<DatacenterName> {
-        let mut all = self.pool.datacenters();
-        all.insert(self.own.clone());
-        all.into_iter().collect()
+    fn close(&self, _: &DatacenterName) {}
+}
+
+/// One gateway's access to the log of its datacenter.
+struct SiteLog {
+    site: Arc<Site>,
+    is_leader: bool,
+}
+
+#[async_trait]
+impl FederationLog for SiteLog {
+    fn cluster_id(&self) -> Option<ClusterId> {
+        Some(self.site.cluster())
+    }
+
+    fn is_leader(&self) -> bool {
+        self.is_leader && !self.site.is_leaderless()
+    }
+
+    async fn record(&self, change: FederationChange) -> Result<(), CallError> {
+        sleep(COMMIT_TIME).await;
+        if self.site.is_leaderless() {
+            return Err(CallError::NotSent(NO_LEADER.to_owned()));
+        }
+        self.site.record(change);
+        Ok(())
+    }
+}
+
+impl MirrorStore for MemoryStore {
+    fn load(&self) -> Vec<(DatacenterName, Vec<u8>)> {
+        self.0.lock().clone().into_iter().collect()
+    }
+
+    fn save(&self, datacenter: &DatacenterName, bytes: &[u8]) -> io::Result<()> {
+        self.0.lock().insert(datacenter.clone(), bytes.to_vec());
+        Ok(())
+    }
+
+    fn remove(&self, datacenter: &DatacenterName) {
+        self.0.lock().remove(datacenter);
     }
 }

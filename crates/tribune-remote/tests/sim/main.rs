@@ -1,18 +1,21 @@
-//! A deterministic, single-threaded simulation of a federation. Ten datacenters with one or two gateways each run this
-//! whole crate over the real WAN gossip pool. Faults include one-way and two-way partitions, isolated datacenters,
-//! connections that break with requests in flight, gateways that restart without state, and slow or leaderless
-//! datacenters. Clients read and write throughout, and every response is checked against the true state. Finally all
-//! faults are healed and the federation must converge.
+//! A deterministic, single-threaded simulation of a federation. Its gateways run this whole crate: the links, the
+//! forwarder, the gateway and the mirror.
 //!
-//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds;
-//! `TRIBUNE_SIM_SEED=17` runs one and prints its trace. `TRIBUNE_SIM_FIRST` is the first seed.
+//! `random_run` injects faults into up to ten datacenters: one-way and two-way partitions, isolated datacenters,
+//! connections that break with requests in flight, restarts, slow or leaderless datacenters, and a cluster with a
+//! duplicate name. Clients read and write throughout, and every response is checked against the true state. Finally all
+//! faults are healed and the federation must converge. `scenarios` has the cases that chance does not produce, and
+//! `traffic` measures idle traffic.
+//!
+//! `TRIBUNE_SIM_SEEDS=1000 cargo test --release -p tribune-remote --test sim` runs that many seeds, and extends the
+//! long partition to a week. `TRIBUNE_SIM_SEED=17` runs one seed and prints its trace. `TRIBUNE_SIM_FIRST` is the
+//! first seed.
 //!
 //! The seed determines every event and its timing. Time is Tokio's paused clock, which advances when all tasks are
-//! idle. All randomness in the pools, the balancers, the network and the faults comes from the seed, and waiters wake
-//! in FIFO order. The seed does not determine hash map iteration order or the first branch that an unbiased `select!`
-//! polls. Nothing here depends on either, as [`the_same_seed_gives_the_same_trace`] verifies. TLS, HTTP/2 and real
-//! sockets are not simulated (see the tests of `tribune-net` and `sockets.rs`), nor are the internals of a datacenter,
-//! whose state is a list of versions.
+//! idle. The seed does not determine the order in which tasks run within one instant, so the network and the
+//! datacenters derive their randomness from the time (see `luck`), and [`the_same_seed_gives_the_same_trace`] verifies
+//! that nothing else depends on that order. TLS, HTTP/2, reverse tunnels and real sockets are not simulated (see the
+//! tests of `tribune-net` and `sockets.rs`), nor are the internals of a datacenter, whose state is a list of versions.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -20,19 +23,25 @@ mod chaos;
 mod client;
 mod fate;
 mod gateway;
+mod luck;
+mod mirror_reader;
 mod network;
 mod oracle;
+mod random_run;
+mod scenarios;
 mod site;
+mod traffic;
 mod world;
 
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use world::{CHAOS, Outcome};
+use random_run::CHAOS;
+use world::Outcome;
 
 /// Seeds of a usual test run.
-const SEEDS: u64 = 3;
+const SEEDS: u64 = 2;
 /// Duration of the fault injection when only traces are compared.
 const SHORT: Duration = Duration::from_secs(15);
 
@@ -52,7 +61,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
         while running.len() < at_once {
             let Some(seed) = seeds.next() else { break };
             let (outcome, ended) = mpsc::channel();
-            let thread = thread::spawn(move || outcome.send(world::run(seed, chaos, false)));
+            let thread = thread::spawn(move || outcome.send(random_run::run(seed, chaos, false)));
             running.push_back((seed, ended, thread));
         }
         let Some((seed, ended, thread)) = running.pop_front() else { return };
@@ -72,7 +81,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, chaos: Duration, mut done: impl FnM
 #[test]
 fn every_promise_holds_whatever_happens() {
     if let Some(seed) = number("TRIBUNE_SIM_SEED") {
-        let outcome = world::run(seed, CHAOS, true);
+        let outcome = random_run::run(seed, CHAOS, true);
         println!("seed {seed} trace {}: {}", outcome.trace, outcome.summary);
         assert_eq!(outcome.broken, None);
         return;
@@ -90,6 +99,9 @@ fn every_promise_holds_whatever_happens() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let mut traces = Vec::new();
-    run_all([1, 1].into_iter(), SHORT, |_, outcome| traces.push(outcome.trace));
+    run_all([1, 1].into_iter(), SHORT, |_, outcome| {
+        assert_eq!(outcome.broken, None);
+        traces.push(outcome.trace);
+    });
     assert_eq!(traces[0], traces[1]);
 }

@@ -9,11 +9,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body::Frame;
+use http_body::{Body, Frame};
 use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -21,14 +19,20 @@ use tribune_core::{CallError, DatacenterName};
 use tribune_net::{BodyError, PeerIdentity, PeerRole, RemoteBody, remote_body};
 
 use crate::fate::Fate;
+use crate::luck::Luck;
 use crate::oracle::Oracle;
 
 /// Connect timeout, as in `tribune_net::NodeClientConfig`.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// A connection that is silent for this long is closed: a `NodeClient`'s keep-alive interval plus its ping timeout.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// An idle connection that is silent for this long is closed: the keep-alive interval plus its ping timeout.
+const SILENCE_MAX: Duration = Duration::from_secs(140);
+/// A connection is closed when sent data is not acknowledged for this long.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
 /// Interval between connection checks.
-const LOOK: Duration = Duration::from_millis(250);
+const LOOK: Duration = Duration::from_secs(10);
+/// Bytes that each request and response costs besides its body: IP and TCP headers (52), the same for the
+/// acknowledgement of the opposite message (52), a TLS record (22), two HTTP/2 frames (18) and indexed headers (16).
+pub(crate) const MESSAGE_OVERHEAD: u64 = 160;
 /// Round trips until a new connection carries a request: TCP, TLS, and the first words of HTTP/2.
 const HANDSHAKE_TRIPS: usize = 3;
 /// Shortest and longest way between two datacenters, in microseconds.
@@ -55,7 +59,7 @@ struct Inside {
 type Ends = (SocketAddr, SocketAddr);
 
 struct Wires {
-    dice: StdRng,
+    luck: Luck,
     /// All hosts that have ever connected.
     places: BTreeMap<SocketAddr, DatacenterName>,
     hosts: BTreeMap<SocketAddr, Serve>,
@@ -64,15 +68,23 @@ struct Wires {
     /// Nothing goes from the first to the second.
     cuts: BTreeSet<Ends>,
     lines: BTreeMap<Ends, Arc<Line>>,
-    /// Latency by pair of datacenters.
-    ways: BTreeMap<(DatacenterName, DatacenterName), Duration>,
+    /// When the first last received anything from the second.
+    heard: BTreeMap<Ends, Instant>,
+    /// The latency between all datacenters, if it overrides their distances.
+    latency: Option<Duration>,
+    traffic: BTreeMap<SocketAddr, Traffic>,
     /// The time since which each datacenter has been isolated.
     alone: BTreeMap<DatacenterName, Instant>,
     changed_at: Instant,
-    /// Of a thousand packets of gossip, so many get lost.
-    lost: u32,
     /// Responses per thousand that arrive in two chunks, between which the connection may break.
     in_pieces: u32,
+}
+
+/// The bytes of the requests and responses of one gateway.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) sent: u64,
+    pub(crate) received: u64,
 }
 
 /// A connection, as its two ends see it.
@@ -95,32 +107,26 @@ impl Drop for HangUp {
 impl Network {
     pub(crate) fn new(seed: u64, oracle: Arc<Oracle>) -> Self {
         let wires = Wires {
-            dice: StdRng::seed_from_u64(seed ^ 0x3e7),
+            luck: Luck::new(seed),
             places: BTreeMap::new(),
             hosts: BTreeMap::new(),
             silent: BTreeSet::new(),
             cuts: BTreeSet::new(),
             lines: BTreeMap::new(),
-            ways: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            latency: None,
+            traffic: BTreeMap::new(),
             alone: BTreeMap::new(),
             changed_at: Instant::now(),
-            lost: 0,
             in_pieces: 0,
         };
         let (calls, mended) = (Mutex::default(), Notify::new());
         Self(Arc::new(Inside { wires: Mutex::new(wires), calls, mended, oracle }))
     }
 
-    /// Serves a gateway at an address. It resets connections from before its restart.
+    /// Serves a gateway at an address. It resets a connection from before its restart when data arrives on it.
     pub(crate) fn connect(&self, at: SocketAddr, datacenter: &DatacenterName, serve: Serve) {
         let mut wires = self.0.wires.lock();
-        wires.lines.retain(|_, line| {
-            let is_over = line.server.is_over();
-            if is_over {
-                line.asker.end();
-            }
-            !is_over
-        });
         wires.places.insert(at, datacenter.clone());
         wires.silent.remove(&at);
         wires.hosts.insert(at, serve);
@@ -160,18 +166,42 @@ impl Network {
 
     /// Breaks every connection between two gateways.
     pub(crate) fn break_lines(&self, one: SocketAddr, other: SocketAddr) {
-        let mut wires = self.0.wires.lock();
-        for ends in [(one, other), (other, one)] {
-            if let Some(line) = wires.lines.remove(&ends) {
-                line.asker.end();
-                line.server.end();
-            }
+        self.abort((one, other));
+        self.abort((other, one));
+    }
+
+    /// Aborts the connection that the first gateway has opened to the second.
+    pub(crate) fn abort(&self, ends: Ends) {
+        if let Some(line) = self.0.wires.lock().lines.remove(&ends) {
+            line.asker.end();
+            line.server.end();
         }
     }
 
-    pub(crate) fn trouble(&self, lost: u32, in_pieces: u32) {
-        let mut wires = self.0.wires.lock();
-        (wires.lost, wires.in_pieces) = (lost, in_pieces);
+    /// Splits this many responses per thousand.
+    pub(crate) fn trouble(&self, in_pieces: u32) {
+        self.0.wires.lock().in_pieces = in_pieces;
+    }
+
+    /// Overrides the one-way latency between all datacenters.
+    pub(crate) fn set_latency(&self, latency: Option<Duration>) {
+        self.0.wires.lock().latency = latency;
+    }
+
+    /// Returns when the first gateway last received anything on its connection to the second.
+    pub(crate) fn last_heard(&self, ends: Ends) -> Option<Instant> {
+        self.0.wires.lock().heard.get(&ends).copied()
+    }
+
+    /// Returns the traffic since the last call.
+    pub(crate) fn take_traffic(&self) -> BTreeMap<SocketAddr, Traffic> {
+        std::mem::take(&mut self.0.wires.lock().traffic)
+    }
+
+    fn count(&self, (from, to): Ends, body_bytes: u64) {
+        let traffic = &mut self.0.wires.lock().traffic;
+        traffic.entry(from).or_default().sent += body_bytes + MESSAGE_OVERHEAD;
+        traffic.entry(to).or_default().received += body_bytes + MESSAGE_OVERHEAD;
     }
 
     /// Returns when a gateway was last removed or a link was last cut or restored.
@@ -204,13 +234,6 @@ impl Network {
     pub(crate) async fn close(&self) {
         let mut calls = std::mem::take(&mut *self.0.calls.lock());
         calls.shutdown().await;
-    }
-
-    /// A packet of gossip gets lost with the luck of one that is sent over a bad line.
-    pub(crate) fn is_lost(&self) -> bool {
-        let mut wires = self.0.wires.lock();
-        let lost = wires.lost;
-        wires.dice.random_range(0..1000) < lost
     }
 
     /// Sends a request from one gateway to another. `expected` is whose certificate must be there.
@@ -265,6 +288,7 @@ impl Network {
             if !is_there {
                 return Err(CallError::NotSent(format!("connection refused in trip {trip}")));
             }
+            self.0.wires.lock().heard.insert(ends, Instant::now());
         }
         let mut wires = self.0.wires.lock();
         if !wires.hosts.contains_key(&ends.1) {
@@ -286,14 +310,28 @@ impl Network {
         let back = (ends.1, ends.0);
         let arrived = Fate::default();
         let answered = async {
-            self.travel(ends).await;
+            self.count(ends, request.body().len() as u64);
+            if timeout(UNACKNOWLEDGED_MAX, self.deliver(ends, &line)).await.is_err() || line.server.is_over() {
+                if !line.asker.is_over() {
+                    self.abort(ends);
+                }
+                return None;
+            }
             arrived.end();
-            let Some((serve, request)) = self.arrive(ends, request) else {
-                return futures::future::pending().await;
+            let (serve, request) = self.arrive(ends, request)?;
+            let response = tokio::select! {
+                biased;
+                // Whoever waits learns of it at their own end.
+                () = line.server.over() => return None,
+                response = serve(request) => response,
             };
-            let response = serve(request).await;
+            self.count(back, response.body().size_hint().lower());
             self.travel(back).await;
-            self.in_pieces(back, &line, response).await
+            if line.server.is_over() {
+                return None;
+            }
+            self.0.wires.lock().heard.insert(ends, Instant::now());
+            Some(self.in_pieces(back, &line, response).await)
         };
         let given_up = async {
             hung_up.over().await;
@@ -302,12 +340,20 @@ impl Network {
         };
         tokio::select! {
             biased;
-            () = line.server.over() => {
-                // Whoever waits learns of it at their own end.
-                line.asker.over().await;
-            }
+            () = line.asker.over() => {}
             () = given_up => {}
-            response = answered => drop(reply.send(response)),
+            Some(response) = answered => drop(reply.send(response)),
+        }
+    }
+
+    /// Returns when a request has arrived, or when a restarted gateway has reset the connection.
+    async fn deliver(&self, ends: Ends, line: &Line) {
+        self.travel(ends).await;
+        if line.server.is_over() {
+            if !self.0.wires.lock().hosts.contains_key(&ends.1) {
+                return futures::future::pending().await;
+            }
+            self.travel((ends.1, ends.0)).await;
         }
     }
 
@@ -329,11 +375,11 @@ impl Network {
             let mut mended = std::pin::pin!(self.0.mended.notified());
             mended.as_mut().enable();
             let rest = {
-                let mut wires = self.0.wires.lock();
+                let wires = self.0.wires.lock();
                 if !wires.cuts.contains(&ends) {
                     return;
                 }
-                Duration::from_millis(wires.dice.random_range(0..RESEND_MAX_MS))
+                Duration::from_millis(wires.luck.now(("resend", ends), 0..RESEND_MAX_MS))
             };
             mended.await;
             sleep(rest).await;
@@ -343,9 +389,8 @@ impl Network {
     /// Splits some responses into two chunks and interrupts some of those.
     async fn in_pieces(&self, back: Ends, line: &Arc<Line>, response: Response<RemoteBody>) -> Response<RemoteBody> {
         let is_whole = {
-            let mut wires = self.0.wires.lock();
-            let in_pieces = wires.in_pieces;
-            wires.dice.random_range(0..1000) >= in_pieces
+            let wires = self.0.wires.lock();
+            wires.luck.now(("pieces", back), 0..1000) >= u64::from(wires.in_pieces)
         };
         if is_whole {
             return response;
@@ -376,24 +421,22 @@ impl Network {
 }
 
 impl Wires {
-    fn span(&mut self, (from, to): Ends) -> Duration {
-        let of = |at: SocketAddr| self.places.get(&at).cloned();
-        let (Some(one), Some(other)) = (of(from), of(to)) else { return Duration::from_millis(1) };
+    fn span(&self, ends: Ends) -> Duration {
+        let (Some(one), Some(other)) = (self.places.get(&ends.0), self.places.get(&ends.1)) else {
+            return Duration::from_millis(1);
+        };
         if one == other {
-            return Duration::from_micros(self.dice.random_range(200..600));
+            return Duration::from_micros(400);
         }
-        let pair = if one < other { (one, other) } else { (other, one) };
-        let dice = &mut self.dice;
-        let way = self.ways.entry(pair);
-        let way = *way.or_insert_with(|| Duration::from_micros(dice.random_range(WAYS)));
-        way.mul_f64(self.dice.random_range(1.0..1.3))
+        let way = self.luck.always((one.min(other), one.max(other)), WAYS);
+        self.latency.unwrap_or_else(|| Duration::from_micros(way * self.luck.now(ends, 100..130) / 100))
     }
 
     /// Notes which connections nothing comes through from now on, and which come to life again.
     fn note_silence(&mut self) {
         for (&(from, to), line) in &self.lines {
             let is_cut = self.cuts.contains(&(from, to)) || self.cuts.contains(&(to, from));
-            let is_silent = is_cut || !self.hosts.contains_key(&to);
+            let is_silent = is_cut || line.server.is_over();
             let mut since = line.silent_since.lock();
             *since = if is_silent { since.or(Some(Instant::now())) } else { None };
         }

@@ -36,7 +36,8 @@ pub(crate) struct Oracle {
 
 #[derive(Default)]
 struct Inside {
-    trace: DefaultHasher,
+    /// The sum of the events' hashes, which does not depend on the order of simultaneous events.
+    trace: u64,
     broken: Option<String>,
     writes: BTreeMap<u64, Write>,
     counts: BTreeMap<String, u64>,
@@ -52,7 +53,10 @@ impl Oracle {
     /// Notes an event in the trace.
     pub(crate) fn note(&self, event: &str) {
         let at = self.begun.elapsed().as_micros();
-        (at, event).hash(&mut self.inside.lock().trace);
+        let mut hasher = DefaultHasher::new();
+        (at, event).hash(&mut hasher);
+        let mut inside = self.inside.lock();
+        inside.trace = inside.trace.wrapping_add(hasher.finish());
         if self.is_loud {
             println!("{:>11.3} {event}", at as f64 / 1e3);
         }
@@ -88,12 +92,13 @@ impl Oracle {
     /// A request has arrived at a gateway: it must have come straight, or through one other datacenter.
     pub(crate) fn arrived<B>(&self, from: &DatacenterName, here: &DatacenterName, request: &Request<B>) {
         let path = request.uri().path();
-        if path.starts_with("/gossip/") {
-            return;
-        }
         let query = request.uri().query().unwrap_or_default();
         let via = request.headers().get("x-tribune-via").and_then(|value| value.to_str().ok()).unwrap_or_default();
         self.note(&format!("{from} asks {here} {path}?{query} via {via}"));
+        // A join, or a call to another server of the same datacenter.
+        if from == here {
+            return;
+        }
         let names: Vec<&str> = via.split(',').collect();
         let circle = names.contains(&here.as_str()) || (names.len() == 2 && names[0] == names[1]);
         self.expect(!circle && names.last() == Some(&from.as_str()), || {
@@ -147,7 +152,7 @@ impl Oracle {
     /// Returns a one-line summary of the run's events and the hash of its trace.
     pub(crate) fn summary(&self) -> (String, String) {
         let inside = self.inside.lock();
-        let trace = format!("{:016x}", inside.trace.finish());
+        let trace = format!("{:016x}", inside.trace);
         (format!("{:?}; worst in ms {:?}", inside.counts, inside.worst), trace)
     }
 }

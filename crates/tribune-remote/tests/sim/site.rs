@@ -11,10 +11,9 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
+use tribune_core::federation::{ClusterId, FederationChange};
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, DatacenterName, Deregistration,
     DeregistrationTarget, Index, InstanceId, Node, NodeName, ReadConsistency, Registration, ServiceInstance,
@@ -22,12 +21,13 @@ use tribune_core::{
 };
 use tribune_net::{RemoteBody, remote_body};
 
+use crate::luck::Luck;
 use crate::oracle::Oracle;
 
 /// The service that all clients query.
 pub(crate) const SERVICE: &str = "web";
-/// The path that returns the service's version.
-pub(crate) const SERVICE_PATH: &str = "/v1/health/service/web";
+/// The path that returns the service's version. It is forwarded even with `?cached`, and not served from the mirror.
+pub(crate) const SERVICE_PATH: &str = "/v1/health/checks/web";
 /// A path that responds immediately, regardless of remote faults.
 pub(crate) const LOCAL_PATH: &str = "/v1/status/leader";
 /// The path prefix for writes, followed by the number of the write.
@@ -42,10 +42,13 @@ const SLOW_MAX_MS: u64 = 2_500;
 /// Maximum number of instances besides the one that carries the version.
 const OTHERS: u64 = 3;
 
-/// A datacenter. All its gateways share it.
+/// The cluster of a datacenter. All its gateways share it.
 pub(crate) struct Site {
     pub(crate) name: DatacenterName,
+    /// Identifies the cluster in its responses. Unlike the name, it is unique.
+    pub(crate) label: String,
     pub(crate) number: usize,
+    luck: Luck,
     ledger: Mutex<Ledger>,
     changed: Notify,
     oracle: Arc<Oracle>,
@@ -55,23 +58,17 @@ struct Ledger {
     state: Arc<State>,
     /// Start time of each version.
     versions: Vec<Instant>,
-    dice: StdRng,
     is_slow: bool,
     /// Since when there is no leader, or when there last was none.
     leaderless: Option<(Instant, Option<Instant>)>,
 }
 
 impl Site {
-    pub(crate) fn new(number: usize, seed: u64, oracle: Arc<Oracle>) -> Arc<Self> {
-        let ledger = Ledger {
-            state: Arc::new(State::default()),
-            versions: Vec::new(),
-            dice: StdRng::seed_from_u64(seed ^ (0x517e << 8) ^ number as u64),
-            is_slow: false,
-            leaderless: None,
-        };
-        let name = DatacenterName::new(format!("dc{number}")).unwrap();
-        let site = Self { name, number, ledger: Mutex::new(ledger), changed: Notify::new(), oracle };
+    pub(crate) fn new(number: usize, name: DatacenterName, seed: u64, oracle: Arc<Oracle>) -> Arc<Self> {
+        let ledger =
+            Ledger { state: Arc::new(State::default()), versions: Vec::new(), is_slow: false, leaderless: None };
+        let (label, luck) = (format!("dc{number}"), Luck::new(seed));
+        let site = Self { name, label, number, luck, ledger: Mutex::new(ledger), changed: Notify::new(), oracle };
         site.change();
         Arc::new(site)
     }
@@ -95,7 +92,21 @@ impl Site {
         self.changed.notify_waiters();
     }
 
-    fn newest(&self) -> Arc<State> {
+    /// Commits a change of the federation to the log.
+    pub(crate) fn record(&self, change: FederationChange) {
+        let mut ledger = self.ledger.lock();
+        let mut state = State::clone(&ledger.state);
+        state.apply(Index(state.index().0 + 1), &Command::from(change));
+        ledger.state = Arc::new(state);
+        drop(ledger);
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        ClusterId(format!("{:08x}-0000-4000-8000-000000000000", self.number).into())
+    }
+
+    pub(crate) fn newest(&self) -> Arc<State> {
         self.ledger.lock().state.clone()
     }
 
@@ -107,11 +118,6 @@ impl Site {
     pub(crate) fn version_at(&self, time: Instant) -> u64 {
         let ledger = self.ledger.lock();
         (ledger.versions.partition_point(|begun| *begun <= time) as u64).saturating_sub(1)
-    }
-
-    /// Returns the number of instances in a version.
-    pub(crate) fn instances(version: u64) -> u32 {
-        1 + u32::try_from(version % OTHERS).unwrap()
     }
 
     pub(crate) fn set_slow(&self, is_slow: bool) {
@@ -134,18 +140,17 @@ impl Site {
         leaderless.is_some_and(|(_, until)| until.is_none_or(|until| until >= time))
     }
 
-    fn is_leaderless(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         matches!(self.ledger.lock().leaderless, Some((_, None)))
     }
 
     fn pause(&self) -> Duration {
-        let mut ledger = self.ledger.lock();
-        let most = if ledger.is_slow { SLOW_MAX_MS } else { 3 };
-        Duration::from_millis(ledger.dice.random_range(0..most))
+        let most = if self.ledger.lock().is_slow { SLOW_MAX_MS } else { 3 };
+        Duration::from_millis(self.luck.now(self.number, 0..most))
     }
 
     fn registration(&self, node: &str, version: u64) -> Command {
-        let name = format!("{}-{node}", self.name);
+        let name = format!("{}-{node}", self.label);
         Command::from(Registration {
             service: Some(ServiceInstance {
                 tags: Box::new([format!("{version}").into()]),
@@ -157,7 +162,7 @@ impl Site {
     }
 
     fn deregistration(&self, node: &str) -> Command {
-        let node = NodeName::new(format!("{}-{node}", self.name)).unwrap();
+        let node = NodeName::new(format!("{}-{node}", self.label)).unwrap();
         Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node })
     }
 
@@ -193,7 +198,7 @@ impl Site {
                 self.oracle.applied(self.number, std::str::from_utf8(&body).unwrap().parse().unwrap());
                 self.change();
                 sleep(self.pause()).await;
-                text(StatusCode::OK, format!("{} wrote", self.name))
+                text(StatusCode::OK, format!("{} wrote", self.label))
             }
             _ => text(StatusCode::NOT_FOUND, format!("nothing at {path}")),
         }
@@ -209,18 +214,18 @@ impl Site {
             let (wait, authority) = (Duration::from_secs(wait), Authority::anonymous());
             state = self.wait_for_change(&topic, Index(index), wait, &authority).await.unwrap();
         }
-        let told = format!("{} {}", self.name, version_of(&state, self.name.as_str()).unwrap());
+        let told = format!("{} {}", self.label, version_of(&state, &self.label).unwrap());
         let mut response = text(StatusCode::OK, told);
         response.headers_mut().insert("x-consul-index", state.index_of(&topic).0.into());
         response
     }
 }
 
-/// Returns the version in a state or slice, and checks that it belongs to this datacenter.
-pub(crate) fn version_of(state: &State, datacenter: &str) -> Option<u64> {
+/// Returns the version in a state or slice, and checks that it belongs to the cluster with this label.
+pub(crate) fn version_of(state: &State, label: &str) -> Option<u64> {
     let authority = tribune_core::Authority::unrestricted();
     let view = state.view(&authority);
-    let main = format!("{datacenter}-main");
+    let main = format!("{label}-main");
     let told = view.instances(SERVICE).find(|instance| instance.node.value.name.as_str() == main)?;
     told.service.value.tags.first()?.parse().ok()
 }

@@ -11,8 +11,9 @@ use http_body_util::{BodyExt, Full};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tribune_net::{PeerIdentity, PeerRole, RemoteBody};
-use tribune_remote::{Gateway, RpcService};
+use tribune_remote::{Gateway, RpcService, WanRoute};
 
+use crate::topology::{cluster_of, direct_route};
 use crate::world::{Link, Shelf, World, answer, ask, dc, get, read};
 
 /// The HTTP service of a datacenter, which echoes its name and the request.
@@ -62,6 +63,30 @@ async fn servers_of_known_datacenters_are_answered() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn any_server_may_call_for_a_link() {
+    for from in ["dc1", "dc2", "dc9"] {
+        assert_eq!(knock(PeerRole::Server, Some(from), from, "/rpc/link").await, (200, format!("link from {from}")));
+    }
+    assert_eq!(knock(PeerRole::Client, Some("dc1"), "dc1", "/rpc/link").await.0, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_cluster_of_the_same_name_neither_calls_nor_answers() {
+    for (viewer, twin, is_relayed) in [("dc1", "dc3", false), ("dc3", "dc1", false), ("dc1", "dc3", true)] {
+        let world = World::default();
+        ["dc1", "dc3"].into_iter().for_each(|name| put_server(&world, name));
+        let mut route = WanRoute { cluster: Some(cluster_of("other")), ..direct_route(twin) };
+        if is_relayed {
+            put_server(&world, "dc2");
+            (route.is_direct, route.relays) = (false, vec![dc("dc2")]);
+        }
+        world.topology(viewer).set_route(twin, route);
+        let (status, _, body) = ask(&world.forwarder("dc1"), "dc3", "/v1/kv/a").await;
+        assert_eq!(status, if is_relayed { 500 } else { 403 }, "{viewer}: {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn nobody_else_is() {
     let server = PeerRole::Server;
     for (role, from, via, uri, status, text) in [
@@ -77,6 +102,11 @@ async fn nobody_else_is() {
         (server, Some("dc1"), "dc1", "/v1/%61gent/leave", 403, "not available to other datacenters"),
         (server, Some("dc1"), "dc1", "/raft/vote", 403, "not available to other datacenters"),
         (server, Some("dc1"), "dc1", "/rpc/propose", 403, "not available to other datacenters"),
+        (server, Some("dc1"), "dc1", "/rpc/prefetch", 403, "not available to other datacenters"),
+        (server, Some("dc1"), "dc1", "/rpc/link?dc=dc3", 403, "never relayed"),
+        (server, Some("dc1"), "dc1", "/rpc/acl-copy?dc=dc3", 403, "never relayed"),
+        (server, Some("dc1"), "dc9,dc1", "/v1/kv/a", 403, "dc9 is not federated with dc2"),
+        (server, Some("dc9"), "dc9", "/rpc/knock", 403, "dc9 is not federated with dc2"),
         (server, Some("dc1"), "dc1", "/v1/kv/a?dc=dc8", 500, "No path to datacenter"),
         (server, Some("dc1"), "dc3,dc1", "/v1/kv/a?dc=dc3", 500, "no server currently reachable"),
     ] {
@@ -94,7 +124,7 @@ async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
     put_server(&world, "dc3");
     world.link_between("dc1", "dc3", Link::Cut);
     let forwarder = world.forwarder("dc1");
-    for most in [1000, 20] {
+    for most in [3500, 20] {
         let begun = Instant::now();
         let (status, headers, body) = ask(&forwarder, "dc3", "/v1/kv/a?raw").await;
         assert_eq!((status, body.as_str()), (200, "dc3 /v1/kv/a?raw&dc=dc3 "));
@@ -111,7 +141,7 @@ async fn a_datacenter_that_only_a_third_one_reaches_is_asked_through_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_nobody_reaches_it_the_answer_comes_within_a_second_and_then_fast() {
+async fn when_nobody_reaches_it_the_answer_comes_after_the_silence_and_then_fast() {
     let world = World::default();
     world.put_echo("dc1", "home", Duration::ZERO);
     for datacenter in ["dc2", "dc3", "dc4"] {
@@ -119,7 +149,7 @@ async fn when_nobody_reaches_it_the_answer_comes_within_a_second_and_then_fast()
     }
     world.link("dc3", Link::Cut);
     let forwarder = world.forwarder("dc1");
-    for most in [1500, 1500, 50, 50] {
+    for most in [7000, 3500, 50, 50] {
         let begun = Instant::now();
         let (status, _, body) = ask(&forwarder, "dc3", "/v1/kv/a").await;
         assert_eq!((status, body.as_str()), (500, "Remote DC has no server currently reachable"));
@@ -208,11 +238,13 @@ async fn one_datacenter_cannot_take_all_places() {
         let gateway = gateway.clone();
         async move { gateway.oneshot(request).await.unwrap().status().as_u16() }
     };
+    let waiting: Vec<_> = (0..5000).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow?index=1"))).collect();
     let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow"))).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(ask("dc1", "/v1/kv/a").await, 429);
     assert_eq!(ask("dc3", "/v1/kv/a").await, 200, "others are not harmed");
-    for status in futures::future::join_all(slow).await {
+    assert_eq!(ask("dc1", "/rpc/knock").await, 200, "nor are internal calls");
+    for status in futures::future::join_all(slow.into_iter().chain(waiting)).await {
         assert_eq!(status.unwrap(), 200);
     }
     assert_eq!(ask("dc1", "/v1/kv/a").await, 200);

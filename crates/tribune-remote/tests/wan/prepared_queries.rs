@@ -12,8 +12,10 @@ use tokio::time::Instant;
 use tribune_core::dns::DnsSubject;
 use tribune_core::prepared_query::{PreparedQueryDefinition, QueryTemplateSpec, ServiceQuery};
 use tribune_core::{Authority, CallError, Command, DatacenterName, FoundRecords, NodeName, RemoteLookup};
-use tribune_remote::{CatalogCache, CatalogCacheConfig, PreparedQueryExecutor, RpcService, ServiceSummaries, Uplink};
+use tribune_remote::{MirrorConfig, PreparedQueryExecutor, RpcService, Uplink};
 
+use crate::mirror::RunningMirror;
+use crate::topology::direct_route;
 use crate::world::{Link, Shelf, World, answer, dc};
 
 /// Longer than a change takes to propagate.
@@ -42,6 +44,7 @@ struct Federation {
     world: World,
     shelves: [Arc<Shelf>; 3],
     seeker: PreparedQueryExecutor,
+    _mirror: RunningMirror,
 }
 
 impl Federation {
@@ -57,14 +60,13 @@ impl Federation {
         world.put_echo("dc1", "home", Duration::ZERO);
         let (desk, forwarder) = (shelves[0].clone(), world.forwarder("dc1"));
         desk.apply(&put(query("q", &["dc2", "dc9", "dc3"]), true));
-        let slices = forwarder.catalog_cache(CatalogCacheConfig::default());
-        let summaries = ServiceSummaries::new(dc("dc1"), desk.clone(), forwarder.clone());
-        let seeker = PreparedQueryExecutor::with_failover(dc("dc1"), desk, forwarder, slices, summaries);
-        Self { world, shelves, seeker }
+        let running = RunningMirror::start(MirrorConfig::new(dc("dc1")), desk.clone(), forwarder);
+        let seeker = PreparedQueryExecutor::with_failover(dc("dc1"), desk, running.mirror.clone());
+        Self { world, shelves, seeker, _mirror: running }
     }
 
     /// The kept slices of a client agent of dc1.
-    fn agent(&self) -> CatalogCache {
+    fn agent(&self) -> Arc<dyn RemoteLookup> {
         let rpc = RpcService::new(
             Arc::new(tribune_core::NoAccessControl),
             dc("dc1"),
@@ -78,7 +80,7 @@ impl Federation {
         });
         let agent = NodeName::new("agent-1").unwrap();
         let (roads, roster) = (self.world.roads("dc1"), self.world.roster("dc1-agents"));
-        Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default()).catalog_cache()
+        Uplink::new(dc("dc1-agents"), agent, roads, roster, Default::default()).remote_lookup()
     }
 
     fn remove(&self, at: usize, node: &str) {
@@ -106,8 +108,8 @@ async fn find(seeker: &PreparedQueryExecutor, name: &str) -> Result<(DatacenterN
     execute(seeker, "dc1", name).await.map(|finding| place(&finding))
 }
 
-async fn ask(slices: &CatalogCache, name: &str) -> Result<(DatacenterName, usize), CallError> {
-    execute(slices, "dc1-agents", name).await.map(|finding| place(&finding))
+async fn ask(slices: &Arc<dyn RemoteLookup>, name: &str) -> Result<(DatacenterName, usize), CallError> {
+    execute(&**slices, "dc1-agents", name).await.map(|finding| place(&finding))
 }
 
 /// Returns whether the query's result is unknown, as opposed to empty.
@@ -133,7 +135,8 @@ async fn the_first_datacenter_that_has_instances_answers() {
     assert!(execute(&it.seeker, "dc1", "other").await.unwrap().query.is_none());
     it.shelves[2].register("web", "c1");
     tokio::time::sleep(SOON).await;
-    assert_eq!(place(&peek(&it.seeker, "dc1", "q").unwrap()), (dc("dc3"), 1), "what was asked for once is at hand");
+    assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc3"), 1)));
+    assert_eq!(place(&peek(&it.seeker, "dc1", "q").unwrap()), (dc("dc3"), 1), "confirmed data needs no remote call");
     it.shelves[1].register("web", "b1");
     it.shelves[1].register("web", "b2");
     tokio::time::sleep(SOON).await;
@@ -141,7 +144,7 @@ async fn the_first_datacenter_that_has_instances_answers() {
     it.shelves[0].register("web", "a1");
     assert_eq!(place(&peek(&it.seeker, "dc1", "Q").unwrap()), (dc("dc1"), 1));
     let sent = it.world.sent();
-    assert!(sent.iter().all(|sent| sent.uri.starts_with("/rpc/slice")), "{sent:?}");
+    assert!(sent.iter().all(|sent| sent.to == "home" || sent.uri.starts_with("/rpc/feed")), "{sent:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,7 +154,9 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
     it.world.link("dc2", Link::Cut);
     let begun = Instant::now();
     assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc3"), 1)));
-    assert!(begun.elapsed() <= Duration::from_secs(2), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() <= Duration::from_secs(4), "{:?}", begun.elapsed());
+    it.world.topology("dc1").set_relays("dc2", &[]);
+    assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc3"), 1)));
     for _ in 0..10 {
         let begun = Instant::now();
         assert_eq!(place(&peek(&it.seeker, "dc1", "q").unwrap()), (dc("dc3"), 1));
@@ -161,6 +166,7 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
     let service = ServiceQuery { service: "db".into(), ..query("", &["dc2", "dc3"]).service };
     it.shelves[0].apply(&put(PreparedQueryDefinition { service, ..query("other", &[]) }, true));
     it.shelves[2].register("db", "c2");
+    tokio::time::sleep(Duration::from_secs(1)).await;
     let begun = Instant::now();
     assert_eq!(execute(&it.seeker, "dc1", "other").await.unwrap().datacenter, dc("dc3"));
     assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
@@ -172,6 +178,7 @@ async fn a_silent_datacenter_costs_one_question_its_time_and_the_next_one_answer
     assert!(begun.elapsed() <= Duration::from_secs(3), "{:?}", begun.elapsed());
     it.shelves[1].register("web", "b1");
     it.world.link("dc2", Link::Up(Duration::from_millis(1)));
+    it.world.topology("dc1").set_route("dc2", direct_route("dc2"));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(find(&it.seeker, "q").await, Ok((dc("dc2"), 1)));
 }
@@ -196,7 +203,7 @@ async fn a_client_agent_has_its_servers_execute_and_follows_what_they_find() {
     let slices = it.agent();
     assert_eq!(ask(&slices, "q").await, Ok((dc("dc1"), 0)));
     let known = |expected: (&str, usize)| {
-        let finding = peek(&slices, "dc1-agents", "Q").unwrap();
+        let finding = peek(&*slices, "dc1-agents", "Q").unwrap();
         assert_eq!(place(&finding), (dc(expected.0), expected.1));
         let query = finding.query.unwrap();
         assert_eq!((query.name.as_str(), query.token.as_str()), ("", ""), "its definition stays with the servers");
@@ -248,8 +255,7 @@ async fn a_query_of_another_datacenter_is_executed_there() {
     let it = Federation::new();
     it.shelves[1].apply(&put(query("theirs", &[]), true));
     it.shelves[1].register("web", "b1");
-    let slices = it.world.forwarder("dc1").catalog_cache(CatalogCacheConfig::default());
-    let finding = execute(&slices, "dc2", "theirs").await.unwrap();
+    let finding = execute(&it.seeker, "dc2", "theirs").await.unwrap();
     assert_eq!(place(&finding), (dc("dc2"), 1));
-    assert!(matches!(execute(&slices, "dc9", "theirs").await, Err(CallError::Refused(_))));
+    assert!(matches!(execute(&it.seeker, "dc9", "theirs").await, Err(CallError::Refused(_))));
 }

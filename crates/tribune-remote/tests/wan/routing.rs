@@ -31,7 +31,7 @@ fn put(uri: &str) -> Request<Full<Bytes>> {
 async fn a_request_reaches_the_other_datacenter_as_it_was() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
-    let layer = DcLayer::new(dc("dc1"), Some(world.forwarder("dc1")), None, Arc::new(NoAccessControl));
+    let layer = DcLayer::new(dc("dc1"), Some(world.forwarder("dc1")), Arc::new(NoAccessControl));
     let mut request = get("/v1/kv/a%2fb?dc=DC2&raw");
     for (name, value) in [("x-consul-token", "secret"), ("connection", "close"), ("x-tribune-via", "dc7")] {
         request.headers_mut().insert(name, value.parse().unwrap());
@@ -48,6 +48,36 @@ async fn a_request_reaches_the_other_datacenter_as_it_was() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_long_form_of_dc_is_forwarded_in_the_short_form() {
+    let world = World::default();
+    world.put_echo("dc2", "a", NOW);
+    let layer = DcLayer::new(dc("dc1"), Some(world.forwarder("dc1")), Arc::new(NoAccessControl));
+    let (_, _, body) = read(layer.answer(get("/v1/kv/a?datacenter=dc2&raw").map(Body::new)).await).await;
+    assert_eq!(body, "a /v1/kv/a?raw&dc=dc2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_route_nothing_is_sent() {
+    let world = World::default();
+    world.put_echo("dc2", "a", NOW);
+    world.topology("dc1").set_relays("dc2", &[]);
+    let (status, _, body) = ask(&world.forwarder("dc1"), "dc2", "/v1/kv/a").await;
+    assert_eq!((status, body.as_str(), world.sent().len()), (500, UNREACHABLE, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_of_two_seconds_fails_no_request() {
+    let world = World::default();
+    world.put_echo("dc2", "a", NOW);
+    let forwarder = world.forwarder("dc1");
+    assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 200);
+    world.link("dc2", Link::Up(ms(2000)));
+    for request in [get("/v1/kv/a"), put("/v1/kv/a"), get("/v1/kv/a?index=5&wait=60s")] {
+        assert_eq!(forwarder.answer(&dc("dc2"), request).await.status(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unknown_datacenter_is_told_at_once() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
@@ -58,13 +88,13 @@ async fn an_unknown_datacenter_is_told_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_one_fails_within_a_second_then_fast_and_is_back_soon() {
+async fn an_unreachable_one_fails_after_three_seconds_then_fast_and_is_back_soon() {
     let world = World::default();
     world.put_echo("dc2", "a", NOW);
     world.put_echo("dc2", "b", NOW);
     let forwarder = world.forwarder("dc1");
     world.link("dc2", Link::Cut);
-    for (method, most) in [("GET", ms(1000)), ("GET", ms(5)), ("PUT", ms(5)), ("WAIT", ms(5))] {
+    for (method, most) in [("GET", ms(3500)), ("GET", ms(5)), ("PUT", ms(5)), ("WAIT", ms(5))] {
         let begun = Instant::now();
         let request = match method {
             "PUT" => put("/v1/kv/a"),
@@ -90,7 +120,7 @@ async fn an_unreachable_one_fails_within_a_second_then_fast_and_is_back_soon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_or_writes_finds_a_dead_link_within_a_second_too() {
+async fn what_waits_or_writes_finds_a_dead_link_after_three_seconds_too() {
     for request in [put("/v1/kv/a"), get("/v1/kv/a?index=5&wait=60s")] {
         let world = World::default();
         world.put_echo("dc2", "a", NOW);
@@ -98,7 +128,7 @@ async fn what_waits_or_writes_finds_a_dead_link_within_a_second_too() {
         let begun = Instant::now();
         let (status, _, body) = read(world.forwarder("dc1").answer(&dc("dc2"), request).await).await;
         assert_eq!((status, body.as_str()), (500, UNREACHABLE));
-        assert!(begun.elapsed() <= ms(1000), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() <= ms(3500), "{:?}", begun.elapsed());
         assert!(world.sent().is_empty(), "it was certainly not sent");
     }
 }
@@ -145,7 +175,7 @@ async fn a_node_that_was_asleep_itself_takes_nobody_for_dead() {
         while world.open() == 0 {
             tokio::task::yield_now().await;
         }
-        tokio::time::advance(ms(3000)).await;
+        tokio::time::advance(ms(5000)).await;
         let (status, _, body) = asked.await.unwrap();
         assert_eq!((status, body.as_str()), (200, "awake"), "{uri}");
         assert!(forwarder.gateway_statuses(&dc("dc2"))[0].is_available, "{uri}");
@@ -169,7 +199,7 @@ async fn a_distant_datacenter_is_neither_taken_for_dead_nor_asked_twice() {
     world.link("dc2", Link::Cut);
     let begun = Instant::now();
     assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
-    assert!(begun.elapsed() <= ms(3000), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() <= ms(6000), "{:?}", begun.elapsed());
     assert!(!forwarder.gateway_statuses(&dc("dc2"))[0].is_available);
 }
 

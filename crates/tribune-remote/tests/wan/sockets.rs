@@ -19,10 +19,11 @@ use tribune_core::{Authority, CallError, Catalog, DatacenterName, FoldedName, Re
 use tribune_net::ca::{self, CaRequest, CertificateAndKey, CertificateHolder, CertificateRequest};
 use tribune_net::{
     Acceptor, AcceptorLimits, ClientAuth, DiscoveredEndpoint, EndpointDiscovery, NodeClient, NodeEndpoint,
-    TlsCredentials, TlsFiles, TwoWayTransport,
+    NodeTransport, TlsCredentials, TlsFiles, TwoWayTransport,
 };
 use tribune_remote::{CatalogCacheConfig, Forwarder, ForwardingConfig, Gateway, RpcService};
 
+use crate::topology::StaticTopology;
 use crate::world::{Shelf, ask, dc, get, read};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -68,6 +69,11 @@ impl EndpointDiscovery for Book {
     }
 }
 
+fn forwarder_of(own: &str, transport: Arc<dyn NodeTransport>, book: Book) -> Forwarder {
+    let topology = StaticTopology::new(own, Arc::new(book));
+    Forwarder::new(dc(own), Arc::new(Shelf::default()), transport, topology, ForwardingConfig::default())
+}
+
 /// Echoes the request, or returns 20 MB for `/v1/kv/large`.
 async fn api(request: Request<Body>) -> Vec<u8> {
     let uri = request.uri().to_string();
@@ -81,8 +87,7 @@ async fn api(request: Request<Body>) -> Vec<u8> {
 
 fn gateway(own: &str, tls: &TlsCredentials, book: Book, desk: Arc<Shelf>) -> Router {
     let road = Arc::new(NodeClient::tls(tls.clone(), true));
-    let forwarder =
-        Forwarder::new(dc(own), Arc::new(Shelf::default()), road, Arc::new(book), ForwardingConfig::default());
+    let forwarder = forwarder_of(own, road, book);
     let rpc = RpcService::new(Arc::new(tribune_core::NoAccessControl), dc(own), desk, Some(forwarder.clone()));
     Gateway::router(dc(own), Router::new().fallback(api), rpc, forwarder)
 }
@@ -144,13 +149,7 @@ async fn requests_travel_over_mutual_tls() {
     desk.register("web", "n1");
     let server_dc2 = Server::start(there, server(&ca, "dc2"), book.clone(), desk).await;
     let road = Arc::new(NodeClient::tls(server(&ca, "dc1"), true));
-    let forwarder = Forwarder::new(
-        dc("dc1"),
-        Arc::new(Shelf::default()),
-        road,
-        Arc::new(book.clone()),
-        ForwardingConfig::default(),
-    );
+    let forwarder = forwarder_of("dc1", road, book.clone());
 
     let question = || {
         let mut request = get("/v1/kv/a%2fb?dc=dc2&raw");
@@ -184,17 +183,14 @@ async fn requests_travel_over_mutual_tls() {
     for (name, text) in [("dc9", "dc9 is not federated with dc2"), ("dc2", "the caller is also in dc2")] {
         let road = Arc::new(NodeClient::tls(server(&ca, name), true));
         let known = Book(vec![(dc("dc1"), closed), book.0[1].clone()]);
-        let own = if name == "dc2" { dc("dc1") } else { dc(name) };
-        let stranger =
-            Forwarder::new(own, Arc::new(Shelf::default()), road, Arc::new(known), ForwardingConfig::default());
+        let stranger = forwarder_of(if name == "dc2" { "dc1" } else { name }, road, known);
         let (status, body) = reach(&stranger, || get("/v1/kv/a")).await;
         assert_eq!(status, 403, "{body}");
         assert!(body.contains(text), "{body}");
     }
     let other_ca = ca::create_ca(&CaRequest::default()).unwrap();
     let road = Arc::new(NodeClient::tls(server(&other_ca, "dc1"), true));
-    let stranger =
-        Forwarder::new(dc("dc1"), Arc::new(Shelf::default()), road, Arc::new(book), ForwardingConfig::default());
+    let stranger = forwarder_of("dc1", road, book);
     let (status, _, body) = ask(&stranger, "dc2", "/v1/kv/a").await;
     assert_eq!((status, body.as_str()), (500, UNREACHABLE));
     drop((forwarder, slices, stranger));
@@ -216,13 +212,7 @@ async fn a_datacenter_that_can_only_dial_out_is_asked_on_the_connection_it_opene
     let home = tokio::spawn(acceptor.serve(nobody, async {
         let _ = stopped.await;
     }));
-    let forwarder = Forwarder::new(
-        dc("dc1"),
-        Arc::new(Shelf::default()),
-        Arc::new(road.clone()),
-        Arc::new(book.clone()),
-        Default::default(),
-    );
+    let forwarder = forwarder_of("dc1", Arc::new(road.clone()), book.clone());
     assert_eq!(ask(&forwarder, "dc2", "/v1/kv/a").await.0, 500);
 
     let tls = server(&ca, "dc2");

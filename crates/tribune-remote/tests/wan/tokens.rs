@@ -14,14 +14,17 @@ use tribune_core::acl::{
     Resource, Rule, TokenSecret,
 };
 use tribune_core::dns::DnsSubject;
+use tribune_core::federation::FederationChange;
 use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
 use tribune_core::state::AccessScope;
 use tribune_core::{
     Authority, AuthorizeError, Authorizer, CallError, Catalog, Command, FoldedName, ReadConsistency, RemoteLookup,
     Timestamp, Topic,
 };
-use tribune_remote::{DcLayer, Forwarder, PreparedQueryExecutor, RpcService, ServiceSummaries};
+use tribune_remote::{DcLayer, Forwarder, MirrorConfig, PreparedQueryExecutor, RpcService};
 
+use crate::mirror::RunningMirror;
+use crate::topology::cluster_of;
 use crate::world::{Link, Shelf, World, answer, dc, get, read};
 
 fn id(number: u32) -> AclId {
@@ -90,7 +93,18 @@ fn admit(shelf: &Shelf, name: &str) {
 }
 
 fn forwarder(world: &World, home: &Arc<Shelf>) -> Forwarder {
-    Forwarder::new(dc("dc1"), home.clone(), world.roads("dc1"), world.roster("dc1"), Default::default())
+    Forwarder::new(dc("dc1"), home.clone(), world.roads("dc1"), world.topology("dc1"), Default::default())
+}
+
+fn share_acl_origin(shelves: &[&Shelf]) {
+    for shelf in shelves {
+        shelf.apply(&FederationChange::SetAclOrigin(cluster_of("dc1")).into());
+    }
+}
+
+fn start_mirror(world: &World, home: &Arc<Shelf>) -> RunningMirror {
+    let config = MirrorConfig { default_policy: Some(DefaultPolicy::Deny), ..MirrorConfig::new(dc("dc1")) };
+    RunningMirror::start(config, home.clone(), forwarder(world, home))
 }
 
 fn with_token(uri: &str, secret: &str) -> Request<Full<Bytes>> {
@@ -155,7 +169,7 @@ async fn what_is_kept_for_a_token_ends_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
+async fn each_read_of_the_cache_has_the_permissions_of_its_token() {
     let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
     world.put_echo("dc1", "home", Duration::ZERO);
     let inner = Router::new().fallback(|| async { answer("") });
@@ -163,46 +177,38 @@ async fn where_a_service_is_is_told_to_those_who_may_see_it_there() {
     home.register("web", "h1");
     far.register("Web", "f1");
     admit(&far, "dc2");
+    share_acl_origin(&[&home, &far]);
     put_reader(&home, 1, "everywhere", &[], false);
     put_reader(&home, 2, "here", &["dc1"], false);
     put_reader(&home, 3, "local", &[], true);
-    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
-    let following = tokio::spawn({
-        let summaries = summaries.clone();
-        async move { summaries.follow(true).await }
-    });
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let layer = DcLayer::new(dc("dc1"), None, Some(summaries), Arc::new(Guard("dc1", home)));
-    for (secret, status, datacenters) in [
-        ("everywhere", 200, vec!["dc1", "dc2"]),
-        ("here", 200, vec!["dc1"]),
-        ("local", 200, vec!["dc1"]),
-        ("anonymous", 403, vec![]),
-        ("nobody's", 403, vec![]),
-    ] {
-        let request = with_token("/v1/tribune/services/web/datacenters", secret).map(Body::new);
-        let (got, _, body) = read(layer.answer(request).await).await;
-        let told = ["dc1", "dc2"].into_iter().filter(|name| body.contains(&format!(r#""Datacenter":"{name}""#)));
-        assert_eq!((got, told.collect::<Vec<_>>()), (status, datacenters), "{secret}: {body}");
+    let running = start_mirror(&world, &home);
+    let guard = Arc::new(Guard("dc1", home.clone()));
+    for (secret, expected) in [("everywhere", 1), ("here", 0), ("local", 0), ("anonymous", 0)] {
+        let caller = guard.cached(&TokenSecret::new(secret)).unwrap();
+        assert_eq!(running.count_as("dc2", "web", &caller).await, Ok((expected, None)), "{secret}");
     }
-    following.abort();
+    assert!(world.sent().iter().all(|sent| !sent.uri.starts_with("/rpc/slice")), "one copy serves all tokens");
+    let layer = DcLayer::new(dc("dc1"), Some(forwarder(&world, &home)), guard.clone());
+    let is_remote =
+        |secret| layer.is_remote(&with_token("/v1/health/service/web?cached&dc=dc2", secret).map(Body::new));
+    assert_eq!((is_remote("everywhere"), is_remote("of dc2")), (false, true));
+
+    world.topology("dc1").set_relays("dc2", &[]);
+    change(&home, Vec::new(), vec![AclKey::Policy(id(1))]);
+    let caller = guard.cached(&TokenSecret::new("everywhere")).unwrap();
+    assert!(matches!(running.count_as("dc2", "web", &caller).await, Ok((0, _))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_is_not_admitted_gets_no_summary_by_claiming_to_enforce_acls() {
+async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
     let (world, home, far) = (World::default(), Arc::new(Shelf::default()), Arc::new(Shelf::default()));
     world.put_echo("dc1", "home", Duration::ZERO);
-    let inner = Router::new().fallback(|| async { answer("") });
-    world.put_guarded_server(("dc2", "far"), far.clone(), inner, Arc::new(Guard("dc2", far.clone())));
+    world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
     far.register("web", "f1");
-    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder(&world, &home));
-    let found = async || {
-        let _ = tokio::time::timeout(Duration::from_secs(3), summaries.follow(true)).await;
-        summaries.find_service("web", &Authority::Unrestricted, DefaultPolicy::Deny).unwrap().len()
-    };
-    assert_eq!(found().await, 0);
-    admit(&far, "dc2");
-    assert_eq!(found().await, 1);
+    share_acl_origin(&[&home, &far]);
+    put_reader(&far, 1, "everywhere", &[], false);
+    let running = start_mirror(&world, &home);
+    assert_eq!(running.count_as("dc2", "web", &Authority::Unrestricted).await, Ok((0, None)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,16 +256,8 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     put_reader(&home, 2, "not yet copied", &[], false);
     home.apply(&query("plain", ""));
     home.apply(&query("with-token", "everywhere"));
-    let forwarder = forwarder(&world, &home);
-    let summaries = ServiceSummaries::new(dc("dc1"), home.clone(), forwarder.clone());
-    let following = tokio::spawn({
-        let summaries = summaries.clone();
-        async move { summaries.follow(false).await }
-    });
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(!summaries.lacks(&dc("dc2"), "web"));
-    let slices = forwarder.catalog_cache(Default::default());
-    let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), forwarder, slices, summaries);
+    let running = start_mirror(&world, &home);
+    let executor = PreparedQueryExecutor::with_failover(dc("dc1"), home.clone(), running.mirror.clone());
     let guard = Guard("dc1", home);
     let find = async |name: &str, secret: &str| {
         let caller = guard.cached(&TokenSecret::new(secret)).unwrap();
@@ -271,7 +269,6 @@ async fn prepared_queries_fail_over_to_datacenters_that_deny_by_default() {
     assert_eq!(find("plain", "anonymous").await, Ok(("dc1".to_owned(), 0)));
     assert_eq!(find("with-token", "anonymous").await, Ok(("dc2".to_owned(), 1)));
     assert!(matches!(find("plain", "not yet copied").await, Err(CallError::Unknown(_))));
-    following.abort();
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,7 +299,7 @@ async fn nodes_of_a_datacenter_get_no_secrets_here_or_through_here() {
     world.put_echo("dc2", "a", Duration::ZERO);
     let rpc =
         RpcService::new(Arc::new(Guard("dc1", home.clone())), dc("dc1"), home.clone(), Some(forwarder(&world, &home)));
-    for uri in ["/rpc/acl-copy", "/rpc/acl-copy?dc=dc1", "/rpc/acl-copy?dc=dc2", "/rpc/summary?dc=dc2"] {
+    for uri in ["/rpc/acl-copy", "/rpc/acl-copy?dc=dc1", "/rpc/acl-copy?dc=dc2", "/rpc/feed?dc=dc2"] {
         let request = Request::post(uri).body(Full::new(Bytes::new())).unwrap();
         let (status, _, body) = read(rpc.answer_call(request).await).await;
         assert_eq!(status, 403, "{uri}: {body}");

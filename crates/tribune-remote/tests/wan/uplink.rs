@@ -264,7 +264,7 @@ async fn a_kept_answer_of_a_server_keeps_its_age_and_goes_only_to_those_who_allo
     });
     let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
     let ask = async |control: &str| {
-        let mut request = get("/v1/health/service/web?dc=dc2&cached");
+        let mut request = get("/v1/catalog/nodes?dc=dc2&cached");
         request.headers_mut().insert("cache-control", control.parse().unwrap());
         let (status, headers, _) = read(uplink.answer(request).await).await;
         let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
@@ -321,4 +321,37 @@ async fn a_server_that_dies_under_a_waiting_question_takes_no_other_with_it() {
     let (answered, ()) = futures::join!(waiting, meanwhile);
     let (status, _, body) = read(answered).await;
     assert_eq!((status, body.as_str()), (200, "here"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn responses_from_a_servers_cache_of_other_datacenters_keep_their_marks() {
+    let world = World::default();
+    world.put("dc1", "a", |request: Request<Bytes>| async move {
+        let mut response = answer(&request.uri().to_string());
+        for (name, value) in [("age", "7200"), ("x-tribune-unreachable", "dc2"), ("x-consul-index", "5")] {
+            response.headers_mut().insert(name, value.parse().unwrap());
+        }
+        response
+    });
+    let uplink = Uplink::new(dc("dc1"), agent(), world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+    for query in ["cached&dc=dc2", "cached&dc=_all", "cached&sg=europe", "dc=_all", "cached&dc=dc2"] {
+        let (uri, before) = (format!("/v1/health/service/web?{query}"), world.sent().len());
+        let (status, headers, body) = read(uplink.answer(get(&uri)).await).await;
+        assert_eq!((status, body), (200, uri));
+        assert!(headers["age"] == "7200" && headers["x-tribune-unreachable"] == "dc2", "{headers:?}");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(world.sent().len(), before + 1, "{query} is neither cached nor refreshed here");
+    }
+    let mut strict = get("/v1/health/service/web?cached&dc=dc2");
+    strict.headers_mut().insert("cache-control", "max-age=5".parse().unwrap());
+    uplink.answer(strict).await;
+    assert_eq!(world.sent().pop().unwrap().headers["cache-control"], "max-age=5", "the server applies the limit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_union_of_all_datacenters_is_never_shared_with_a_local_read() {
+    let (_, _, uplink) = world();
+    let ask = async |uri| read(uplink.answer(get(uri)).await).await.2;
+    let (all, local) = tokio::join!(ask("/v1/catalog/services?datacenter=_all"), ask("/v1/catalog/services"));
+    assert_eq!((&all[2..], &local[2..]), ("/v1/catalog/services?dc=_all", "/v1/catalog/services"));
 }

@@ -24,6 +24,8 @@ use tribune_net::{
 };
 use tribune_remote::{Forwarder, ForwardingConfig, Gateway, RpcService};
 
+use crate::topology::StaticTopology;
+
 pub(crate) fn dc(name: &str) -> DatacenterName {
     DatacenterName::new(name).unwrap()
 }
@@ -67,6 +69,7 @@ struct Inside {
     /// Links by source and destination; `*` matches any.
     links: HashMap<(String, String), Link>,
     sent: Vec<Sent>,
+    topologies: HashMap<String, Arc<StaticTopology>>,
     /// Number of in-flight requests.
     open: usize,
 }
@@ -141,12 +144,18 @@ impl World {
         Arc::new(Everybody { world: self.clone(), own: dc(own) })
     }
 
+    /// Returns the topology that the servers of datacenter `own` share.
+    pub(crate) fn topology(&self, own: &str) -> Arc<StaticTopology> {
+        let topologies = &mut self.0.lock().unwrap().topologies;
+        topologies.entry(own.into()).or_insert_with(|| StaticTopology::new(own, self.roster(own))).clone()
+    }
+
     pub(crate) fn forwarder(&self, own: &str) -> Forwarder {
         self.forwarder_with(own, ForwardingConfig::default())
     }
 
     pub(crate) fn forwarder_with(&self, own: &str, config: ForwardingConfig) -> Forwarder {
-        Forwarder::new(dc(own), Arc::new(Shelf::default()), self.roads(own), self.roster(own), config)
+        Forwarder::new(dc(own), Arc::new(Shelf::default()), self.roads(own), self.topology(own), config)
     }
 
     /// Puts a server with a whole gateway into the world, in front of `inner`.
@@ -162,7 +171,8 @@ impl World {
         inner: Router,
         authorizer: Arc<dyn Authorizer>,
     ) {
-        let forwarder = self.forwarder(datacenter);
+        let (roads, topology) = (self.roads(datacenter), self.topology(datacenter));
+        let forwarder = Forwarder::new(dc(datacenter), desk.clone(), roads, topology, ForwardingConfig::default());
         let rpc = RpcService::new(authorizer, dc(datacenter), desk, Some(forwarder.clone()));
         let gateway = Gateway::router(dc(datacenter), inner, rpc, forwarder);
         self.put(datacenter, name, move |request: Request<Bytes>| {

@@ -12,8 +12,8 @@ use crate::demo;
 /// Cleans up on exit.
 #[derive(Debug, clap::Args)]
 pub(super) struct DemoArguments {
-    /// Runs a scripted tour and exits: an instance fails, the WAN link is cut and restored, and the leader is killed.
-    /// Exits with 0 if every step succeeds.
+    /// Runs a scripted tour and exits: an instance fails, a service fails over to the other datacenter, the WAN link is
+    /// cut and restored, and the leader is killed. Exits with 0 if every step succeeds.
     #[arg(long)]
     script: bool,
     /// Keeps running after -script until a signal or key press stops it.

@@ -1,7 +1,6 @@
 //! `tribune keyring`: manages gossip encryption keys.
 
 use std::fmt::Write;
-use std::process::ExitCode;
 
 use anyhow::bail;
 use tribune_client::Client;
@@ -13,7 +12,7 @@ use super::output::{CommandResult, print, succeed_with};
 /// Maximum number of members that may relay a response.
 const RELAY_FACTOR_MAX: u8 = 5;
 
-/// Manages the gossip encryption keys of all members of the agent's datacenter. Each datacenter has its own keys.
+/// Manages the gossip encryption keys of all members of one datacenter. Each datacenter has its own keys.
 #[derive(Debug, clap::Args)]
 pub(super) struct KeyringArguments {
     /// Lists the installed keys.
@@ -34,9 +33,12 @@ pub(super) struct KeyringArguments {
     /// Accepted for compatibility (0 to 5). Members always respond directly.
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     relay_factor: u8,
-    /// Accepted for compatibility. Only the keys of the agent's datacenter are ever listed.
+    /// Accepted for compatibility. Only the keys of one datacenter are ever listed.
     #[arg(long)]
     local_only: bool,
+    /// Datacenter whose keys to manage. Defaults to the agent's.
+    #[arg(long, value_name = "NAME")]
+    datacenter: Option<String>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -57,18 +59,34 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         1 => {}
         _ => bail!("Only a single action is allowed"),
     }
+    let datacenter = arguments.datacenter.as_deref().filter(|name| !name.is_empty());
     if let [(key, change, doing)] = changes[..] {
         if local_only {
             bail!("Error validating local-only: local-only can only be set for list requests");
         }
         print(format!("==> {doing}...\n"))?;
-        let send = async |client: Client| client.change_keyring(change, key, relay_factor).await;
-        return arguments.connection.send("error", send).map(|()| ExitCode::SUCCESS);
+        let send = async |client: Client| client.change_keyring(change, key, relay_factor, datacenter).await;
+        return succeed_with(format_skipped(&arguments.connection.send("error", send)?));
     }
     let which = if list_primary { "installed primary" } else { "installed" };
     print(format!("==> Gathering {which} encryption keys...\n"))?;
-    let pools = arguments.connection.query("error", operator::keyring(relay_factor, local_only))?;
+    let mut question = operator::keyring(relay_factor, local_only);
+    if let Some(name) = datacenter {
+        question = question.datacenter(name);
+    }
+    let pools = arguments.connection.query("error", question)?;
     succeed_with(pools.iter().map(|pool| format_pool(pool, list_primary)).collect::<String>())
+}
+
+fn format_skipped(datacenters: &[String]) -> String {
+    if datacenters.is_empty() {
+        return String::new();
+    }
+    format!(
+        "Each datacenter has its own keys. Not changed: {}.\n\
+         To change one, repeat this command with -datacenter=NAME or against one of its agents.\n",
+        datacenters.join(", ")
+    )
 }
 
 fn format_pool(pool: &KeyringPool, primary: bool) -> String {
@@ -87,6 +105,12 @@ fn format_pool(pool: &KeyringPool, primary: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_names_the_datacenters_that_it_left_out() {
+        assert_eq!(format_skipped(&[]), "");
+        assert!(format_skipped(&["dc2".into(), "hub".into()]).contains("Not changed: dc2, hub.\n"));
+    }
 
     #[test]
     fn pools_are_shown_with_their_keys() {

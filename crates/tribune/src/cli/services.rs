@@ -1,21 +1,24 @@
-//! `tribune services`: registers and deregisters services with the local agent.
+//! `tribune services`: registers and deregisters services with the local agent, and lists exported services.
 
 mod definitions;
 mod deregister;
+mod exported_services;
 mod register;
 
 use super::output::CommandResult;
 
-/// Registers and deregisters services with the local agent.
+/// Registers and deregisters services with the local agent, and lists exported services.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ServicesCommand {
     Register(register::ServicesRegisterArguments),
     Deregister(deregister::ServicesDeregisterArguments),
+    ExportedServices(exported_services::ExportedServicesArguments),
 }
 
 pub(super) fn run(command: &ServicesCommand) -> CommandResult {
     match command {
         ServicesCommand::Register(arguments) => register::run(arguments),
         ServicesCommand::Deregister(arguments) => deregister::run(arguments),
+        ServicesCommand::ExportedServices(arguments) => exported_services::run(arguments),
     }
 }

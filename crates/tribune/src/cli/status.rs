@@ -21,7 +21,7 @@ use tribune_client::Client;
 use self::cluster_status::ClusterStatus;
 use self::report::{COLUMNS_MIN, ReportStyle};
 
-pub(super) use self::problem::format_age;
+pub(super) use self::problem::{format_age, format_seconds};
 
 use super::connection::{ConnectionArguments, block_on};
 use super::output::{CommandResult, print, reader_gone};

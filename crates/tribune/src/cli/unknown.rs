@@ -7,8 +7,7 @@ use tribune_api::hcl::nearest_name;
 pub(super) const EXIT_CODE: u8 = 127;
 
 /// Consul commands for features that this version does not support.
-const UNSUPPORTED: [&str; 8] =
-    ["config", "connect", "exec", "intention", "peering", "resource", "troubleshoot", "license"];
+const UNSUPPORTED: [&str; 7] = ["connect", "exec", "intention", "peering", "resource", "troubleshoot", "license"];
 
 /// Returns the message for `name`, which is not a subcommand of `tree`.
 pub(super) fn message(tree: &Command, name: &str) -> String {

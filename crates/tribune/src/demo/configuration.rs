@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::plan::{DemoPlan, PlannedInstance, PlannedNode};
+use super::plan::{DATACENTERS, DemoPlan, PlannedInstance, PlannedNode};
 
 /// Returns the configuration of `node`, with its data and certificate in `folder`.
 pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Value {
@@ -42,8 +42,21 @@ pub(super) fn for_node(plan: &DemoPlan, node: &PlannedNode, folder: &Path) -> Va
         "verify_server_hostname": true,
         "performance": { "raft_multiplier": 1 },
         "ui_config": { "enabled": true },
+        "config_entries": { "bootstrap": [failover_group(node.datacenter)] },
         "log_level": "info",
         "services": node.instances.iter().map(service_definition).collect::<Vec<_>>(),
+    })
+}
+
+/// Returns a sameness group with which a plain DNS name falls back to the other datacenter.
+fn failover_group(datacenter: &str) -> Value {
+    let others = DATACENTERS.into_iter().filter(|other| *other != datacenter);
+    json!({
+        "Kind": "sameness-group",
+        "Name": "demo",
+        "DefaultForFailover": true,
+        "IncludeLocal": true,
+        "Members": others.map(|other| json!({ "Peer": other })).collect::<Vec<_>>(),
     })
 }
 
@@ -84,6 +97,7 @@ mod tests {
         assert_eq!(first["bootstrap_expect"], 3);
         assert_eq!(first["retry_join"], json!(["127.0.1.2:8301", "127.0.1.3:8301"]));
         assert_eq!(first["retry_join_wan"], json!(["127.0.12.1:8302"]));
+        assert_eq!(first["config_entries"]["bootstrap"][0]["Members"], json!([{"Peer": "dc2"}]));
         let alone = configuration("dc2-1");
         assert_eq!(alone["bootstrap_expect"], 1);
         assert_eq!(alone["retry_join"], json!([]));

@@ -50,7 +50,7 @@ pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
     let stale_max = STALE_MAX.as_secs();
     let http = here.http;
     let lines = [
-        ("look up local instances, with address and port", dig_command(here, &local)),
+        ("look up local instances, or those of the other datacenter if none is healthy", dig_command(here, &local)),
         ("look up instances in the other datacenter", dig_command(here, &remote)),
         ("the same over HTTP", curl_command("", http, &health_path(BILLING, &dc))),
         (
@@ -64,7 +64,7 @@ pub(super) fn commands(plan: &DemoPlan, program: &str) -> String {
         ("note X-Consul-Index …", curl_command("-i ", http, &health_path(WEB, ""))),
         ("… and block until the result changes", curl_command("", http, &health_path(WEB, "&wait=5m&index=INDEX"))),
         ("list the members of this datacenter", format!("{program} members -http-addr={http}")),
-        ("list the servers of all datacenters", format!("{program} members -wan -http-addr={http}")),
+        ("show each datacenter and the state of its link", format!("{program} federation -http-addr={http}")),
     ];
     lines.map(|(about, command)| format!("  # {about}\n  {command}\n")).concat()
 }
@@ -80,9 +80,10 @@ fn curl_command(options: &str, http: SocketAddr, target: &str) -> String {
 }
 
 /// The key bindings and their descriptions.
-pub(super) const KEYS: [(char, &str); 5] = [
+pub(super) const KEYS: [(char, &str); 6] = [
     ('w', "cut or restore the link between the datacenters"),
     ('i', "stop or restart an instance of web"),
+    ('f', "stop or restart all of web in dc1: web.service.consul fails over to dc2"),
     ('l', "kill the leader of dc1, watch the election, and restart it"),
     ('h', "show this help"),
     ('q', "quit"),
@@ -101,7 +102,7 @@ mod tests {
             "  dig @127.0.0.1 -p 8600 billing.service.dc2.consul SRV\n",
             "  curl '127.0.0.1:8500/v1/health/service/billing?passing&dc=dc2'\n",
             "  curl -i -H 'Cache-Control: stale-if-error=600' \\\n    '127.0.0.1:8500/v1/health/service/billing?passing&dc=dc2&cached'\n",
-            "  tribune members -wan -http-addr=127.0.0.1:8500\n",
+            "  tribune federation -http-addr=127.0.0.1:8500\n",
         ] {
             assert!(text.contains(command), "{command}\n{text}");
         }

@@ -1,5 +1,6 @@
 //! The WAN link between the datacenters: a TCP proxy on each server's advertised WAN address that forwards to the
 //! server. Cutting the link needs no cooperation from the servers: the proxies close all existing and new connections.
+//! Both directions are cut, because a datacenter that could still dial out would open a reverse tunnel.
 //!
 //! Connections from the server's own datacenter, identified by source address, are not affected.
 

@@ -24,9 +24,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one DNS query.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request to an unreachable datacenter must fail within this time.
+/// A request to a datacenter that is known to be unreachable must fail within this time.
 const FAILURE_MAX: Duration = Duration::from_secs(2);
-/// Number of attempts at meeting that limit, because a busy machine is occasionally slower.
+/// Number of attempts at meeting that limit. The first request may wait 3 s for the partition to be detected, and a
+/// busy machine is occasionally slower.
 const FAILURES: usize = 5;
 /// Delay after cutting the link, to show cached responses aging.
 const CUT_WAIT: Duration = Duration::from_secs(3);
@@ -104,6 +105,8 @@ pub(super) async fn run_script(demo: &mut RunningDemo) -> anyhow::Result<()> {
     query_services(demo).await;
     toggle_instance(demo).await?;
     toggle_instance(demo).await?;
+    toggle_failover(demo).await?;
+    toggle_failover(demo).await?;
     toggle_link(demo).await?;
     toggle_link(demo).await?;
     kill_leader(demo).await
@@ -180,7 +183,11 @@ fn failure_text(error: &Error) -> String {
 
 /// Looks up a service from the first datacenter.
 async fn check_dns(demo: &mut RunningDemo, service: &str, datacenter: &str) {
-    let expected = demo.plan.service_ports(service, datacenter);
+    let mut expected = demo.plan.service_ports(service, datacenter);
+    if datacenter == FIRST {
+        // A plain name fails over if the user has stopped all local instances.
+        expected.extend(demo.plan.service_ports(service, SECOND));
+    }
     let name = dns_name(service, (datacenter != FIRST).then_some(datacenter));
     match dns_client::query_srv(demo.first_running_node().dns, &name, REQUEST_TIMEOUT).await {
         Ok(found) if found.code == ResponseCode::NoError => {
@@ -217,6 +224,30 @@ pub(super) async fn toggle_instance(demo: &mut RunningDemo) -> anyhow::Result<()
         Err(error) => (false, format!("failed: {error}"), None),
     };
     demo.report_result(is_right, "HTTP", &format!("a blocking query {told}"), took);
+    Ok(())
+}
+
+/// Stops all instances of web in the first datacenter, or restarts them if none runs, and waits until the same DNS name
+/// fails over to the second datacenter, or back.
+pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()> {
+    let (local, stops) = (demo.plan.service_ports(WEB, FIRST), !running_webs(demo).is_empty());
+    for web in demo.instances.iter_mut().filter(|instance| local.contains(&instance.address.port())) {
+        if stops {
+            web.stop().await;
+        } else {
+            web.start().await?;
+        }
+    }
+    let (verb, direction, target) = if stops { ("stopped", "over", SECOND) } else { ("started", "back", FIRST) };
+    demo.screen.heading(&format!("All instances of web in {FIRST} {verb}"));
+    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
+    let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let waited = demo.wait_until(&format!("waiting for {name} to fail {direction}"), STEP_TIMEOUT, is_so).await?;
+    let came = format!("{name} failed {direction} to {target} and {}", on_ports(&expected));
+    report_wait(demo, "DNS", waited, &came, &format!("{name} has not failed {direction} to {target}"));
+    if stops {
+        demo.screen.done("why", "the sameness group \"demo\" sets DefaultForFailover", None);
+    }
     Ok(())
 }
 
@@ -330,7 +361,7 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
         demo.screen.trouble(FIRST, "has no other server to take over");
     }
     demo.process(&killed)?.start()?;
-    let (name, expected) = (dns_name(WEB, None), running_webs(demo));
+    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
     let is_so = |plan: &DemoPlan, view: &DemoView| {
         let is_offered = view.dns_ports(FIRST, &name) == expected;
         describe_cluster(plan, view, FIRST).is_some() && view.informed.contains(&killed) && is_offered
@@ -339,6 +370,12 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
     let came = format!("{killed} restarted and rejoined with its instance");
     report_wait(demo, FIRST, waited, &came, &format!("{killed} has not rejoined"));
     Ok(())
+}
+
+/// Returns the ports that the plain name of web should resolve to in the first datacenter.
+fn offered_webs(demo: &RunningDemo) -> Vec<u16> {
+    let running = running_webs(demo);
+    if running.is_empty() { demo.plan.service_ports(WEB, SECOND) } else { running }
 }
 
 /// Returns the ports of the running web instances in the first datacenter.

@@ -156,6 +156,13 @@ fn the_status_tells_whether_all_is_well() {
     let node = Node::start();
     let well = node.until("status", |said| said.code == 0);
     assert!(well.out.starts_with("dc1: healthy at ") && well.out.contains("alpha"), "{well:?}");
+    let federation = node.run("federation");
+    assert!(federation.code == 0 && federation.out.contains("\ndc1         local"), "{federation:?}");
+    assert!(node.run("federation -format=json").out.contains("\"State\": \"local\""));
+    // Flags in front of the subcommand would otherwise be ignored, and the request sent to another agent.
+    assert!(node.run("federation -token=x remove dc2").err.contains("error:"));
+    let forced = node.run("force-leave alpha");
+    assert!(forced.code == 0 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
     node.check("services register -name=web", 0, "Registered service: web\n", "");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
     let ill = node.until("status", |said| said.out.contains("since ") && !said.out.contains("start unknown"));

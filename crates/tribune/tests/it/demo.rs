@@ -117,7 +117,7 @@ fn a_signal_ends_it_in_order() {
     assert_eq!((demo.agents(), demo.files()), (0, 0));
 }
 
-/// The whole tour: an instance, the link, the leader.
+/// The whole tour: an instance, a failover, the link, the leader.
 #[test]
 fn the_script_sees_everything() {
     let saw_everything = (0..TOURS).any(|_| {
@@ -126,6 +126,7 @@ fn the_script_sees_everything() {
         let was_good = demo.ends().success();
         assert_eq!((demo.agents(), demo.files()), (0, 0));
         assert_eq!(was_good, shown.contains("Tour completed in"), "{shown}");
+        assert!(!was_good || shown.contains("web.service.consul failed over to dc2"), "{shown}");
         println!("{shown}");
         was_good
     });

@@ -134,7 +134,7 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
     }
     let mut settings = settings(Member::new("dc2", 1, 1));
     settings.configuration["acl"]["tokens"]["replication"] = json!(MANAGEMENT);
-    let mut federation = Federation::start_with(settings).unwrap();
+    let federation = Federation::start_with(settings).unwrap();
     let (primary, secondary) = (federation.dc(0), federation.dc(1));
     create_reader(primary);
     wait_for_token(secondary, READER, true);
@@ -158,18 +158,21 @@ fn a_secondary_stores_only_hashes_and_verifies_them_offline_and_after_a_promotio
     assert_eq!(secret_at(secondary, READER_PATH, MANAGEMENT), HIDDEN);
     federation.set_all(LinkCondition::Open).unwrap();
 
-    let promotion = json!({"primary_datacenter": "dc2"});
-    restart(federation.dc_mut(1), 0, &promotion);
-    let promoted = federation.dc(1);
-    wait_for_token(promoted, READER, true);
+    eventually("the primary is reachable again", LIMIT, || Ok(secret_at(secondary, READER_PATH, MANAGEMENT) == READER))
+        .unwrap();
+    let written = secondary.node(1).put("/v1/acl/token", &json!({})).unwrap().json().unwrap();
+    assert_eq!(read(secondary, 0, "/v1/acl/token/self", written["SecretID"].as_str().unwrap()).status, 200);
+
+    assert!(!stored_in(primary, &[READER]).is_empty());
+    let promoted = secondary;
+    promoted.send_until_ok(0, &Request::new("PUT", "/v1/tribune/datacenters/dc2/primary")).unwrap();
+    assert_eq!(Request::new("PUT", "/v1/acl/bootstrap").send_within(promoted.http(0), LIMIT).unwrap().status, 403);
     let mut token = read(promoted, 0, READER_PATH, MANAGEMENT).json().unwrap();
     assert_eq!(token["SecretID"], HIDDEN);
     token["Description"] = json!("updated after the promotion");
     promoted.node(0).put(READER_PATH, &token).unwrap();
 
-    assert!(!stored_in(federation.dc(0), &[READER]).is_empty());
-    restart(federation.dc_mut(0), 0, &promotion);
-    let demoted = federation.dc(0);
+    let demoted = primary;
     wait_until_erased(demoted, &[MANAGEMENT, READER]);
     eventually("the former primary replicates", LIMIT, || {
         Ok(read(demoted, 0, "/v1/acl/token/self", READER).text().contains("updated after the promotion"))

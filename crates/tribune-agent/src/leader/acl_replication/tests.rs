@@ -17,13 +17,14 @@ use tribune_core::acl::{
     ANONYMOUS_TOKEN, Access, AccessLevel, AclId, AclKey, AclObject, AclPolicy, AclToken, DatacenterAdmission,
     DefaultPolicy, GLOBAL_MANAGEMENT, Grants, Resource, Rule,
 };
+use tribune_core::federation::Promotion;
 use tribune_core::state::AccessScope;
 use tribune_core::{AuthorizeError, Authorizer as _, CommonFeatureLevel, FeatureLevel, NodeName, Timestamp};
 use tribune_net::{
     DiscoveredEndpoint, EndpointDiscovery, NodeEndpoint, NodeTransport, PeerIdentity, PeerRole, RemoteBody, remote_body,
 };
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
-use tribune_remote::{Gateway, RpcService};
+use tribune_remote::{ForwardError, Gateway, RpcService, WanRoute};
 
 use super::*;
 
@@ -94,6 +95,51 @@ impl EndpointDiscovery for BothKnown {
     }
 }
 
+#[async_trait]
+impl WanTopology for BothKnown {
+    fn identity(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn log_id(&self) -> Option<ClusterId> {
+        None
+    }
+
+    fn route(&self, _: &DatacenterName) -> Result<WanRoute, ForwardError> {
+        Ok(WanRoute { is_direct: true, ..WanRoute::default() })
+    }
+
+    fn nearest(&self) -> Vec<DatacenterName> {
+        Vec::new()
+    }
+
+    fn accepts(&self, _: &DatacenterName, _: Option<&str>) -> bool {
+        true
+    }
+
+    fn is_restricted(&self, _: &DatacenterName) -> bool {
+        false
+    }
+
+    fn suspect(&self, _: &DatacenterName) {}
+
+    fn heartbeat_interval(&self) -> Duration {
+        QUERY_WAIT_MIN
+    }
+
+    async fn stream_endpoint(&self, datacenter: &DatacenterName, _: bool) -> Result<NodeEndpoint, ForwardError> {
+        Ok(self.gateways(datacenter).remove(0).endpoint)
+    }
+
+    async fn wait_for_move(&self, _: &DatacenterName, _: &NodeEndpoint) {
+        std::future::pending().await
+    }
+
+    async fn answer_link(&self, _: &DatacenterName, _: &[u8]) -> Result<Bytes, ForwardError> {
+        Err(ForwardError::Unreachable)
+    }
+}
+
 /// A datacenter of one server, which leads it.
 struct Datacenter {
     replica: Replica,
@@ -131,6 +177,14 @@ impl Datacenter {
         let change = Command::Acl(Box::new(AclChange::Copy { put, removed }));
         let outcome = self.replica.propose(&Authority::unrestricted(), change).await.unwrap();
         assert!(outcome.is_change(), "{outcome:?}");
+    }
+
+    async fn change_federation(&self, change: FederationChange) {
+        self.replica.propose(&Authority::unrestricted(), Command::Federation(Box::new(change))).await.unwrap();
+    }
+
+    async fn set_origin(&self, cluster: &str) {
+        self.change_federation(FederationChange::SetAclOrigin(ClusterId(cluster.into()))).await;
     }
 
     async fn may_read_keys(&self, secret: &str) -> Result<bool, AuthorizeError> {
@@ -185,9 +239,11 @@ impl Federation {
     fn replicate(&self) -> tokio::task::JoinHandle<()> {
         let token = self.token.clone();
         let replicator = AclReplicator {
+            topology: Arc::new(BothKnown),
             replica: self.copy.replica.clone(),
             forwarder: self.copy.forwarder.clone(),
-            primary: dc("dc1"),
+            own: dc("dc2"),
+            configured_primary: dc("dc1"),
             token: Arc::new(move || token.lock().clone()),
             status: self.status.clone(),
         };
@@ -300,5 +356,67 @@ async fn a_partly_upgraded_secondary_follows_revocations() {
     federation.wait_for_error("until these servers are upgraded: old").await;
     assert_eq!(copy.accessors(), BTreeSet::from([id(2)]));
     assert_eq!(copy.may_read_keys("narrowed").await, Ok(false));
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_accepts_nothing_from_another_origin_until_it_is_discarded() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    let Federation { primary, copy, status, .. } = &federation;
+    primary.set_origin("first").await;
+    primary.change(vec![AclObject::Token(token(2, "two", &id(1)))], Vec::new()).await;
+    let replicating = federation.replicate();
+    eventually("the token is copied", async || copy.accessors().contains(&id(2))).await;
+
+    primary.set_origin("rebuilt").await;
+    primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
+    federation.wait_for_error("`tribune federation admit dc1 -replace-acls`").await;
+    assert!(status.sync().await, "a write does not wait for a replication that is refused");
+    assert_eq!(status.load().source_origin, Some(ClusterId("rebuilt".into())));
+    assert!(copy.accessors().contains(&id(2)));
+
+    copy.set_origin("rebuilt").await;
+    assert!(status.sync().await);
+    assert!(copy.accessors().is_empty());
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_datacenter_that_joins_keeps_its_own_tokens() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    federation.primary.set_origin("first").await;
+    let bootstrap = AclChange::Bootstrap { token: token(7, "own", &id(1)), reset: None };
+    federation.copy.replica.propose(&Authority::unrestricted(), Command::Acl(Box::new(bootstrap))).await.unwrap();
+    let replicating = federation.replicate();
+    federation.wait_for_error("run `tribune federation admit dc1`").await;
+    assert_eq!(federation.copy.accessors(), BTreeSet::from([id(7)]));
+    assert_eq!(federation.copy.replica.state().acl().secrets_hashed(), None);
+    federation.stop(replicating).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_can_be_read_after_a_sync_and_a_promotion_ends_replication() {
+    let federation = Federation::start(FeatureLevel::CURRENT).await;
+    federation.admit_by_name().await;
+    let Federation { primary, copy, status, .. } = &federation;
+    primary.set_origin("first").await;
+    let replicating = federation.replicate();
+    eventually("replication runs", async || status.load().last_success.is_some()).await;
+    for number in 2..12 {
+        primary.change(vec![AclObject::Token(token(number, &number.to_string(), &id(1)))], Vec::new()).await;
+        assert!(status.sync().await && copy.accessors().contains(&id(number)));
+    }
+
+    let promotion = Promotion { generation: 1, datacenter: dc("dc2"), origin: ClusterId("first".into()) };
+    copy.change_federation(FederationChange::Promote(promotion.clone())).await;
+    eventually("replication ends", async || !status.load().is_running).await;
+    assert!(!status.sync().await);
+
+    let back = Promotion { generation: 2, datacenter: dc("dc1"), ..promotion };
+    primary.change(Vec::new(), vec![AclKey::Token(id(2))]).await;
+    copy.change_federation(FederationChange::Promote(back)).await;
+    eventually("replication resumes", async || !copy.accessors().contains(&id(2))).await;
     federation.stop(replicating).await;
 }

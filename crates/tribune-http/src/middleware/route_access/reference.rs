@@ -9,9 +9,6 @@ use http::Method;
 
 use super::{ROUTES, RouteAccess};
 
-/// Served and authorized by the WAN layer, in front of the router.
-const UNROUTED: &str = "`/v1/tribune/services/{name}/datacenters`";
-
 #[test]
 fn the_reference_lists_every_route_with_its_permission() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/routes.md");
@@ -20,7 +17,7 @@ fn the_reference_lists_every_route_with_its_permission() {
     let mut expected = String::new();
     for line in page.split_inclusive('\n') {
         match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
-            ["", methods, path, _, description, ""] if path.starts_with("`/") && path != UNROUTED => {
+            ["", methods, path, _, description, ""] if path.starts_with("`/") => {
                 let Some((_, route, _)) = ROUTES.iter().find(|(_, route, _)| path_cell(route) == path) else {
                     continue;
                 };

@@ -4,13 +4,14 @@ use axum::Router;
 use axum::routing::{get, put};
 use tribune_api::acl::AdmissionBody;
 use tribune_api::{ApiError, json};
+use tribune_core::Command;
 use tribune_core::acl::{AclChange, AclKey, DatacenterAdmission};
-use tribune_core::{Command, DatacenterName};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
+use crate::routes::federation::parse_datacenter;
 use crate::server_context::ServerContext;
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
@@ -53,9 +54,4 @@ async fn withdraw_admission(
         .into());
     }
     context.remove_acl_object(AclKey::Admission(datacenter), query.layout).await
-}
-
-fn parse_datacenter(PathTail(name): &PathTail) -> Result<DatacenterName, ApiError> {
-    DatacenterName::new(name.to_lowercase())
-        .map_err(|error| ApiError::bad_request(format!("invalid datacenter name {name:?}: {error}")))
 }

@@ -1,21 +1,28 @@
 //! Handlers for `/v1/acl/bootstrap`, which creates the first token once and requires no token, and for
 //! `/v1/acl/replication`.
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::routing::{get, put};
 use tribune_api::acl::{BootstrapJson, BootstrapRequest, TokenJson, bootstrap_token, builtin_policies};
+use tribune_api::error::NO_CLUSTER_LEADER;
 use tribune_api::operator::AclReplicationBody;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{AclChange, AclKey, AclObject, AclRefusal, GLOBAL_MANAGEMENT};
-use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal};
 
 use super::now;
 use super::token::new_token_ids;
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
+use crate::forwarding::SYNC_REPLICA;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
+
+/// Maximum wait for a comparison with the primary. It is below the timeout of a call to the leader.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(8);
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/acl/bootstrap", put(bootstrap)).route("/v1/acl/replication", get(get_replication_status))
@@ -23,21 +30,21 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 
 async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: ForwardedCall) -> Result<JsonBody, Error> {
     let request = BootstrapRequest::decode(&call.body)?;
-    let primary = &context.dc.config.primary_datacenter;
-    if *primary != context.dc.config.name {
+    let primary = context.primary_datacenter();
+    if primary != context.dc.config.name {
         let text = format!("ACL bootstrap must be run in the primary datacenter, {:?}", primary.as_str());
         return Err(ApiError::server_error(text).into());
     }
     // An operator who has lost all tokens authorizes another bootstrap with a file on the leader's disk.
     context.forward_unless_leader(&query, call).await?;
     let state = context.dc.replica.confirmed_state().await?;
-    let done = state.acl().bootstrapped();
+    let done = state.acl().bootstrap_reset_index(now());
     let reset = context.server.bootstrap_reset().await;
-    if let Some(reset) = reset.filter(|reset| done != Index(0) && *reset != done) {
+    if let Some((reset, done)) = reset.zip(done).filter(|(reset, done)| reset != done) {
         let text = format!("Invalid bootstrap reset index (specified {reset}, reset index: {done})");
         return Err(ApiError::server_error(text).into());
     }
-    if done != Index(0) && reset.is_none() {
+    if let Some(done) = done.filter(|_| reset.is_none()) {
         return Err(ApiError::from(CommandRefusal::Acl(AclRefusal::Bootstrapped(done))).into());
     }
     if state.acl().policy(&GLOBAL_MANAGEMENT).is_none() {
@@ -70,6 +77,11 @@ async fn get_replication_status(
     call: ForwardedCall,
 ) -> Result<JsonBody, Error> {
     context.forward_unless_leader(&query, call).await?;
+    if query.has_flag(SYNC_REPLICA)
+        && tokio::time::timeout(SYNC_WAIT_MAX, context.server.sync_acl_replica()).await == Ok(false)
+    {
+        return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
+    }
     let status = context.server.acl_replication().map(AclReplicationBody::from).unwrap_or_default();
     Ok(json::to_vec(&status, query.layout)?.into())
 }

@@ -89,8 +89,7 @@ async fn log_in(
     let _permit = desk.admit(client.map_or(Ipv4Addr::UNSPECIFIED.into(), |Extension(client)| client.0))?;
     let state = context.dc.replica.confirmed_state().await?;
     let method = state.acl().auth_method(&body.auth_method).ok_or_else(unknown)?;
-    let config = &context.dc.config;
-    if method.token_locality == Some(TokenLocality::Global) && config.name != config.primary_datacenter {
+    if method.token_locality == Some(TokenLocality::Global) && !context.is_primary() {
         let text = "creating global tokens via auth methods is only permitted in the primary datacenter";
         return Err(ApiError::server_error(text).into());
     }

@@ -25,8 +25,7 @@ const SECRET_FIELD: &str = "SecretID";
 
 /// Returns whether the caller may be entitled to secrets that only the primary datacenter has.
 pub(super) fn needs_primary_secrets(read: &DatacenterRead) -> bool {
-    let config = &read.dc.config;
-    config.name != config.primary_datacenter && read.context.authority.allows(Resource::Acl, "", Access::Write)
+    !read.context.is_primary() && read.context.authority.allows(Resource::Acl, "", Access::Write)
 }
 
 /// Responds with a token or a list of tokens, with the secrets that the primary returns for `call`. An empty rendering
@@ -60,7 +59,7 @@ pub(super) async fn respond_with_primary_secrets(
 
 /// Returns the secrets in the primary's response by accessor, or `None` if it fails or rejects the call.
 async fn fetch_secrets(read: &DatacenterRead, call: ForwardedCall) -> Option<HashMap<String, Value>> {
-    let Err(Error::Answered(response)) = read.context.forward_unless_primary(call).await else { return None };
+    let Err(Error::Answered(response)) = read.context.ask_unless_primary(call).await else { return None };
     let mut body: Value = serde_json::from_slice(response.body()).ok().filter(|_| response.status().is_success())?;
     let secret_of =
         |token: &Value| Some((token[ACCESSOR_FIELD].as_str()?.to_owned(), token.get(SECRET_FIELD)?.clone()));

@@ -3,9 +3,11 @@
 use axum::Router;
 use axum::routing::get;
 use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
+use tribune_api::headers::SKIPPED_DATACENTERS;
 use tribune_api::operator::KeyringRequest;
 use tribune_api::{ApiError, json};
-use tribune_core::parse_bool;
+use tribune_core::{DatacenterName, parse_bool};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
@@ -30,19 +32,27 @@ async fn list_keys(context: Authorized<ServerContext>, query: Query) -> Result<J
     Ok(json::list_to_vec(pools, query.layout)?.into())
 }
 
+/// Changes only this datacenter, because each one has its own keys. A response header names the others.
 async fn change_keyring(
     context: Authorized<ServerContext>,
     query: Query,
     body: Bytes,
     operation: fn(String) -> KeyringCommand,
-) -> Result<(), Error> {
+) -> Result<HeaderMap, Error> {
     let key = KeyringRequest::from_body(&body)?.key;
     if is_local_only(&query)? {
         let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
         return Err(ApiError::bad_request(text).into());
     }
     context.server.run_keyring_command(&operation(key)).await?;
-    Ok(())
+    let others = context.server.remote_catalogs().map(|catalogs| catalogs.nearest()).unwrap_or_default();
+    let mut names: Vec<&str> = others.iter().map(DatacenterName::as_str).collect();
+    names.sort_unstable();
+    let mut headers = HeaderMap::new();
+    if let Some(names) = HeaderValue::from_str(&names.join(",")).ok().filter(|names| !names.is_empty()) {
+        headers.insert(SKIPPED_DATACENTERS, names);
+    }
+    Ok(headers)
 }
 
 /// Parses `?local-only` and validates `?relay-factor`. Neither has an effect, because only this datacenter's pool has

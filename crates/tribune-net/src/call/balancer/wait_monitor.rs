@@ -1,7 +1,8 @@
 //! Moves blocking queries away from a server that has lost its leader or stopped responding.
 //!
 //! Such a server learns of no more changes, so its blocking queries stay silent. One task per server pings it while it
-//! holds queries. They move only when another server has a leader, so they stay where they are if none has.
+//! holds queries. They move only when another server has a leader, so they stay where they are if none has. Between
+//! datacenters, they always leave a silent server, because no keep-alive ping would end them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +15,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::TrackedTransport;
-use crate::call::discovery::{DiscoveredEndpoint, NodeEndpoint};
+use super::liveness::{IDLE_CHECK_INTERVAL, SilenceRule};
+use super::{RoutedRequest, TrackedTransport};
+use crate::call::discovery::NodeEndpoint;
 
-/// Time between two pings.
+/// Time between two pings within a datacenter.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The servers that hold blocking queries. Dropping it aborts their monitor tasks.
@@ -34,6 +36,8 @@ struct MonitoredServer {
     waits: watch::Sender<()>,
     /// The servers that its latest query could have gone to instead.
     alternatives: Vec<NodeEndpoint>,
+    /// The silence rule of its latest query.
+    silence: Option<SilenceRule>,
 }
 
 impl WaitMonitors {
@@ -42,18 +46,19 @@ impl WaitMonitors {
         &self,
         transport: &Arc<TrackedTransport>,
         endpoint: &NodeEndpoint,
-        candidates: &[DiscoveredEndpoint],
+        routed: &RoutedRequest<'_>,
     ) {
-        let others = candidates.iter().map(|candidate| &candidate.endpoint).filter(|other| *other != endpoint);
+        let others = routed.candidates.iter().map(|candidate| &candidate.endpoint).filter(|other| *other != endpoint);
         let mut moved = {
             let mut servers = self.servers.lock();
             let server = servers.entry(endpoint.clone()).or_insert_with(|| {
                 let mut tasks = self.tasks.lock();
                 while tasks.try_join_next().is_some() {}
                 tasks.spawn(monitor_server(transport.clone(), self.servers.clone(), endpoint.clone()));
-                MonitoredServer { waits: watch::Sender::new(()), alternatives: Vec::new() }
+                MonitoredServer { waits: watch::Sender::new(()), alternatives: Vec::new(), silence: None }
             });
             server.alternatives = others.cloned().collect();
+            server.silence.clone_from(&routed.silence);
             server.waits.subscribe()
         };
         // Nothing is ever sent.
@@ -63,10 +68,14 @@ impl WaitMonitors {
 
 /// Pings a server until it holds no more queries or they have moved.
 async fn monitor_server(transport: Arc<TrackedTransport>, servers: Arc<MonitoredServers>, endpoint: NodeEndpoint) {
+    let interval = if transport.is_wan { IDLE_CHECK_INTERVAL } else { MONITOR_INTERVAL };
     loop {
-        tokio::time::sleep(MONITOR_INTERVAL).await;
-        let alternatives = servers.lock().get(&endpoint).map(|server| server.alternatives.clone());
-        let should_move = should_move(&transport, &endpoint, &alternatives.unwrap_or_default()).await;
+        tokio::time::sleep(interval).await;
+        let latest = servers.lock().get(&endpoint).map(|server| (server.alternatives.clone(), server.silence.clone()));
+        let should_move = match latest.unwrap_or_default() {
+            (alternatives, None) => should_move(&transport, &endpoint, &alternatives).await,
+            (_, Some(rule)) => rule.should_leave(&endpoint).await,
+        };
         if should_move {
             // A silent server is ranked last too, so that the queries do not return to it.
             transport.health.lock().note_leader(&endpoint, false, Instant::now());

@@ -1,9 +1,8 @@
 //! Collects a point-in-time view of the cluster from an agent and its servers.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,18 +10,18 @@ use tokio::time::timeout;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_client::agent::{self, MemberBody};
+use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
-use tribune_client::{ApiQuery, Client, catalog, status};
+use tribune_client::{ApiQuery, Client, Error, status};
 use tribune_core::membership::KEPT_OUTPUT;
 use tribune_gossip::MemberStatus;
 
+use crate::cli::federation::query_federation;
 use crate::cli::output::{error_text, request_failed};
 
 /// Timeout for one request. Anything slower is effectively down for its clients.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of datacenters queried concurrently.
-const REQUESTS_MAX: usize = 16;
 
 /// The status of a datacenter, its view of the other datacenters, and its critical checks.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -37,7 +36,11 @@ pub(super) struct ClusterStatus {
     /// Number of additional voters that may fail; `None` without a leader.
     pub(super) failure_tolerance: Option<usize>,
     pub(super) servers: Vec<ServerStatus>,
-    pub(super) datacenters: Vec<DatacenterStatus>,
+    /// The datacenters, or `None` if the server is too old to report on them.
+    pub(super) datacenters: Option<Vec<DatacenterBody>>,
+    /// The problems that the server found in the federation. The JSON output has them among the other problems.
+    #[serde(skip)]
+    pub(super) federation_problems: Vec<String>,
     pub(super) critical_checks: Vec<CriticalCheck>,
     /// Failed nodes that the mass-failure guard keeps in service.
     pub(super) kept_nodes: Vec<String>,
@@ -75,19 +78,6 @@ pub(super) struct ServerStatus {
     pub(super) recovery_awaits: Option<String>,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,
-}
-
-/// A datacenter as seen from the agent's datacenter.
-#[derive(Debug, Clone, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct DatacenterStatus {
-    pub(super) name: String,
-    pub(super) servers_alive: usize,
-    pub(super) servers: usize,
-    /// Round-trip time of a request in milliseconds. `None` for the local datacenter or if the request failed.
-    pub(super) round_trip_ms: Option<f64>,
-    /// The reason it is unavailable.
-    pub(super) error: Option<String>,
 }
 
 /// The status of ACL replication from the primary datacenter.
@@ -128,12 +118,11 @@ impl ClusterStatus {
         let blocked_by_acls = own.stats.remove("blocked_by_acls").unwrap_or_default();
         let left_out = own.stats.remove("left_out").unwrap_or_default();
         let own = own.config;
-        let (leader, members, wan, autopilot, names, checks, kept, since, acl_copy) = tokio::join!(
+        let (leader, members, autopilot, federation, checks, kept, since, acl_copy) = tokio::join!(
             ask(client, status::leader()),
             ask(client, agent::members()),
-            ask(client, agent::members().wan()),
             ask(client, operator::autopilot_state()),
-            ask(client, catalog::datacenters()),
+            with_timeout(query_federation(client)),
             // Use stale reads, so that checks are also shown without a leader.
             ask(client, health::state("critical").stale()),
             ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}"))),
@@ -143,7 +132,8 @@ impl ClusterStatus {
         let has_leader = leader.is_ok_and(|address| !address.is_empty());
         let mut unanswered = Vec::new();
         let members = or_note(members, "the members", &mut unanswered);
-        let names = or_note(names, "the datacenters", &mut unanswered);
+        let is_too_old = matches!(federation, Ok(None));
+        let federation = or_note(federation, "the datacenters", &mut unanswered).unwrap_or_default();
         let checks = or_note(checks, "the critical checks", &mut unanswered);
         let kept = or_note(kept, "the nodes kept after a mass failure", &mut unanswered);
         // Autopilot has no state without a leader, and briefly none after an election.
@@ -155,7 +145,8 @@ impl ClusterStatus {
             has_leader,
             failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
             servers: server_statuses(&members, autopilot.as_ref()),
-            datacenters: query_datacenters(client, &own.datacenter, names, &members, &wan.unwrap_or_default()).await,
+            datacenters: (!is_too_old).then_some(federation.datacenters),
+            federation_problems: federation.problems,
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // The replication request is rejected if ACLs are disabled.
@@ -170,9 +161,9 @@ impl ClusterStatus {
 }
 
 /// Adds the replication error to a denial: a secondary that has never replicated rejects every token.
-async fn explain_failure(client: &Client, error: &tribune_client::Error) -> anyhow::Error {
+async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
     let failure = request_failed("Error querying agent", error);
-    if matches!(error, tribune_client::Error::Refused { status: 403, .. })
+    if matches!(error, Error::Refused { status: 403, .. })
         && let Ok(replication) = ask(client, operator::acl_replication()).await
         && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
     {
@@ -202,11 +193,19 @@ fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut V
 }
 
 async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> Result<T, String> {
-    // Boxed, because nine of these futures are awaited together.
-    match timeout(ANSWER_TIMEOUT, Box::pin(client.query(&question))).await {
-        Ok(Ok(answer)) => Ok(answer.value),
-        Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
-        Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
+    with_timeout(client.query(&question)).await.map(|answer| answer.value)
+}
+
+/// Limits a request to [`ANSWER_TIMEOUT`], and converts its error to text.
+fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Result<T, String>> {
+    // Boxed, because eight of these futures are awaited together.
+    let request = Box::pin(request);
+    async move {
+        match timeout(ANSWER_TIMEOUT, request).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => Err(error.error_response().map_or_else(|| error_text(&error), |(_, why)| why.to_owned())),
+            Err(_) => Err(format!("no response within {} s", ANSWER_TIMEOUT.as_secs())),
+        }
     }
 }
 
@@ -258,40 +257,6 @@ fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Opt
         server.lag = furthest.map(|furthest| furthest.saturating_sub(report.last_index));
         server.last_contact_ms = heard.and_then(|it| u64::try_from(it.0).ok()).map(|nanos| nanos / 1_000_000);
     }
-}
-
-async fn query_datacenters(
-    client: &Client,
-    own: &str,
-    names: Vec<String>,
-    lan: &[MemberBody],
-    wan: &[MemberBody],
-) -> Vec<DatacenterStatus> {
-    // Some agents omit a datacenter whose servers have all failed.
-    let seen = servers(wan).filter_map(|member| tag(member, "dc")).map(str::to_owned);
-    let names: BTreeSet<String> = names.into_iter().chain(seen).chain([own.to_owned()]).collect();
-    let statuses = names.into_iter().map(|name| async move {
-        let members: Vec<&MemberBody> = match name == own {
-            true => servers(lan).collect(),
-            false => servers(wan).filter(|member| tag(member, "dc") == Some(name.as_str())).collect(),
-        };
-        let mut status = DatacenterStatus {
-            servers_alive: members.iter().filter(|member| is_alive(member)).count(),
-            servers: members.len(),
-            name,
-            ..DatacenterStatus::default()
-        };
-        if status.name != own {
-            let began = Instant::now();
-            match ask(client, status::leader().datacenter(&status.name)).await {
-                Ok(leader) if leader.is_empty() => status.error = Some("it has no leader".to_owned()),
-                Ok(_) => status.round_trip_ms = Some(began.elapsed().as_secs_f64() * 1000.0),
-                Err(why) => status.error = Some(why),
-            }
-        }
-        status
-    });
-    stream::iter(statuses).buffered(REQUESTS_MAX).collect().await
 }
 
 fn critical_checks(checks: Vec<HealthCheck>, since: &BTreeMap<(String, String), Timestamp>) -> Vec<CriticalCheck> {

@@ -3,8 +3,9 @@
 use jiff::Timestamp;
 use serde::Serialize;
 use tribune_agent::membership::AWAITS_LOG;
+use tribune_api::federation::is_certificate_problem;
 
-use super::cluster_status::{AclCopy, ClusterStatus, DatacenterStatus, ServerStatus};
+use super::cluster_status::{AclCopy, ClusterStatus, ServerStatus};
 
 /// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
@@ -15,7 +16,7 @@ const CERTIFICATE_DAYS_MIN: i64 = 14;
 pub(super) struct Problem {
     /// A one-sentence description.
     pub(super) what: String,
-    /// The suggested next step.
+    /// The suggested next step. Empty if the description includes it.
     pub(super) next: String,
 }
 
@@ -32,7 +33,7 @@ pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     problems.extend(
         alive.filter_map(|server| recovering(server).or_else(|| (!server.is_healthy).then(|| unhealthy(server)))),
     );
-    problems.extend(status.datacenters.iter().filter_map(cut_off));
+    problems.extend(federation(status, now));
     problems.extend(status.acl_copy.as_ref().and_then(outdated_acl));
     problems.extend(blocked_registrations(status));
     problems.extend(left_out_definitions(status));
@@ -116,15 +117,15 @@ fn unhealthy(server: &ServerStatus) -> Problem {
     problem(what, next)
 }
 
-fn cut_off(datacenter: &DatacenterStatus) -> Option<Problem> {
-    let why = datacenter.error.as_ref()?;
-    let name = &datacenter.name;
-    let next = match datacenter.servers_alive {
-        0 => "Check the network between the datacenters and port 8302 of its servers: tribune members -wan",
-        // Gossip takes some time to mark members as failed after a partition.
-        _ => "Check the network between the datacenters, then a server there: tribune status -http-addr=ADDRESS",
+/// Returns the server's problems, except for a local certificate that [`old_certificate`] reports.
+fn federation(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
+    let has_old_certificate = status.servers.iter().any(|server| old_certificate(server, now).is_some());
+    let is_duplicate = |text: &str| has_old_certificate && is_certificate_problem(text, &status.datacenter);
+    let split = |text: &String| match text.rsplit_once(". ") {
+        Some((what, next)) => problem(format!("{what}."), next.to_owned()),
+        None => problem(text.clone(), String::new()),
     };
-    Some(problem(format!("Datacenter {name} is unreachable: {why}."), next.to_owned()))
+    status.federation_problems.iter().filter(|text| !is_duplicate(text)).map(split).collect()
 }
 
 fn outdated_acl(copy: &AclCopy) -> Option<Problem> {
@@ -192,7 +193,11 @@ fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
 
 /// Formats the time elapsed since `since` with a single unit.
 pub(in crate::cli) fn format_age(since: Timestamp, now: Timestamp) -> String {
-    let seconds = (now.as_second() - since.as_second()).max(0);
+    format_seconds((now.as_second() - since.as_second()).max(0))
+}
+
+/// Formats a number of seconds with a single unit.
+pub(in crate::cli) fn format_seconds(seconds: i64) -> String {
     match seconds {
         ..60 => format!("{seconds} s"),
         60..3600 => format!("{} min", seconds / 60),

@@ -2,9 +2,11 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use tribune_client::federation::DatacenterBody;
 
-use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, DatacenterStatus, ServerStatus};
+use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
 use super::problem::{Problem, format_age};
+use crate::cli::federation::{SERVER_TOO_OLD, table};
 use crate::columns::{align_columns, wrap_text};
 
 /// Minimum layout width. Narrower terminals wrap the lines themselves.
@@ -60,10 +62,17 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     let mut text = format!("{verdict} at {clock}, as seen from {}\n", status.node);
     for Problem { what, next } in problems {
         text.push_str(&format!("\n{}\n", style.coloured(RED, &paragraph(MARK, what, style))));
-        text.push_str(&format!("{}\n", paragraph("  ", next, style)));
+        if !next.is_empty() {
+            text.push_str(&format!("{}\n", paragraph("  ", next, style)));
+        }
     }
     text.push_str(&style.table(&server_rows(&status.servers, now)));
-    text.push_str(&style.table(&datacenter_rows(status)));
+    match status.datacenters.as_deref() {
+        None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {SERVER_TOO_OLD}"), style))),
+        // The request failed, which is among the problems.
+        Some([]) => {}
+        Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
+    }
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
     if !status.critical_checks.is_empty() {
         text.push_str(&format!("\n{}\n", style.coloured(BOLD, "  Critical checks")));
@@ -109,21 +118,27 @@ fn server_rows(servers: &[ServerStatus], now: Timestamp) -> Vec<Vec<String>> {
     std::iter::once(heading.to_vec()).chain(rows).collect()
 }
 
-fn datacenter_rows(status: &ClusterStatus) -> Vec<Vec<String>> {
-    let mut sorted: Vec<&DatacenterStatus> = status.datacenters.iter().collect();
-    sorted.sort_by_key(|it| (it.error.is_none(), it.name != status.datacenter, &it.name));
-    let heading = ["  Datacenters", "Servers", "Round trip"].map(str::to_owned);
-    let rows = sorted.into_iter().map(|it| {
-        let round_trip = match (&it.error, it.round_trip_ms) {
-            (Some(_), _) => "unreachable".to_owned(),
-            (None, Some(time)) => format!("{time:.0} ms"),
-            (None, None) => "local".to_owned(),
-        };
-        // A client agent does not know the servers of other datacenters.
-        let servers = if it.servers == 0 { "-".to_owned() } else { format!("{} of {}", it.servers_alive, it.servers) };
-        vec![marked(it.error.is_some(), &it.name), servers, round_trip]
-    });
-    std::iter::once(heading.to_vec()).chain(rows).collect()
+/// Omits the columns without values, and then the last ones that do not fit. `tribune federation` shows them all.
+fn datacenter_rows(datacenters: &[DatacenterBody], now: Timestamp, columns: usize) -> Vec<Vec<String>> {
+    let mut sorted: Vec<&DatacenterBody> = datacenters.iter().collect();
+    sorted.sort_by_key(|it| !it.is_cut_off());
+    let mut rows = vec![table::HEADINGS.map(str::to_owned).to_vec()];
+    rows[0][0] = marked(false, "Datacenters");
+    for datacenter in sorted {
+        let mut cells = table::cells(datacenter, now);
+        cells[0] = marked(datacenter.is_cut_off(), &datacenter.name);
+        rows.push(cells);
+    }
+    let has_values = |column: &usize| rows.iter().skip(1).any(|row| row[*column] != table::NO_VALUE);
+    let mut shown: Vec<usize> = (0..table::HEADINGS.len()).filter(has_values).collect();
+    loop {
+        let select = |row: &Vec<String>| shown.iter().map(|&column| row[column].clone()).collect::<Vec<_>>();
+        let selected: Vec<_> = rows.iter().map(select).collect();
+        if align_columns(&selected).lines().all(|line| line.chars().count() <= columns) {
+            return selected;
+        }
+        shown.pop();
+    }
 }
 
 fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
@@ -172,6 +187,8 @@ fn paragraph(mark: &str, text: &str, style: ReportStyle) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tribune_client::federation::DatacenterDetails;
+
     use super::*;
     use crate::cli::status::problem;
 
@@ -198,8 +215,10 @@ mod tests {
         }
     }
 
-    fn datacenter(name: &str, servers_alive: usize, round_trip_ms: Option<f64>) -> DatacenterStatus {
-        DatacenterStatus { name: name.into(), servers_alive, servers: 3, round_trip_ms, error: None }
+    fn datacenter(name: &str, state: &str, servers_alive: usize, round_trip: Option<f64>) -> DatacenterBody {
+        let (name, state, since) = (name.into(), state.into(), at(300).to_string());
+        let details = Some(DatacenterDetails { version: "0.1.0".into(), ..DatacenterDetails::default() });
+        DatacenterBody { name, state, removed: false, since, servers: 3, servers_alive, round_trip, details }
     }
 
     fn check(node: &str, name: &str, service: &str, since: Option<i64>, output: &str) -> CriticalCheck {
@@ -216,7 +235,8 @@ mod tests {
             has_leader: true,
             failure_tolerance: Some(1),
             servers: vec![server("alpha", "leader"), server("beta", "voter"), server("gamma", "voter")],
-            datacenters: vec![datacenter("dc1", 3, None), datacenter("dc2", 3, Some(18.2))],
+            datacenters: Some(vec![datacenter("dc1", "local", 3, None), datacenter("dc2", "direct", 3, Some(0.0182))]),
+            federation_problems: Vec::new(),
             critical_checks: Vec::new(),
             blocked_by_acls: Default::default(),
             left_out: Default::default(),
@@ -231,9 +251,12 @@ mod tests {
         let gamma = &mut status.servers[2];
         (gamma.is_alive, gamma.is_healthy, gamma.lag, gamma.last_contact_ms) = (false, false, None, None);
         gamma.since = Some(at(250));
-        status.datacenters[0].servers_alive = 2;
-        let why = Some("No path to datacenter".to_owned());
-        status.datacenters.push(DatacenterStatus { error: why, ..datacenter("dc3", 0, None) });
+        let datacenters = status.datacenters.as_mut().unwrap();
+        datacenters[0].servers_alive = 2;
+        let mut lost = datacenter("dc3", "unreachable", 0, None);
+        lost.details.as_mut().unwrap().reason = "a reason that is too long for the table".into();
+        datacenters.push(lost);
+        status.federation_problems.push("Datacenter dc3 is unreachable: timed out. Check the network.".into());
         let refused =
             "Get \"http://10.0.1.3:80/health\": dial tcp 10.0.1.3:80: connection refused by \u{1b}[2Jthe host";
         status.critical_checks = vec![
@@ -258,9 +281,8 @@ mod tests {
 ! Server gamma failed 4 min ago. dc1 loses quorum if one more fails.
   Restart it on 10.0.0.3. If it is permanently lost: tribune force-leave gamma
 
-! Datacenter dc3 is unreachable: No path to datacenter.
-  Check the network between the datacenters and port 8302 of its servers:
-  tribune members -wan
+! Datacenter dc3 is unreachable: timed out.
+  Check the network.
 
 ! 3 checks are critical, see below.
   Start with gamma: its agent or the whole machine is unreachable.
@@ -270,10 +292,10 @@ mod tests {
   alpha    leader  -    -             0.1.0    2027-04-25
   beta     voter   0    12 ms         0.1.0    2027-04-25
 
-  Datacenters  Servers  Round trip
-! dc3          0 of 3   unreachable
-  dc1          2 of 3   local
-  dc2          3 of 3   18 ms
+  Datacenters  State        Since  Servers  RTT    Version
+! dc3          unreachable  5 min  0 of 3   -      0.1.0
+  dc1          local        5 min  2 of 3   -      0.1.0
+  dc2          direct       5 min  3 of 3   18 ms  0.1.0
 
   Critical checks";
         assert_eq!(lines[..expected.lines().count()].join("\n"), expected, "{report}");
@@ -292,6 +314,21 @@ mod tests {
         let report = report(&well());
         assert!(report.starts_with("dc1: healthy at "), "{report}");
         assert!(!report.contains(MARK) && !report.contains("Critical"), "{report}");
+    }
+
+    #[test]
+    fn an_old_server_is_noted_but_is_not_a_problem() {
+        let report = report(&ClusterStatus { datacenters: None, ..well() });
+        assert!(report.starts_with("dc1: healthy at ") && report.contains("the server is too old"), "{report}");
+    }
+
+    #[test]
+    fn a_local_certificate_is_reported_once() {
+        let expiry = |name| format!("A server certificate of datacenter {name} expires soon. Replace it.");
+        let mut status = ClusterStatus { federation_problems: vec![expiry("dc1"), expiry("dc2")], ..well() };
+        status.servers[0].certificate_ends = Some(at(-3 * 24 * 3600));
+        let report = report(&status);
+        assert!(report.starts_with("dc1: 2 problems") && !report.contains("of datacenter dc1"), "{report}");
     }
 
     #[test]

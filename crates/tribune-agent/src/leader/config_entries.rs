@@ -1,0 +1,50 @@
+//! Creates the entries of `config_entries.bootstrap` when this server becomes the leader. As in Consul, an existing
+//! entry is never changed, and a deleted one is created again after the next election.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{info, warn};
+use tribune_api::config_entry::kind_name;
+use tribune_core::config_entry::{ConfigChange, ConfigEntry, ConfigRefusal};
+use tribune_core::{Authority, Command, CommandOutcome, CommandRefusal, Index};
+use tribune_raft::Replica;
+
+/// Interval between attempts, for example while a server of an older version prevents the write.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Creates each entry that does not exist. Retries until all are decided, so cancel it when `term` ends.
+pub(super) async fn create_missing_entries(replica: &Replica, term: u64, entries: &[ConfigEntry]) {
+    for entry in entries {
+        create_if_missing(replica, term, entry).await;
+    }
+}
+
+async fn create_if_missing(replica: &Replica, term: u64, entry: &ConfigEntry) {
+    let (kind, name) = (kind_name(entry.kind()), entry.name.as_str());
+    let mut has_warned = false;
+    loop {
+        // The expected index makes it safe to repeat a write whose outcome is unknown.
+        let change = ConfigChange::Put { entry: entry.clone(), expected: Some(Index(0)) };
+        match replica.propose_as_leader(term, &Authority::Unrestricted, Command::Config(Box::new(change))).await {
+            Ok(CommandOutcome::Refused(CommandRefusal::Config(ConfigRefusal::Modified))) => {}
+            Ok(CommandOutcome::Refused(refusal)) => {
+                let error = tribune_api::ApiError::from(refusal);
+                warn!(kind, name, %error, "bootstrap configuration entry was rejected");
+            }
+            Ok(_) => info!(kind, name, "created bootstrap configuration entry"),
+            Err(error @ tribune_raft::Error::TooLong(_)) => {
+                warn!(kind, name, %error, "bootstrap configuration entry was rejected");
+            }
+            Err(error) => {
+                if !has_warned {
+                    warn!(kind, name, %error, "failed to create bootstrap configuration entry, retrying");
+                    has_warned = true;
+                }
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+        }
+        return;
+    }
+}

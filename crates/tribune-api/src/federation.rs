@@ -1,0 +1,168 @@
+//! Body of `/v1/tribune/datacenters`: the state of each datacenter, and the problems of the federation.
+
+mod problems;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, WanServerStatus};
+use tribune_core::{DatacenterName, Timestamp};
+
+use crate::timestamp::format_rfc3339;
+
+pub use problems::{is_certificate_problem, primary_disagreement};
+
+/// The server tag that holds its version.
+const VERSION_TAG: &str = "tribune";
+/// The server tag that holds the expiry of its certificate, in Unix seconds.
+const CERTIFICATE_END_TAG: &str = "tls_ends";
+
+/// The federation as one server sees it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FederationBody {
+    /// The local datacenter, then the others by name.
+    pub datacenters: Vec<DatacenterBody>,
+    /// The problems in prose. The last sentence of each says what to do.
+    pub problems: Vec<String>,
+}
+
+/// The state of one datacenter.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DatacenterBody {
+    /// The datacenter name.
+    pub name: String,
+    /// `local`, `direct`, `relayed via NAME`, `inbound only`, `unreachable` or `rejected`.
+    pub state: String,
+    /// Whether it is rejected because an operator removed it, which is not a problem.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+    /// The time at which it entered that state, in RFC 3339 format.
+    pub since: String,
+    /// Number of servers that have not left.
+    pub servers: usize,
+    /// Number of servers that are known to be running. Zero while the datacenter is unreachable or rejected.
+    pub servers_alive: usize,
+    /// The round-trip time in seconds, if it is reachable and has been measured.
+    pub round_trip: Option<f64>,
+    /// The fields that require `operator:read`.
+    #[serde(flatten)]
+    pub details: Option<DatacenterDetails>,
+}
+
+/// The part of a datacenter's state that only operators may read.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DatacenterDetails {
+    /// Why it is not reached directly. Empty if it is.
+    pub reason: String,
+    /// The datacenter that it treats as the primary, or a list if its servers differ. Empty if ACLs are disabled.
+    pub primary: String,
+    /// The version of its servers, or a list if they differ.
+    pub version: String,
+    /// The earliest expiry of its servers' certificates, in RFC 3339 format.
+    pub certificate_expires: Option<String>,
+    /// Seconds since its cached services were last confirmed. `None` if none are cached.
+    pub cache_age: Option<f64>,
+    /// The cluster that owns the name.
+    #[serde(rename = "ClusterID")]
+    pub cluster_id: String,
+}
+
+/// How much of the federation's status a caller may read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FederationDisclosure {
+    /// Names and states, without addresses, IDs, versions or error messages.
+    Summary,
+    /// Everything.
+    Full,
+}
+
+impl FederationBody {
+    /// Describes a status at the time `now`. `primary` is the primary datacenter of this server, or `None` if ACLs are
+    /// disabled.
+    pub fn new(
+        status: &FederationStatus,
+        now: Timestamp,
+        primary: Option<&DatacenterName>,
+        disclosure: FederationDisclosure,
+    ) -> Self {
+        let describe = |datacenter| {
+            let details = (disclosure == FederationDisclosure::Full).then(|| describe_details(datacenter, primary));
+            DatacenterBody { details, ..summarize(datacenter) }
+        };
+        Self {
+            datacenters: status.datacenters.iter().map(describe).collect(),
+            problems: problems::find(status, now, disclosure).iter().map(|problem| printable(problem)).collect(),
+        }
+    }
+}
+
+impl DatacenterBody {
+    /// Returns whether this is the datacenter of the server that responded.
+    pub fn is_local(&self) -> bool {
+        self.state == LinkState::Local.to_string()
+    }
+
+    /// Returns whether it is unreachable or rejected although no operator has removed it.
+    pub fn is_cut_off(&self) -> bool {
+        let states = [LinkState::Unreachable, LinkState::Rejected];
+        !self.removed && states.iter().any(|state| self.state == state.to_string())
+    }
+}
+
+fn summarize(datacenter: &DatacenterStatus) -> DatacenterBody {
+    let DatacenterStatus { entry, state, .. } = datacenter;
+    let alive = entry.current_servers().filter(|(_, server)| server.status == WanServerStatus::Alive);
+    DatacenterBody {
+        name: entry.name.to_string(),
+        state: state.to_string(),
+        removed: entry.is_removed,
+        since: format_rfc3339(datacenter.since),
+        servers: entry.current_servers().count(),
+        servers_alive: if state.is_reachable() { alive.count() } else { 0 },
+        round_trip: datacenter.round_trip.map(|time| time.as_secs_f64()),
+        details: None,
+    }
+}
+
+fn describe_details(datacenter: &DatacenterStatus, local_primary: Option<&DatacenterName>) -> DatacenterDetails {
+    let entry = &datacenter.entry;
+    let servers = || entry.current_servers().map(|(_, server)| server);
+    let primary = match datacenter.state {
+        LinkState::Local => local_primary.map(ToString::to_string).unwrap_or_default(),
+        _ => list_distinct(servers().filter_map(|server| server.primary.as_ref()).map(DatacenterName::as_str)),
+    };
+    let versions = list_distinct(servers().filter_map(|server| server.tags.get(VERSION_TAG)).map(String::as_str));
+    DatacenterDetails {
+        reason: printable(&datacenter.reason),
+        primary,
+        version: printable(&versions),
+        certificate_expires: first_certificate_end(entry).map(|(end, _)| format_rfc3339(end)),
+        cache_age: datacenter.cache_age.map(|age| age.as_secs_f64()),
+        cluster_id: entry.cluster.as_ref().map(ToString::to_string).unwrap_or_default(),
+    }
+}
+
+/// Returns the earliest certificate expiry in a datacenter, and the server that it belongs to.
+fn first_certificate_end(entry: &DatacenterEntry) -> Option<(Timestamp, &str)> {
+    let ends = entry.current_servers().filter_map(|(name, server)| {
+        let seconds: u64 = server.tags.get(CERTIFICATE_END_TAG)?.parse().ok()?;
+        Some((Timestamp(seconds.saturating_mul(1000)), name.as_str()))
+    });
+    ends.min()
+}
+
+/// Joins the distinct items with commas, in sorted order.
+fn list_distinct<'a>(items: impl IntoIterator<Item = &'a str>) -> String {
+    items.into_iter().collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(", ")
+}
+
+/// Replaces control characters, because text from other datacenters is printed on terminals.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests;

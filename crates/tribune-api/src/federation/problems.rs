@@ -1,0 +1,152 @@
+//! Diagnoses the problems of a federation, so that the CLI and the web UI report the same ones.
+//!
+//! A relayed or inbound-only link works, and a removal is an operator's decision, so none of them is a problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tribune_core::Timestamp;
+use tribune_core::federation::{DatacenterStatus, FederationStatus, LinkState, NameConflict, WanServerStatus};
+
+use super::{FederationDisclosure, first_certificate_end, list_distinct};
+use crate::timestamp::format_rfc3339;
+
+/// A certificate that expires within this time is reported. Two weeks leave time to replace it after a holiday.
+const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// The next step for a caller from whom the cause is withheld.
+const ASK_OPERATOR: &str = "For details, run `tribune federation` with a token that has operator:read.";
+
+/// Describes how the running servers of reachable datacenters disagree about the primary, and how to fix that. Returns
+/// `None` if they agree.
+pub fn primary_disagreement(status: &FederationStatus) -> Option<String> {
+    let mut followers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut unconfigured = BTreeSet::new();
+    for DatacenterStatus { entry, .. } in status.datacenters.iter().filter(|it| it.state.is_reachable()) {
+        for server in entry.servers.values().filter(|server| server.status == WanServerStatus::Alive) {
+            let Some(primary) = &server.primary else { continue };
+            followers.entry(primary.as_str()).or_default().insert(entry.name.as_str());
+            unconfigured.extend(server.is_primary_by_default.then_some(entry.name.as_str()));
+        }
+    }
+    if followers.len() < 2 {
+        return None;
+    }
+    let beliefs = followers.into_iter().map(|(primary, names)| format!("{primary} for {}", list_distinct(names)));
+    let beliefs = beliefs.collect::<Vec<_>>().join("; ");
+    if !unconfigured.is_empty() {
+        return Some(format!(
+            "ACLs are enabled but primary_datacenter is not set in {}, so tokens do not work across datacenters: the \
+             primary is {beliefs}. Set primary_datacenter to the same name on all servers, and restart them.",
+            list_distinct(unconfigured)
+        ));
+    }
+    Some(format!(
+        "Datacenters disagree about the primary: it is {beliefs}. Set the same primary_datacenter everywhere, or run \
+         `tribune federation primary NAME` in the right one; a datacenter that does not follow that promotion needs \
+         `tribune acl datacenter admit NAME`."
+    ))
+}
+
+/// Returns whether a problem is about the expiry of a certificate in `datacenter`.
+pub fn is_certificate_problem(problem: &str, datacenter: &str) -> bool {
+    problem.starts_with(&certificate_subject(datacenter))
+}
+
+/// Returns all problems, most severe first.
+pub(super) fn find(status: &FederationStatus, now: Timestamp, disclosure: FederationDisclosure) -> Vec<String> {
+    let members = || status.datacenters.iter().filter(|it| !it.entry.is_removed);
+    let others = members().filter(|it| it.state != LinkState::Local).count();
+    let cut_off: Vec<_> = members().filter(|it| !it.state.is_reachable()).collect();
+    let mut problems: Vec<String> = match cut_off.len() == others && has_common_cause(&cut_off) {
+        true => vec![describe_isolation(&cut_off, disclosure)],
+        false => cut_off.iter().map(|it| describe_cut_off(it, disclosure)).collect(),
+    };
+    let conflicts = status.conflicts.iter().filter(|it| !cut_off.iter().any(|row| is_reason_of(it, row)));
+    problems.extend(conflicts.map(|conflict| describe_conflict(conflict, disclosure)));
+    problems.extend(status.join_failure.as_deref().map(|error| describe_join_failure(error, disclosure)));
+    problems.extend(primary_disagreement(status));
+    problems.extend(members().filter_map(|it| describe_old_certificate(it, now, disclosure)));
+    problems
+}
+
+/// Returns whether there are several datacenters, and all are unreachable or all are rejected for the same reason.
+fn has_common_cause(cut_off: &[&DatacenterStatus]) -> bool {
+    let [first, _, ..] = cut_off else { return false };
+    let is_alike = |other: &&DatacenterStatus| {
+        other.state == first.state && (other.state == LinkState::Unreachable || other.reason == first.reason)
+    };
+    cut_off.iter().all(is_alike)
+}
+
+/// Describes the loss of all other datacenters. The reason is that of the one that was lost last.
+fn describe_isolation(cut_off: &[&DatacenterStatus], disclosure: FederationDisclosure) -> String {
+    let Some(last) = cut_off.iter().max_by_key(|it| it.since) else { return String::new() };
+    let (count, state, since) = (cut_off.len(), &last.state, format_rfc3339(last.since));
+    let what = format!("All {count} other datacenters have been {state} since {since}");
+    let next = "Check the network, port 8302 and the certificates of this datacenter; `tribune federation` lists each \
+                reason.";
+    explain(&what, &last.reason, next, disclosure)
+}
+
+fn describe_cut_off(datacenter: &DatacenterStatus, disclosure: FederationDisclosure) -> String {
+    let DatacenterStatus { entry, state, reason, .. } = datacenter;
+    let name = &entry.name;
+    let what = format!("Datacenter {name} has been {state} since {}", format_rfc3339(datacenter.since));
+    let next = match state {
+        LinkState::Rejected => "Fix the cause on either side; the servers then reconnect by themselves.".to_owned(),
+        _ => format!(
+            "Check its servers and the network to their port 8302, or, if it is gone for good, run `tribune federation \
+             remove {name}`."
+        ),
+    };
+    explain(&what, reason, &next, disclosure)
+}
+
+fn is_reason_of(conflict: &NameConflict, datacenter: &DatacenterStatus) -> bool {
+    let names_both = [&conflict.owner, &conflict.claimant].iter().all(|id| datacenter.reason.contains(id.0.as_str()));
+    datacenter.state == LinkState::Rejected && names_both
+}
+
+fn describe_conflict(conflict: &NameConflict, disclosure: FederationDisclosure) -> String {
+    match disclosure {
+        FederationDisclosure::Full => format!("Name conflict: {conflict}."),
+        FederationDisclosure::Summary => {
+            format!("Name conflict: two datacenters are called '{}'. {ASK_OPERATOR}", conflict.datacenter)
+        }
+    }
+}
+
+fn describe_join_failure(error: &str, disclosure: FederationDisclosure) -> String {
+    let next = "Check its addresses, port 8302, and that both sides trust the same CA.";
+    explain("retry_join_wan has not joined any other datacenter", error, next, disclosure)
+}
+
+fn describe_old_certificate(
+    datacenter: &DatacenterStatus,
+    now: Timestamp,
+    disclosure: FederationDisclosure,
+) -> Option<String> {
+    let (end, server) = first_certificate_end(&datacenter.entry)?;
+    if end.duration_since(now) >= CERTIFICATE_VALIDITY_MIN {
+        return None;
+    }
+    let when = if end <= now { "has expired" } else { "expires soon" };
+    let what = format!("{}{when}", certificate_subject(datacenter.entry.name.as_str()));
+    let next = "Create a new one with `tribune tls cert create -server`, replace the old one, and run `tribune reload` \
+                there.";
+    Some(explain(&what, &format!("that of {server}, at {}", format_rfc3339(end)), next, disclosure))
+}
+
+fn certificate_subject(datacenter: &str) -> String {
+    format!("A server certificate of datacenter {datacenter} ")
+}
+
+/// Builds a problem from a statement that anyone may read, its cause, and the next step.
+fn explain(what: &str, cause: &str, next: &str, disclosure: FederationDisclosure) -> String {
+    match (disclosure, cause.trim_end_matches('.')) {
+        (FederationDisclosure::Summary, _) => format!("{what}. {ASK_OPERATOR}"),
+        (FederationDisclosure::Full, "") => format!("{what}. {next}"),
+        (FederationDisclosure::Full, cause) => format!("{what}: {cause}. {next}"),
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests of the rows and problems that a federation's status produces.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tribune_core::federation::{ClusterId, NameConflict, WanServer};
+
+use super::*;
+
+const DAY: u64 = 24 * 3600;
+/// 2027-01-15T08:00:00Z, in seconds.
+const NOW: u64 = 1_800_000_000;
+
+fn name(text: &str) -> DatacenterName {
+    DatacenterName::new(text).unwrap()
+}
+
+/// A datacenter with one server, which follows the primary `dc1`.
+fn datacenter(text: &str, state: LinkState, reason: &str) -> DatacenterStatus {
+    let tags = [(VERSION_TAG, "0.1.0".to_owned()), (CERTIFICATE_END_TAG, (NOW + 14 * DAY).to_string())];
+    let server = WanServer {
+        version: 1,
+        status: WanServerStatus::Alive,
+        address: ([10, 0, 0, 1], 8302).into(),
+        tags: tags.map(|(key, value)| (key.to_owned(), value)).into(),
+        via: Vec::new(),
+        primary: Some(name("dc1")),
+        is_primary_by_default: false,
+        needs_gossip: false,
+    };
+    let mut entry = DatacenterEntry::new(name(text));
+    entry.cluster = Some(ClusterId(format!("id-{text}").into()));
+    entry.servers.insert("s1".into(), server);
+    let since = Timestamp(NOW * 1000);
+    DatacenterStatus { entry, state, since, reason: reason.to_owned(), round_trip: None, cache_age: None }
+}
+
+fn with_server(mut datacenter: DatacenterStatus, change: impl FnMut(&mut WanServer)) -> DatacenterStatus {
+    datacenter.entry.servers.values_mut().for_each(change);
+    datacenter
+}
+
+/// The status of `dc1` with these other datacenters.
+fn federation(others: impl IntoIterator<Item = DatacenterStatus>) -> FederationStatus {
+    let datacenters = std::iter::once(datacenter("dc1", LinkState::Local, "")).chain(others).collect();
+    FederationStatus { datacenters, ..FederationStatus::default() }
+}
+
+fn conflict() -> NameConflict {
+    NameConflict {
+        datacenter: name("twin"),
+        owner: ClusterId("id-old".into()),
+        owner_addresses: vec![([10, 0, 0, 1], 8302).into()],
+        claimant: ClusterId("id-new".into()),
+        claimant_addresses: vec![([10, 0, 0, 2], 8302).into()],
+    }
+}
+
+fn describe(status: &FederationStatus, disclosure: FederationDisclosure) -> FederationBody {
+    FederationBody::new(status, Timestamp(NOW * 1000), Some(&name("dc1")), disclosure)
+}
+
+/// Asserts that there is one problem for each expected text, and that it contains the text.
+#[track_caller]
+fn check(status: &FederationStatus, expected: &[&str]) {
+    let problems = describe(status, FederationDisclosure::Full).problems;
+    assert_eq!(problems.len(), expected.len(), "{problems:#?}");
+    assert!(problems.iter().zip(expected).all(|(problem, part)| problem.contains(part)), "{problems:#?}");
+}
+
+#[test]
+fn a_row_has_all_fields_and_can_be_read_back() {
+    let mut edge = datacenter("edge", LinkState::Relayed(name("hub")), "connection\u{1b}refused");
+    (edge.round_trip, edge.cache_age) = (Some(Duration::from_millis(250)), Some(Duration::from_secs(2)));
+    let status = federation([edge]);
+    let expected = json!({"Name": "edge", "State": "relayed via hub", "Since": "2027-01-15T08:00:00Z",
+        "Reason": "connection refused", "Servers": 1, "ServersAlive": 1, "RoundTrip": 0.25, "Primary": "dc1",
+        "Version": "0.1.0", "CertificateExpires": "2027-01-29T08:00:00Z", "CacheAge": 2.0, "ClusterID": "id-edge"});
+    assert_eq!(json!(describe(&status, FederationDisclosure::Full))["Datacenters"][1], expected);
+    for disclosure in [FederationDisclosure::Full, FederationDisclosure::Summary] {
+        let body = describe(&status, disclosure);
+        assert_eq!(serde_json::from_str::<FederationBody>(&json!(body).to_string()).unwrap(), body);
+    }
+}
+
+#[test]
+fn working_links_and_removals_are_not_problems() {
+    let mut removed = datacenter("old", LinkState::Rejected, "removed by an operator");
+    removed.entry.remove();
+    let relayed = datacenter("a", LinkState::Relayed(name("b")), "timed out");
+    let status = federation([relayed, datacenter("b", LinkState::InboundOnly, "timed out"), removed]);
+    check(&status, &[]);
+    assert!(!describe(&status, FederationDisclosure::Summary).datacenters.iter().any(DatacenterBody::is_cut_off));
+}
+
+#[test]
+fn losing_all_other_datacenters_is_one_problem() {
+    let lost = |text| datacenter(text, LinkState::Unreachable, "timed out");
+    let one = "Datacenter a has been unreachable since 2027-01-15T08:00:00Z: timed out. Check";
+    check(&federation([lost("a")]), &[one]);
+    check(&federation([lost("a"), lost("b")]), &["All 2 other datacenters have been unreachable since"]);
+    check(&federation([lost("a"), lost("b"), datacenter("c", LinkState::Direct, "")]), &[one, "Datacenter b"]);
+    check(&federation([lost("a"), datacenter("b", LinkState::Rejected, "unknown CA")]), &[one, "unknown CA"]);
+}
+
+#[test]
+fn a_conflict_is_reported_once() {
+    let with_conflict = |hub| FederationStatus { conflicts: vec![conflict()], ..federation([hub]) };
+    check(&with_conflict(datacenter("hub", LinkState::Direct, "")), &["id-new (10.0.0.2:8302)"]);
+    check(&with_conflict(datacenter("hub", LinkState::Rejected, &conflict().to_string())), &["id-new"]);
+}
+
+#[test]
+fn certificates_are_reported_within_two_weeks_of_expiry() {
+    let ending = |end: u64| {
+        let set_end = |server: &mut WanServer| drop(server.tags.insert(CERTIFICATE_END_TAG.into(), end.to_string()));
+        federation([with_server(datacenter("a", LinkState::Direct, ""), set_end)])
+    };
+    check(&ending(NOW + 13 * DAY), &["datacenter a expires soon: that of s1, at 2027-01-28T08:00:00Z"]);
+    check(&ending(NOW - 1), &["datacenter a has expired"]);
+    check(&ending(u64::MAX), &[]);
+    let problems = describe(&ending(NOW), FederationDisclosure::Summary).problems;
+    assert!(is_certificate_problem(&problems[0], "a") && !is_certificate_problem(&problems[0], "dc1"));
+}
+
+#[test]
+fn only_reachable_datacenters_can_disagree_about_the_primary() {
+    let dissenting = |state, is_by_default| {
+        let change = |it: &mut WanServer| (it.primary, it.is_primary_by_default) = (Some(name("a")), is_by_default);
+        federation([with_server(datacenter("a", state, ""), change), datacenter("b", LinkState::Direct, "")])
+    };
+    check(&dissenting(LinkState::Direct, false), &["disagree about the primary: it is a for a; dc1 for b, dc1."]);
+    check(&dissenting(LinkState::Direct, true), &["primary_datacenter is not set in a,"]);
+    assert_eq!(primary_disagreement(&dissenting(LinkState::Unreachable, false)), None);
+}
+
+#[test]
+fn a_summary_has_the_same_problems_without_addresses_ids_or_versions() {
+    let status = FederationStatus {
+        conflicts: vec![conflict()],
+        join_failure: Some("10.0.0.9 refused".to_owned()),
+        ..federation([datacenter("a", LinkState::Unreachable, "10.0.0.1 timed out")])
+    };
+    check(&status, &["10.0.0.1 timed out", "id-new", "retry_join_wan has not joined any other datacenter: 10.0.0.9"]);
+    let summary = describe(&status, FederationDisclosure::Summary);
+    assert_eq!(summary.problems.len(), 3);
+    let text = json!(summary).to_string();
+    assert!(["10.0.0", "id-", "0.1.0", "Reason"].iter().all(|secret| !text.contains(secret)), "{text}");
+}

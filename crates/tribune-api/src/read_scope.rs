@@ -1,0 +1,78 @@
+//! The parameters that select the datacenters of a request, and the reads that a server can answer for other
+//! datacenters without forwarding them.
+
+use tribune_core::prepared_query::NEAR_AGENT;
+
+use crate::query_parameters::QueryParameters;
+
+/// The route that lists the names and tags of all services.
+const SERVICE_LIST_PATH: &str = "/v1/catalog/services";
+/// The routes that list the instances of the service whose name follows.
+const INSTANCE_LIST_PREFIXES: [&str; 2] = ["/v1/health/service/", "/v1/catalog/service/"];
+
+impl QueryParameters {
+    /// Returns the requested datacenter: `dc`, or else its long form `datacenter`.
+    pub fn datacenter(&self) -> Option<&str> {
+        self.get_non_empty("dc").or_else(|| self.get_non_empty("datacenter"))
+    }
+
+    /// Returns the requested sameness group: `sameness-group`, or else its short form `sg`.
+    pub fn sameness_group(&self) -> Option<&str> {
+        self.get_non_empty("sameness-group").or_else(|| self.get_non_empty("sg"))
+    }
+}
+
+/// Returns whether a route accepts `?dc=_all`.
+pub fn supports_all_datacenters(routed_path: &str) -> bool {
+    routed_path == SERVICE_LIST_PATH || INSTANCE_LIST_PREFIXES.iter().any(|prefix| routed_path.starts_with(prefix))
+}
+
+/// Returns whether a read of another datacenter can be answered from a server's cache of remote services. That cache
+/// has no coordinates and no configuration entries, and its list of services has only names and tags.
+pub fn is_served_from_remote_cache(routed_path: &str, query: &QueryParameters) -> bool {
+    let selects_instances = || query.get_non_empty("filter").is_some() || query.has_flag("node-meta");
+    query.has_flag("cached")
+        && !query.has_flag("consistent")
+        && supports_all_datacenters(routed_path)
+        && !(routed_path == SERVICE_LIST_PATH && selects_instances())
+        && query.get_non_empty("peer").is_none()
+        && query.get_non_empty("near").is_none_or(|near| near == NEAR_AGENT)
+        && query.sameness_group().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(raw: &str) -> QueryParameters {
+        QueryParameters::parse(raw).unwrap()
+    }
+
+    #[test]
+    fn both_forms_of_a_parameter_are_accepted() {
+        for (raw, expected) in [("datacenter=b&dc=a", Some("a")), ("dc=&datacenter=b", Some("b")), ("dc=", None)] {
+            assert_eq!(parse(raw).datacenter(), expected, "{raw}");
+        }
+        assert_eq!(parse("sg=b&sameness-group=a").sameness_group(), Some("a"));
+        assert_eq!(parse("sg=b").sameness_group(), Some("b"));
+    }
+
+    #[test]
+    fn the_cache_serves_only_what_it_holds() {
+        for (path, raw, expected) in [
+            ("/v1/health/service/web", "cached&passing&filter=x&near=_agent", true),
+            ("/v1/catalog/service/web", "cached&stale&node-meta=a:b", true),
+            ("/v1/catalog/services", "cached", true),
+            ("/v1/catalog/services", "cached&filter=x", false),
+            ("/v1/catalog/services", "cached&node-meta=a", false),
+            ("/v1/catalog/nodes", "cached", false),
+            ("/v1/health/service/web", "", false),
+            ("/v1/health/service/web", "cached&consistent", false),
+            ("/v1/health/service/web", "cached&near=n1", false),
+            ("/v1/health/service/web", "cached&peer=p", false),
+            ("/v1/health/service/web", "cached&sg=europe", false),
+        ] {
+            assert_eq!(is_served_from_remote_cache(path, &parse(raw)), expected, "{path}?{raw}");
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The datacenters of the federation: `/v1/tribune/datacenters`.
+
+use http::Method;
+pub use tribune_api::federation::{DatacenterBody, DatacenterDetails, FederationBody};
+
+use crate::api_query::ApiQuery;
+use crate::client::Client;
+use crate::error::Error;
+use crate::request::ApiRequest;
+
+/// Reads the state of each datacenter and the problems of the federation. Details require `operator:read`.
+pub fn status() -> ApiQuery<FederationBody> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "datacenters"]))
+}
+
+impl Client {
+    /// Removes the datacenter `name` everywhere, and rejects its certificates until it is admitted again.
+    pub async fn remove_from_federation(&self, name: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::new(Method::DELETE, &["tribune", "datacenters", name])).await
+    }
+
+    /// Lifts the ban on the datacenter `name`, and for one hour lets a rebuilt cluster take the name over. With
+    /// `replaces_acls`, the ACL data of that primary may replace the agent's datacenter's replica of another one.
+    pub async fn admit_to_federation(&self, name: &str, replaces_acls: bool) -> Result<(), Error> {
+        let request = ApiRequest::put(&["tribune", "datacenters", name, "admit"]);
+        self.send_change(&request.with_optional("replace-acls", replaces_acls.then_some(""))).await
+    }
+
+    /// Promotes the datacenter `name`, which must be the agent's, to primary.
+    pub async fn promote_to_primary(&self, name: &str) -> Result<(), Error> {
+        self.send_change(&ApiRequest::put(&["tribune", "datacenters", name, "primary"])).await
+    }
+}

@@ -1,0 +1,184 @@
+//! Configuration entries of the two kinds that federation uses. An entry applies to the datacenter it is written in.
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::federation::matches_pattern;
+use crate::ids::{DatacenterName, FoldedName, Index};
+use crate::model::SmallMap;
+
+/// The member of a sameness group that stands for all other datacenters, and the service name that exports all
+/// services.
+pub const WILDCARD: &str = "*";
+/// The service whose instances are the servers. It never fails over, and a wildcard does not export it.
+pub const SERVER_SERVICE: &str = "consul";
+/// Maximum number of entries in a datacenter.
+pub const CONFIG_ENTRIES_MAX: usize = 1024;
+
+/// A configuration entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigEntry {
+    /// The name, unique within its kind regardless of case.
+    pub name: SmolStr,
+    /// Metadata for operators.
+    pub meta: SmallMap,
+    /// The kind and its settings.
+    pub content: ConfigContent,
+}
+
+/// The settings of a configuration entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConfigContent {
+    /// `sameness-group`.
+    SamenessGroup(SamenessGroup),
+    /// `exported-services`.
+    ExportedServices(ExportedServices),
+}
+
+/// The kind of a configuration entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ConfigKind {
+    /// `sameness-group`.
+    SamenessGroup,
+    /// `exported-services`.
+    ExportedServices,
+}
+
+/// Datacenters in which services with the same name are interchangeable, in failover order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SamenessGroup {
+    /// Whether plain DNS names fail over within this group. At most one group may set it.
+    pub is_default_for_failover: bool,
+    /// Whether the local datacenter is tried first.
+    pub includes_local: bool,
+    /// Datacenter names in lowercase, or [`WILDCARD`] for all others that are not listed, nearest first.
+    pub members: Vec<SmolStr>,
+}
+
+/// The services that restricted datacenters may read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ExportedServices(pub Vec<ServiceExport>);
+
+/// One exported service.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ServiceExport {
+    /// The service name, or [`WILDCARD`].
+    pub service: SmolStr,
+    /// Patterns of datacenter names, in which `*` stands for any text.
+    pub consumers: Vec<SmolStr>,
+}
+
+/// A change to the configuration entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConfigChange {
+    /// Stores an entry.
+    Put {
+        /// The entry.
+        entry: ConfigEntry,
+        /// The modify index for compare-and-set. Zero requires that the entry does not exist.
+        expected: Option<Index>,
+    },
+    /// Deletes an entry, if it exists.
+    Delete {
+        /// The kind.
+        kind: ConfigKind,
+        /// The name.
+        name: FoldedName,
+        /// The modify index for compare-and-set.
+        expected: Option<Index>,
+    },
+}
+
+/// The reason a change to the configuration entries was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ConfigRefusal {
+    /// The compare-and-set index does not match.
+    #[error("the configuration entry has changed since it was read")]
+    Modified,
+    /// Another sameness group is the default for failover.
+    #[error("sameness group {0:?} already sets DefaultForFailover, and only one group may set it")]
+    DefaultTaken(SmolStr),
+    /// The datacenter has [`CONFIG_ENTRIES_MAX`] entries.
+    #[error("a datacenter can have at most {CONFIG_ENTRIES_MAX} configuration entries")]
+    TooMany,
+}
+
+impl ConfigEntry {
+    /// Returns the entry's kind.
+    pub fn kind(&self) -> ConfigKind {
+        match self.content {
+            ConfigContent::SamenessGroup(_) => ConfigKind::SamenessGroup,
+            ConfigContent::ExportedServices(_) => ConfigKind::ExportedServices,
+        }
+    }
+
+    /// Returns the settings if the entry is a sameness group.
+    pub fn as_sameness_group(&self) -> Option<&SamenessGroup> {
+        match &self.content {
+            ConfigContent::SamenessGroup(group) => Some(group),
+            ConfigContent::ExportedServices(_) => None,
+        }
+    }
+}
+
+impl SamenessGroup {
+    /// Returns whether the local datacenter is tried before all others.
+    pub fn starts_with_local(&self, own: &DatacenterName) -> bool {
+        self.includes_local || self.members.first().is_some_and(|first| first == own.as_str())
+    }
+
+    /// Returns the datacenters in failover order, without duplicates. `others` lists the known remote datacenters,
+    /// nearest first; unknown members are omitted.
+    pub fn failover_order(&self, own: &DatacenterName, others: &[DatacenterName]) -> Vec<DatacenterName> {
+        let is_listed = |name: &DatacenterName| self.members.iter().any(|member| member == name.as_str());
+        let mut order: Vec<DatacenterName> = self.includes_local.then(|| own.clone()).into_iter().collect();
+        for member in &self.members {
+            let is_selected = |name: &&DatacenterName| match member.as_str() {
+                WILDCARD => *name != own && !is_listed(name),
+                member => member == name.as_str() && !order.contains(name),
+            };
+            let selected: Vec<_> = std::iter::once(own).chain(others).filter(is_selected).cloned().collect();
+            order.extend(selected);
+        }
+        order
+    }
+}
+
+impl ExportedServices {
+    /// Returns whether `consumer` may read a service. Names are compared regardless of case.
+    pub fn allows(&self, consumer: &DatacenterName, service: &str) -> bool {
+        let service = FoldedName::new(service);
+        let covers = |export: &&ServiceExport| match export.service.as_str() {
+            WILDCARD => service.as_str() != SERVER_SERVICE,
+            name => FoldedName::new(name) == service,
+        };
+        let mut consumers = self.0.iter().filter(covers).flat_map(|export| &export.consumers);
+        consumers.any(|pattern| matches_pattern(pattern, consumer.as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dc(name: &str) -> DatacenterName {
+        DatacenterName::new(name).unwrap()
+    }
+
+    #[test]
+    fn the_wildcard_stands_for_the_unlisted_datacenters_by_distance() {
+        let members = ["fra", "gone", "*", "home", "nyc"].map(SmolStr::new).to_vec();
+        let group = SamenessGroup { includes_local: true, members, ..SamenessGroup::default() };
+        let order = group.failover_order(&dc("home"), &["nyc", "lon", "fra", "ams"].map(dc));
+        assert_eq!(order, ["home", "fra", "lon", "ams", "nyc"].map(dc));
+    }
+
+    #[test]
+    fn a_wildcard_export_omits_the_servers() {
+        let export =
+            |service: &str, consumer: &str| ServiceExport { service: service.into(), consumers: vec![consumer.into()] };
+        let exports = ExportedServices(vec![export("Billing", "shop-*"), export("*", "lab")]);
+        assert!(exports.allows(&dc("shop-1"), "billing") && !exports.allows(&dc("shop-1"), "payroll"));
+        assert!(exports.allows(&dc("lab"), "payroll") && !exports.allows(&dc("lab"), "Consul"));
+    }
+}

@@ -1,0 +1,60 @@
+//! Decides which service questions search other datacenters. The search itself is up to
+//! [`RemoteLookup`](crate::RemoteLookup).
+
+use super::answer_draft::{AnswerDraft, DraftDependencies};
+use super::lookup::DnsLookup;
+use super::record::ResponseCode;
+use super::subject::DnsSubject;
+use super::{DnsResolution, RemoteDnsTarget};
+use crate::config_entry::SERVER_SERVICE;
+use crate::federation::{SearchScope, ServiceSearch};
+use crate::ids::FoldedName;
+use crate::state::Topic;
+
+impl DnsLookup<'_> {
+    /// Resolves a name without a datacenter. A service fails over within the group that sets `DefaultForFailover`.
+    pub(super) fn resolve_with_failover(self, subject: DnsSubject) -> DnsResolution {
+        if !matches!(&subject, DnsSubject::Service { name, .. } if !name.eq_ignore_ascii_case(SERVER_SERVICE)) {
+            return self.resolve_locally(subject);
+        }
+        let state = self.view.state();
+        let answer_locally = || {
+            let draft = self.answer_subject(&subject);
+            let dependencies = draft.dependencies.merge(DraftDependencies::on_topics(state, [Topic::Config]));
+            AnswerDraft { dependencies, ..draft }
+        };
+        let Some(entry) = state.default_failover_group() else { return DnsResolution::Answer(answer_locally()) };
+        let unknown = match entry.value.as_sameness_group() {
+            Some(group) if group.starts_with_local(&self.zone.datacenter) => answer_locally(),
+            // If the group is deleted before the search, the local instances apply, and they have not been read.
+            Some(_) | None => AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything),
+        };
+        if unknown.code == ResponseCode::NoError {
+            return DnsResolution::Answer(unknown);
+        }
+        self.resolve_by_search(subject, SearchScope::Group(FoldedName::new(&entry.value.name)), unknown)
+    }
+
+    /// Resolves a service by searching `scope`. Other subjects cannot be searched for, and get the answer `unknown`.
+    pub(super) fn resolve_by_search(
+        self,
+        subject: DnsSubject,
+        scope: SearchScope,
+        unknown: AnswerDraft,
+    ) -> DnsResolution {
+        let DnsSubject::Service { name, tag, connect } = subject else { return DnsResolution::Answer(unknown) };
+        let (service, only_passing) = (FoldedName::new(&name), self.zone.only_passing);
+        let target = RemoteDnsTarget::Search(ServiceSearch { scope, service, tag, connect, only_passing });
+        DnsResolution::AskRemote { target, unknown }
+    }
+
+    /// Resolves a subject in the local datacenter. Only a prepared query may still need a remote lookup.
+    pub(super) fn resolve_locally(self, subject: DnsSubject) -> DnsResolution {
+        let draft = self.answer_subject(&subject);
+        if draft.code == ResponseCode::NxDomain && self.needs_execution(&subject) {
+            let target = RemoteDnsTarget::Datacenter { datacenter: self.zone.datacenter.clone(), subject };
+            return DnsResolution::AskRemote { target, unknown: draft };
+        }
+        DnsResolution::Answer(draft)
+    }
+}

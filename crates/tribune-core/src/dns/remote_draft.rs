@@ -1,0 +1,90 @@
+//! Drafts built from the records of a remote lookup, which may come from several datacenters and may be stale or
+//! incomplete.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::answer_draft::{AnswerDraft, DraftDependencies};
+use super::extended_error::ExtendedDnsError;
+use super::record::{RecordData, ResponseCode};
+use super::subject::{SubjectLocation, parse_subject};
+use super::zone::Zone;
+use super::{DnsQuestion, draft_from_slice};
+use crate::access::FoundRecords;
+use crate::federation::{FederatedRecords, SearchScope};
+
+/// The SRV priority of other datacenters' instances in an answer for all datacenters. Local instances have 1.
+const REMOTE_SRV_PRIORITY: u16 = 2;
+
+/// Builds the draft for [`DnsResolution::AskRemote`](super::DnsResolution::AskRemote) from the records that were found.
+///
+/// `zone` is the local zone, and `client` is the address that a prepared query sorts by. The draft is marked if it is
+/// stale or incomplete, and is a SERVFAIL if nothing was found while a datacenter is unreachable. Returns `None` if
+/// such a question never needs a remote lookup.
+pub fn draft_from_records(
+    question: &DnsQuestion,
+    records: &FederatedRecords,
+    zone: &Zone,
+    translates_wan: bool,
+    client: IpAddr,
+) -> Option<AnswerDraft> {
+    let (domain, labels) = zone.split_name(&question.name)?;
+    let location = parse_subject(&labels, question.record_type)?.location;
+    let draft_part = |part: &FoundRecords| {
+        let (query, view) = (part.query.as_deref(), part.state.view(&part.authority));
+        if part.datacenter == zone.datacenter {
+            return draft_from_slice(question, query, view, zone, client);
+        }
+        // Names in the answer must refer to the datacenter of the records.
+        let zone =
+            Zone { datacenter: part.datacenter.clone(), node: None, prefers_wan: translates_wan, ..zone.clone() };
+        draft_from_slice(question, query, view, &zone, client)
+    };
+    let mut drafts: Vec<AnswerDraft> = records.parts.iter().map(draft_part).collect::<Option<_>>()?;
+    let found = match location {
+        SubjectLocation::Search(SearchScope::All) => {
+            let is_local = records.parts.iter().map(|part| part.datacenter == zone.datacenter);
+            unite(drafts.into_iter().zip(is_local).collect())
+        }
+        SubjectLocation::Search(SearchScope::Group(_)) | SubjectLocation::Datacenter(_) | SubjectLocation::Default => {
+            drafts.pop()
+        }
+    };
+    let mut draft = found.unwrap_or_else(|| AnswerDraft {
+        authority: vec![zone.soa_record(domain)],
+        ..AnswerDraft::empty(ResponseCode::NxDomain, DraftDependencies::Everything)
+    });
+    // Resolvers cache a negative answer whatever its extended error, so only current data may give one.
+    if draft.code == ResponseCode::NxDomain && (!records.unreachable.is_empty() || records.age().is_some()) {
+        return Some(AnswerDraft::unreachable());
+    }
+    if !records.unreachable.is_empty() {
+        draft.mark(ExtendedDnsError::NoReachableAuthority);
+    }
+    if records.age().is_some() {
+        draft.mark(ExtendedDnsError::StaleAnswer);
+    }
+    Some(AnswerDraft { dependencies: DraftDependencies::Everything, ..draft })
+}
+
+/// Combines the drafts of several datacenters, each paired with whether it is the local one. Their records keep this
+/// order. Returns `None` if no datacenter has the service.
+fn unite(drafts: Vec<(AnswerDraft, bool)>) -> Option<AnswerDraft> {
+    let existing = drafts.into_iter().filter(|(draft, _)| draft.code == ResponseCode::NoError);
+    // Address and SRV records are shuffled. The other drafts have aliases, which cannot be combined, or no records.
+    let (listing, others): (Vec<_>, Vec<_>) = existing.partition(|(draft, _)| draft.shuffled);
+    let Some(records_max) = listing.first().map(|(draft, _)| draft.records_max) else {
+        return others.into_iter().map(|(draft, _)| draft).min_by_key(|draft| draft.sets.is_empty());
+    };
+    let (mut bundles, mut group_ends, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (draft, is_local) in listing {
+        for mut bundle in draft.sets.into_iter().flatten().filter(|bundle| seen.insert(bundle.answer.data.clone())) {
+            if !is_local && let RecordData::Srv { priority, .. } = &mut bundle.answer.data {
+                *priority = REMOTE_SRV_PRIORITY;
+            }
+            bundles.push(bundle);
+        }
+        group_ends.push(bundles.len());
+    }
+    Some(AnswerDraft { records_max, group_ends, ..AnswerDraft::shuffled(bundles, DraftDependencies::Everything) })
+}

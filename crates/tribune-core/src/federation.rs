@@ -1,0 +1,115 @@
+//! The federation of datacenters: its directory, the primary datacenter, and the status of the links.
+//!
+//! Every server holds a directory with one [`DatacenterEntry`] per name. Entries are exchanged over the links and merged
+//! in any order with the same result. Each datacenter also records them in its log, so that a datacenter is known until
+//! it leaves or an operator removes it.
+
+mod entry;
+mod promotion;
+mod records;
+mod status;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::ids::DatacenterName;
+use crate::time::Timestamp;
+
+pub use entry::{ClaimRejection, DATACENTERS_MAX, DatacenterEntry, WanServer, WanServerStatus};
+pub use promotion::Promotion;
+pub use records::{FederatedRecords, RemoteCatalogs, RemoteServiceList, SearchScope, ServiceSearch};
+pub use status::{DatacenterStatus, FederationStatus, LinkState, NameConflict};
+
+/// The datacenter name that selects all datacenters in a read.
+pub const ALL_DATACENTERS: &str = "_all";
+
+/// Identifies the cluster that owns a datacenter name. It starts as the ID of the Raft cluster, and is preserved by
+/// snapshots and by quorum recovery.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterId(pub SmolStr);
+
+impl ClusterId {
+    /// Returns the origin of the ACLs that this cluster creates. It includes a random number, because a cluster that
+    /// is rebuilt with the same node IDs has the same cluster ID, but not the same ACLs.
+    pub fn acl_origin(&self, random: u32) -> Self {
+        Self(format!("{}/{random:08x}", self.0).into())
+    }
+
+    /// Returns whether an ACL origin was created by this cluster.
+    pub fn has_created(&self, origin: &Self) -> bool {
+        origin.0.split('/').next() == Some(self.0.as_str())
+    }
+}
+
+/// A datacenter name and the cluster that uses it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatacenterIdentity {
+    /// The datacenter name.
+    pub datacenter: DatacenterName,
+    /// The cluster.
+    pub cluster: ClusterId,
+}
+
+/// A change to the federation as one datacenter records it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FederationChange {
+    /// Records the identity of this datacenter, unless one is already recorded under the same name.
+    Identify(DatacenterIdentity),
+    /// Merges entries into the directory.
+    Merge(Vec<DatacenterEntry>),
+    /// Removes a datacenter and bans its name.
+    Remove(DatacenterName),
+    /// Lifts the ban on a name, and lets another cluster take the name over until the given time.
+    Admit {
+        /// The datacenter.
+        datacenter: DatacenterName,
+        /// The end of the period in which another cluster is accepted.
+        until: Timestamp,
+    },
+    /// Records a promotion, unless the recorded one supersedes it. Also sets the ACL origin to that of the promotion.
+    Promote(Promotion),
+    /// Sets the ACL origin, and discards a promotion that has another one.
+    SetAclOrigin(ClusterId),
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Returns whether a name matches a pattern in which `*` stands for any text. Case is ignored.
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let (pattern, name) = (pattern.to_lowercase(), name.to_lowercase());
+    let mut parts = pattern.split('*');
+    let Some(mut rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    for part in parts {
+        let Some((_, after)) = rest.split_once(part) else { return false };
+        rest = after;
+    }
+    rest.ends_with(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_whole_names() {
+        for (pattern, name, expected) in [
+            ("hub", "hub", true),
+            ("hub", "hub2", false),
+            ("*", "hub", true),
+            ("shop-*", "SHOP-1", true),
+            ("shop-*", "workshop-1", false),
+            ("*-eu", "shop-eu", true),
+            ("a*b*a", "aba", true),
+            ("a*a", "a", false),
+        ] {
+            assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
+        }
+    }
+}

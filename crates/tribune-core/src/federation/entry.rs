@@ -1,0 +1,305 @@
+//! The directory entry of one datacenter name, and the rules for merging two versions of it.
+//!
+//! The epoch orders decisions about the name: removal, admission, and a takeover by another cluster. Within an epoch,
+//! the first cluster keeps the name. Each server has a version of its own, so servers can join, move and leave
+//! concurrently.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use super::ClusterId;
+use crate::ids::DatacenterName;
+use crate::time::Timestamp;
+
+/// Maximum number of names in a directory, including those of datacenters that have left or were removed.
+pub const DATACENTERS_MAX: usize = 4096;
+/// Maximum number of servers in an entry: several times the size of a real datacenter, to leave room for those that
+/// have left.
+const SERVERS_MAX: usize = 32;
+/// Maximum total size of the strings that describe a server, in bytes. A real server has about 400.
+const SERVER_BYTES_MAX: usize = 4096;
+
+/// What a server knows about one datacenter name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatacenterEntry {
+    /// The datacenter name.
+    pub name: DatacenterName,
+    /// Increases with each removal, admission and takeover.
+    pub epoch: u64,
+    /// The cluster that owns the name. `None` after a removal, and while all its servers predate cluster identities.
+    pub cluster: Option<ClusterId>,
+    /// Whether an operator has removed the datacenter. Its certificates are rejected until it is admitted again.
+    pub is_removed: bool,
+    /// The time until which another cluster may take the name over.
+    pub open_until: Option<Timestamp>,
+    /// The servers by node name, including those that have left.
+    pub servers: BTreeMap<SmolStr, WanServer>,
+}
+
+/// A server as other datacenters know it. Of two versions, the greater one wins.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WanServer {
+    /// Increases with each change. A server refutes a wrong description of itself with a higher version.
+    pub version: u64,
+    /// The status within its own datacenter.
+    pub status: WanServerStatus,
+    /// The address of its WAN port.
+    pub address: SocketAddr,
+    /// Its gossip tags, which include its version and the expiry of its certificate.
+    pub tags: BTreeMap<String, String>,
+    /// The only datacenters that it connects to (`federation.via`). Empty means all.
+    pub via: Vec<DatacenterName>,
+    /// The datacenter that it treats as the primary. `None` if ACLs are disabled or it has not described itself yet.
+    pub primary: Option<DatacenterName>,
+    /// Whether it is the primary only because `primary_datacenter` is not set.
+    pub is_primary_by_default: bool,
+    /// Whether it runs a version that takes part in WAN gossip instead of links.
+    pub needs_gossip: bool,
+}
+
+/// The status of a server within its own datacenter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum WanServerStatus {
+    /// The server is running.
+    Alive,
+    /// The server stopped responding.
+    Failed,
+    /// The server left, or was forced to leave.
+    Left,
+}
+
+/// The reason a cluster may not use a datacenter name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClaimRejection {
+    /// An operator has removed the datacenter.
+    Removed,
+    /// This other cluster owns the name.
+    OwnedBy(ClusterId),
+}
+
+impl DatacenterEntry {
+    /// Creates the entry of a name that no cluster has used.
+    pub fn new(name: DatacenterName) -> Self {
+        Self { name, epoch: 0, cluster: None, is_removed: false, open_until: None, servers: BTreeMap::new() }
+    }
+
+    /// Returns whether the datacenter belongs to the federation, reachable or not.
+    pub fn is_member(&self) -> bool {
+        self.current_servers().next().is_some()
+    }
+
+    /// Returns the servers that have not left.
+    pub fn current_servers(&self) -> impl Iterator<Item = (&SmolStr, &WanServer)> {
+        self.servers.iter().filter(|(_, server)| server.status != WanServerStatus::Left)
+    }
+
+    /// Returns the addresses of the servers that have not left.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.current_servers().map(|(_, server)| server.address).collect()
+    }
+
+    /// Returns whether a server that has not left still runs a version without links.
+    pub fn needs_gossip(&self) -> bool {
+        self.current_servers().any(|(_, server)| server.needs_gossip)
+    }
+
+    /// Returns whether the datacenter accepts direct links with `other`, according to `federation.via`.
+    pub fn links_with(&self, other: &DatacenterName) -> bool {
+        let mut lists = self.current_servers().map(|(_, server)| &server.via).filter(|via| !via.is_empty()).peekable();
+        lists.peek().is_none() || lists.any(|via| via.contains(other))
+    }
+
+    /// Returns whether the entry is within the size limits. Entries from other datacenters are ignored otherwise.
+    pub fn is_within_limits(&self) -> bool {
+        let fits = |(name, server): (&SmolStr, &WanServer)| {
+            let tags = server.tags.iter().map(|(key, value)| key.len() + value.len() + 1);
+            let via = server.via.iter().map(|name| name.as_str().len());
+            name.len() + tags.chain(via).sum::<usize>() <= SERVER_BYTES_MAX
+        };
+        self.servers.len() <= SERVERS_MAX
+            && self.servers.iter().all(fits)
+            && self.cluster.as_ref().is_none_or(|cluster| cluster.0.len() <= crate::NAME_BYTES_MAX)
+    }
+
+    /// Returns the owner named by `other` if it is another cluster in the same epoch. Only an operator can resolve that.
+    pub fn conflicting_owner<'a>(&self, other: &'a Self) -> Option<&'a ClusterId> {
+        other.cluster.as_ref().filter(|_| self.epoch == other.epoch && !self.may_be_same_cluster(other))
+    }
+
+    fn may_be_same_cluster(&self, other: &Self) -> bool {
+        self.cluster.is_none() || other.cluster.is_none() || self.cluster == other.cluster
+    }
+
+    /// Merges another version of the entry. In a conflict, this version's cluster keeps the name.
+    pub fn merge(&mut self, other: &Self) {
+        match other.epoch.cmp(&self.epoch) {
+            Ordering::Less => return,
+            Ordering::Greater if self.cluster != other.cluster => (self.cluster, self.servers) = Default::default(),
+            Ordering::Greater | Ordering::Equal => {}
+        }
+        if other.epoch > self.epoch {
+            (self.epoch, self.is_removed, self.open_until) = (other.epoch, other.is_removed, other.open_until);
+        }
+        self.is_removed |= other.is_removed;
+        self.open_until = self.open_until.max(other.open_until);
+        if self.is_removed {
+            (self.cluster, self.servers) = Default::default();
+        } else if self.may_be_same_cluster(other) {
+            self.merge_servers(other);
+        }
+    }
+
+    /// Merges the entry that a datacenter presents for itself. Its epoch is ignored, so it cannot overrule an operator.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is banned, or owned by another cluster that has not left and no takeover is allowed at `now`.
+    pub fn claim(&mut self, claimed: &Self, now: Timestamp) -> Result<(), ClaimRejection> {
+        if self.is_removed {
+            return Err(ClaimRejection::Removed);
+        }
+        if let Some(owner) = self.cluster.as_ref().filter(|_| !self.may_be_same_cluster(claimed)) {
+            if self.is_member() && self.open_until.is_none_or(|until| now > until) {
+                return Err(ClaimRejection::OwnedBy(owner.clone()));
+            }
+            *self = self.next_epoch();
+        }
+        self.merge_servers(claimed);
+        Ok(())
+    }
+
+    /// Removes the datacenter and bans its name.
+    pub fn remove(&mut self) {
+        if !self.is_removed {
+            *self = Self { is_removed: true, epoch: self.decided_epoch(), ..Self::new(self.name.clone()) };
+        }
+    }
+
+    /// Lifts the ban, and lets another cluster take the name over until `until`. The current owner stays until then.
+    pub fn admit(&mut self, until: Timestamp) {
+        (self.epoch, self.is_removed, self.open_until) = (self.decided_epoch(), false, Some(until));
+    }
+
+    /// Stores a description of a server with the next version, unless it is unchanged.
+    pub fn update_server(&mut self, name: &SmolStr, mut server: WanServer) {
+        let known = self.servers.get(name);
+        server.version = known.map_or(0, |known| known.version);
+        if known != Some(&server) {
+            server.version = server.version.saturating_add(1);
+            self.servers.insert(name.clone(), server);
+            self.evict_servers();
+        }
+    }
+
+    /// Returns the epoch of an operator's decision, which outranks takeovers that this server has not heard of yet.
+    fn decided_epoch(&self) -> u64 {
+        (self.epoch | u64::from(u32::MAX)).saturating_add(1)
+    }
+
+    fn next_epoch(&self) -> Self {
+        Self { epoch: self.epoch.saturating_add(1), ..Self::new(self.name.clone()) }
+    }
+
+    fn merge_servers(&mut self, other: &Self) {
+        self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
+        for (name, server) in &other.servers {
+            if self.servers.get(name).is_none_or(|known| server > known) {
+                self.servers.insert(name.clone(), server.clone());
+            }
+        }
+        self.evict_servers();
+    }
+
+    /// Drops servers beyond the limit, those that have left first. The order is the same everywhere, so that entries
+    /// converge.
+    fn evict_servers(&mut self) {
+        while self.servers.len() > SERVERS_MAX {
+            let last = self.servers.iter().max_by_key(|(name, server)| (server.status, *name));
+            let Some(name) = last.map(|(name, _)| name.clone()) else { return };
+            self.servers.remove(&name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = Timestamp(1000);
+
+    fn entry(cluster: &str, servers: &[(&str, u64, WanServerStatus)]) -> DatacenterEntry {
+        let server = |&(name, version, status): &(&str, u64, WanServerStatus)| {
+            let server = WanServer {
+                version,
+                status,
+                address: ([10, 0, 0, 1], 8302).into(),
+                tags: BTreeMap::new(),
+                via: Vec::new(),
+                primary: None,
+                is_primary_by_default: false,
+                needs_gossip: false,
+            };
+            (name.into(), server)
+        };
+        DatacenterEntry {
+            cluster: Some(ClusterId(cluster.into())),
+            servers: servers.iter().map(server).collect(),
+            ..DatacenterEntry::new(DatacenterName::new("twin").unwrap())
+        }
+    }
+
+    fn alive(cluster: &str) -> DatacenterEntry {
+        entry(cluster, &[(cluster, 1, WanServerStatus::Alive)])
+    }
+
+    fn merged(one: &DatacenterEntry, two: &DatacenterEntry) -> DatacenterEntry {
+        let mut merged = one.clone();
+        merged.merge(two);
+        merged
+    }
+
+    #[test]
+    fn the_first_cluster_keeps_the_name_until_another_is_admitted() {
+        let mut known = alive("a");
+        let rejected = Err(ClaimRejection::OwnedBy(ClusterId("a".into())));
+        assert_eq!(known.claim(&DatacenterEntry { epoch: 9, ..alive("b") }, NOW), rejected);
+        assert_eq!(merged(&known, &alive("b")), alive("a"));
+        known.admit(NOW);
+        assert_eq!(known.claim(&alive("b"), Timestamp(1001)), rejected);
+        assert_eq!(known.claim(&alive("a"), NOW), Ok(()));
+        assert_eq!(known.claim(&alive("b"), NOW), Ok(()));
+        assert!(known.claim(&alive("a"), NOW).is_err(), "an admission is used once");
+        assert_eq!(merged(&alive("a"), &known), DatacenterEntry { epoch: (1 << 32) + 1, ..alive("b") });
+    }
+
+    #[test]
+    fn a_removal_outranks_takeovers_that_it_has_not_seen() {
+        let mut removed = alive("a");
+        removed.remove();
+        assert!(merged(&removed, &DatacenterEntry { epoch: 1000, ..alive("b") }).is_removed);
+    }
+
+    #[test]
+    fn a_removed_name_is_banned_and_a_name_that_was_left_is_free() {
+        let mut removed = alive("a");
+        removed.remove();
+        assert_eq!(merged(&removed, &alive("a")), merged(&alive("a"), &removed));
+        assert!(!merged(&alive("a"), &removed).is_member());
+        assert_eq!(removed.claim(&alive("a"), NOW), Err(ClaimRejection::Removed));
+        removed.admit(Timestamp(0));
+        assert_eq!(removed.claim(&alive("a"), NOW), Ok(()));
+        assert_eq!(entry("a", &[("a", 2, WanServerStatus::Left)]).claim(&alive("b"), NOW), Ok(()));
+    }
+
+    #[test]
+    fn servers_that_leave_concurrently_all_end_up_left() {
+        let one = entry("a", &[("1", 2, WanServerStatus::Left), ("2", 1, WanServerStatus::Alive)]);
+        let two = entry("a", &[("1", 1, WanServerStatus::Alive), ("2", 2, WanServerStatus::Left)]);
+        assert_eq!(merged(&one, &two), merged(&two, &one));
+        assert!(one.is_member() && !merged(&one, &two).is_member());
+    }
+}

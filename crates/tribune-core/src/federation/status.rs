@@ -1,0 +1,104 @@
+//! The status of the federation as one server sees it.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::{ClusterId, DatacenterEntry};
+use crate::ids::DatacenterName;
+use crate::time::Timestamp;
+
+/// The status of all datacenters, and the problems that concern no single link.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FederationStatus {
+    /// The local datacenter, then the others by name.
+    pub datacenters: Vec<DatacenterStatus>,
+    /// The names that two clusters have claimed recently, whether this datacenter is one of them or not.
+    pub conflicts: Vec<NameConflict>,
+    /// The last error of `retry_join_wan`, while it has not joined any other datacenter.
+    pub join_failure: Option<String>,
+}
+
+/// The status of one datacenter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatacenterStatus {
+    /// Its directory entry. A removed datacenter has no servers.
+    pub entry: DatacenterEntry,
+    /// How this server reaches it.
+    pub state: LinkState,
+    /// When it entered that state, or when this server started if that is later.
+    pub since: Timestamp,
+    /// Why it is not reached directly. Empty if it is.
+    pub reason: String,
+    /// The round-trip time, if it is reachable and has been measured.
+    pub round_trip: Option<Duration>,
+    /// The time since its cached services were last confirmed. `None` if none are cached.
+    pub cache_age: Option<Duration>,
+}
+
+/// How a server reaches a datacenter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkState {
+    /// It is the server's own datacenter.
+    Local,
+    /// The server connects to it.
+    Direct,
+    /// Requests go through this other datacenter.
+    Relayed(DatacenterName),
+    /// Requests go through a reverse tunnel that it has opened.
+    InboundOnly,
+    /// None of its servers responds.
+    Unreachable,
+    /// One side rejects the other's certificate or identity, or it was removed.
+    Rejected,
+}
+
+/// Two clusters that use the same datacenter name.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct NameConflict {
+    /// The name.
+    pub datacenter: DatacenterName,
+    /// The cluster that owns the name.
+    pub owner: ClusterId,
+    /// The addresses of its servers.
+    pub owner_addresses: Vec<SocketAddr>,
+    /// The cluster that is rejected.
+    pub claimant: ClusterId,
+    /// The addresses of its servers.
+    pub claimant_addresses: Vec<SocketAddr>,
+}
+
+impl LinkState {
+    /// Returns whether requests can be sent to the datacenter.
+    pub fn is_reachable(&self) -> bool {
+        !matches!(self, Self::Unreachable | Self::Rejected)
+    }
+}
+
+impl fmt::Display for LinkState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local => f.write_str("local"),
+            Self::Direct => f.write_str("direct"),
+            Self::Relayed(relay) => write!(f, "relayed via {relay}"),
+            Self::InboundOnly => f.write_str("inbound only"),
+            Self::Unreachable => f.write_str("unreachable"),
+            Self::Rejected => f.write_str("rejected"),
+        }
+    }
+}
+
+impl fmt::Display for NameConflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let Self { datacenter, owner, claimant, .. } = self;
+        write!(
+            f,
+            "two datacenters are called '{datacenter}': cluster {owner} ({}) owns the name, and cluster {claimant} \
+             ({}) is rejected; if it replaces the owner, run `tribune federation admit {datacenter}` in another \
+             datacenter, or else rename it",
+            list(&self.owner_addresses),
+            list(&self.claimant_addresses),
+        )
+    }
+}

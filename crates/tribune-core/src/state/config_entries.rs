@@ -1,0 +1,162 @@
+//! The configuration entries as part of the state.
+
+use super::State;
+use super::catalog::StateChange;
+use super::tables::PersistentMap;
+use super::topic::Topic;
+use crate::config_entry::{
+    CONFIG_ENTRIES_MAX, ConfigChange, ConfigContent, ConfigEntry, ConfigKind, ConfigRefusal, ExportedServices,
+    SamenessGroup,
+};
+use crate::ids::{FoldedName, Index};
+use crate::model::Versioned;
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct ConfigTable {
+    pub(super) entries: PersistentMap<(ConfigKind, FoldedName), Versioned<ConfigEntry>>,
+    pub(super) index: Index,
+}
+
+impl ConfigTable {
+    pub(super) fn insert_entry(&mut self, entry: Versioned<ConfigEntry>) {
+        self.entries.insert((entry.value.kind(), FoldedName::new(&entry.value.name)), entry);
+    }
+}
+
+impl State {
+    /// Returns the configuration entries of one kind, ordered by folded name.
+    pub fn config_entries(&self, kind: ConfigKind) -> impl Iterator<Item = &Versioned<ConfigEntry>> {
+        self.config.entries.values().filter(move |entry| entry.value.kind() == kind)
+    }
+
+    /// Returns one configuration entry.
+    pub fn config_entry(&self, kind: ConfigKind, name: &str) -> Option<&Versioned<ConfigEntry>> {
+        self.config.entries.get(&(kind, FoldedName::new(name)))
+    }
+
+    /// Returns the sameness group with this name.
+    pub fn sameness_group(&self, name: &str) -> Option<&SamenessGroup> {
+        self.config_entry(ConfigKind::SamenessGroup, name)?.value.as_sameness_group()
+    }
+
+    /// Returns the entry of the sameness group that sets `DefaultForFailover`.
+    pub fn default_failover_group(&self) -> Option<&Versioned<ConfigEntry>> {
+        self.config.entries.values().find(|entry| is_default_group(&entry.value))
+    }
+
+    /// Returns the `exported-services` entry. There is at most one, because its name must be `default`.
+    pub fn exported_services(&self) -> Option<&ExportedServices> {
+        self.config.entries.values().find_map(|entry| match &entry.value.content {
+            ConfigContent::ExportedServices(exports) => Some(exports),
+            ConfigContent::SamenessGroup(_) => None,
+        })
+    }
+}
+
+impl StateChange<'_> {
+    pub(super) fn change_config(&mut self, change: &ConfigChange) -> Result<(), ConfigRefusal> {
+        let (key, new, expected) = match change {
+            ConfigChange::Put { entry, expected } => {
+                ((entry.kind(), FoldedName::new(&entry.name)), Some(entry), expected)
+            }
+            ConfigChange::Delete { kind, name, expected } => ((*kind, name.clone()), None, expected),
+        };
+        let old = self.state.config.entries.get(&key);
+        if expected.is_some_and(|expected| expected != old.map_or(Index(0), |old| old.modified)) {
+            return Err(ConfigRefusal::Modified);
+        }
+        if old.map(|old| &old.value) == new {
+            return Ok(());
+        }
+        match new {
+            Some(entry) => {
+                let default = self.state.default_failover_group().filter(|group| Some(*group) != old);
+                if let Some(taken) = default.filter(|_| is_default_group(entry)) {
+                    return Err(ConfigRefusal::DefaultTaken(taken.value.name.clone()));
+                }
+                if old.is_none() && self.state.config.entries.len() >= CONFIG_ENTRIES_MAX {
+                    return Err(ConfigRefusal::TooMany);
+                }
+                let created = old.map_or(self.index, |old| old.created);
+                self.state.config.insert_entry(Versioned { value: entry.clone(), created, modified: self.index });
+            }
+            None => drop(self.state.config.entries.remove(&key)),
+        }
+        self.touched.insert(Topic::Config);
+        Ok(())
+    }
+}
+
+fn is_default_group(entry: &ConfigEntry) -> bool {
+    entry.as_sameness_group().is_some_and(|group| group.is_default_for_failover)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, CommandOutcome, CommandRefusal};
+    use crate::model::SmallMap;
+
+    fn put(name: &str, is_default_for_failover: bool, expected: Option<u64>) -> ConfigChange {
+        let group = SamenessGroup { is_default_for_failover, includes_local: true, members: Vec::new() };
+        let content = ConfigContent::SamenessGroup(group);
+        let entry = ConfigEntry { name: name.into(), meta: SmallMap::default(), content };
+        ConfigChange::Put { entry, expected: expected.map(Index) }
+    }
+
+    fn delete(name: &str, expected: Option<u64>) -> ConfigChange {
+        let (kind, name) = (ConfigKind::SamenessGroup, FoldedName::new(name));
+        ConfigChange::Delete { kind, name, expected: expected.map(Index) }
+    }
+
+    /// Applies a change at the next index and returns why it was rejected.
+    fn apply(state: &mut State, change: ConfigChange) -> Option<ConfigRefusal> {
+        let outcome = state.apply(Index(state.index().0 + 1), &Command::Config(Box::new(change))).outcome;
+        if let CommandOutcome::Refused(CommandRefusal::Config(refusal)) = outcome { Some(refusal) } else { None }
+    }
+
+    #[test]
+    fn the_index_rises_only_when_an_entry_changes() {
+        let mut state = State::default();
+        let changes = [put("a", false, None), put("a", false, None), delete("b", None), put("A", true, None)];
+        for (change, index) in changes.into_iter().zip([1, 1, 1, 4]) {
+            assert_eq!((apply(&mut state, change), state.index_of(&Topic::Config)), (None, Index(index)));
+        }
+        let stored = state.config_entry(ConfigKind::SamenessGroup, "a").unwrap();
+        assert_eq!((stored.created, stored.modified), (Index(1), Index(4)));
+        assert_eq!((apply(&mut state, delete("A", None)), state.index_of(&Topic::Config)), (None, Index(5)));
+        assert_eq!(state.sameness_group("a"), None);
+    }
+
+    #[test]
+    fn compare_and_set_needs_the_modify_index() {
+        let mut state = State::default();
+        assert_eq!(apply(&mut state, put("a", false, Some(0))), None);
+        for change in [put("a", false, Some(0)), put("a", true, Some(2)), put("b", true, Some(1)), delete("a", Some(2))]
+        {
+            assert_eq!(apply(&mut state, change), Some(ConfigRefusal::Modified));
+        }
+        assert_eq!(apply(&mut state, delete("a", Some(1))), None);
+    }
+
+    #[test]
+    fn only_one_group_is_the_default() {
+        let mut state = State::default();
+        assert_eq!(apply(&mut state, put("a", true, None)), None);
+        assert_eq!(apply(&mut state, put("b", true, None)), Some(ConfigRefusal::DefaultTaken("a".into())));
+        for change in [put("A", true, None), put("a", false, None), put("b", true, None)] {
+            assert_eq!(apply(&mut state, change), None);
+        }
+        assert_eq!(state.default_failover_group().unwrap().value.name, "b");
+    }
+
+    #[test]
+    fn a_full_table_accepts_only_updates() {
+        let mut state = State::default();
+        for number in 0..CONFIG_ENTRIES_MAX {
+            assert_eq!(apply(&mut state, put(&number.to_string(), false, None)), None);
+        }
+        assert_eq!(apply(&mut state, put("new", false, None)), Some(ConfigRefusal::TooMany));
+        assert_eq!(apply(&mut state, put("0", true, None)), None);
+    }
+}

@@ -1,0 +1,137 @@
+//! The federation as part of the state: this datacenter's identity, the directory, and the primary.
+
+use super::State;
+use super::catalog::StateChange;
+use super::snapshot::SnapshotRecord;
+use super::tables::PersistentMap;
+use super::topic::Topic;
+use crate::federation::{ClusterId, DATACENTERS_MAX, DatacenterEntry, DatacenterIdentity, FederationChange, Promotion};
+use crate::ids::{DatacenterName, Index};
+
+/// What a datacenter has recorded about the federation. Empty until it first meets another datacenter.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct FederationTable {
+    pub(super) identity: Option<DatacenterIdentity>,
+    pub(super) datacenters: PersistentMap<DatacenterName, DatacenterEntry>,
+    pub(super) promotion: Option<Promotion>,
+    pub(super) acl_origin: Option<ClusterId>,
+    pub(super) index: Index,
+}
+
+impl FederationTable {
+    /// Returns the recorded identity of the datacenter `own`. A snapshot that is restored under another name has none.
+    pub fn identity(&self, own: &DatacenterName) -> Option<&ClusterId> {
+        self.identity.as_ref().filter(|identity| identity.datacenter == *own).map(|identity| &identity.cluster)
+    }
+
+    /// Returns the directory, ordered by name.
+    pub fn datacenters(&self) -> impl Iterator<Item = &DatacenterEntry> {
+        self.datacenters.values()
+    }
+
+    /// Returns one entry of the directory.
+    pub fn datacenter(&self, name: &DatacenterName) -> Option<&DatacenterEntry> {
+        self.datacenters.get(name)
+    }
+
+    /// Returns the latest promotion.
+    pub fn promotion(&self) -> Option<&Promotion> {
+        self.promotion.as_ref()
+    }
+
+    /// Returns the cluster that first created the policies and global tokens, if recorded. See [`Promotion`].
+    pub fn acl_origin(&self) -> Option<&ClusterId> {
+        self.acl_origin.as_ref()
+    }
+
+    /// Returns the primary datacenter: the promoted one, or else the configured one.
+    pub fn primary<'a>(&'a self, configured: &'a DatacenterName) -> &'a DatacenterName {
+        self.promotion.as_ref().map_or(configured, |promotion| &promotion.datacenter)
+    }
+
+    /// Completes the restore of a snapshot. The directory stays that of the running datacenter, so that a backup that is
+    /// restored into a test cluster does not connect to production, and a removal or promotion is not undone.
+    pub(super) fn take_over_from(&mut self, old: &Self, index: Index) {
+        let archived = std::mem::replace(&mut self.datacenters, old.datacenters.clone());
+        // Bans have no addresses. Without them, a datacenter that is rebuilt from its backup would admit everybody.
+        let is_own = |name: &DatacenterName| old.identity.as_ref().is_some_and(|it| it.datacenter == *name);
+        for ban in archived.values().filter(|entry| entry.is_removed && !is_own(&entry.name)) {
+            self.edit_entry(&ban.name, |entry| entry.merge(ban));
+        }
+        let is_same_name =
+            |new: &DatacenterIdentity| old.identity.as_ref().is_none_or(|it| it.datacenter == new.datacenter);
+        self.identity = self.identity.take().filter(is_same_name).or_else(|| old.identity.clone());
+        self.acl_origin = self.acl_origin.take().or_else(|| old.acl_origin.clone());
+        if let Some(running) = old.promotion.as_ref().filter(|it| Some(&it.origin) == self.acl_origin.as_ref()) {
+            self.promote(running);
+        }
+        if self.index.max(old.index) > Index(0) {
+            self.index = index;
+        }
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = SnapshotRecord> + '_ {
+        let entries = self.datacenters().map(|entry| SnapshotRecord::Datacenter(Box::new(entry.clone())));
+        entries
+            .chain(self.identity.iter().map(|identity| SnapshotRecord::Identity(Box::new(identity.clone()))))
+            .chain(self.promotion.iter().map(|promotion| SnapshotRecord::Promotion(Box::new(promotion.clone()))))
+            .chain(self.acl_origin.iter().cloned().map(SnapshotRecord::AclOrigin))
+    }
+
+    fn promote(&mut self, promotion: &Promotion) {
+        if self.promotion.as_ref().is_none_or(|known| known.origin != promotion.origin || promotion.supersedes(known)) {
+            (self.promotion, self.acl_origin) = (Some(promotion.clone()), Some(promotion.origin.clone()));
+        }
+    }
+
+    fn edit_entry(&mut self, name: &DatacenterName, edit: impl FnOnce(&mut DatacenterEntry)) {
+        if self.datacenters.len() < DATACENTERS_MAX || self.datacenters.contains_key(name) {
+            edit(self.datacenters.entry(name.clone()).or_insert_with(|| DatacenterEntry::new(name.clone())));
+        }
+    }
+}
+
+impl State {
+    /// Returns what this datacenter has recorded about the federation.
+    pub fn federation(&self) -> &FederationTable {
+        &self.federation
+    }
+
+    /// Returns whether the datacenter `own` follows a promotion that it learns from another one: the promotion must be
+    /// newer, and must not replace tokens of another origin. Only an operator can promote `own` itself.
+    pub fn follows_promotion(&self, own: &DatacenterName, promotion: &Promotion) -> bool {
+        let table = &self.federation;
+        match table.acl_origin.as_ref() {
+            _ if promotion.datacenter == *own => false,
+            Some(origin) if *origin == promotion.origin => {
+                table.promotion.as_ref().is_none_or(|known| promotion.supersedes(known))
+            }
+            Some(_) => !self.acl.has_tokens() && table.promotion.is_none(),
+            None => self.acl.bootstrapped() == Index(0),
+        }
+    }
+}
+
+impl StateChange<'_> {
+    pub(super) fn change_federation(&mut self, change: &FederationChange) {
+        let old = self.state.federation.clone();
+        let table = &mut self.state.federation;
+        match change {
+            FederationChange::Identify(identity) if table.identity(&identity.datacenter).is_some() => {}
+            FederationChange::Identify(identity) => table.identity = Some(identity.clone()),
+            FederationChange::Merge(entries) => {
+                entries.iter().for_each(|other| table.edit_entry(&other.name, |entry| entry.merge(other)));
+            }
+            FederationChange::Remove(datacenter) => table.edit_entry(datacenter, DatacenterEntry::remove),
+            FederationChange::Admit { datacenter, until } => table.edit_entry(datacenter, |entry| entry.admit(*until)),
+            FederationChange::Promote(promotion) => table.promote(promotion),
+            FederationChange::SetAclOrigin(origin) => {
+                table.promotion.take_if(|promotion| promotion.origin != *origin);
+                table.acl_origin = Some(origin.clone());
+            }
+        }
+        if *table != old {
+            self.touched.insert(Topic::Federation);
+        }
+    }
+}

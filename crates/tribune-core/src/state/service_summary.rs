@@ -1,0 +1,104 @@
+//! The changes that one datacenter streams to others: a summary of each service, and the records of those in use.
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use super::{SnapshotRecord, State, Topic};
+use crate::ids::{FoldedName, Index, ServiceName};
+use crate::model::HealthStatus;
+
+/// The numbers of passing, warning and critical instances of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceCounts {
+    /// With all checks passing.
+    pub passing: u32,
+    /// Usable, with a warning.
+    pub warning: u32,
+    /// Not usable.
+    pub critical: u32,
+}
+
+impl InstanceCounts {
+    /// Counts instances by their status.
+    pub fn count_statuses(statuses: impl Iterator<Item = HealthStatus>) -> Self {
+        let mut tally = Self::default();
+        for status in statuses {
+            match status {
+                HealthStatus::Passing => tally.passing += 1,
+                HealthStatus::Warning => tally.warning += 1,
+                HealthStatus::Critical => tally.critical += 1,
+            }
+        }
+        tally
+    }
+
+    /// Returns the total number of instances.
+    pub fn total(&self) -> u32 {
+        self.passing + self.warning + self.critical
+    }
+}
+
+/// A service without its instances.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSummary {
+    /// The name in its original case, for ACL checks.
+    pub name: ServiceName,
+    /// The index of its topic.
+    pub index: Index,
+    /// The sorted tags of its instances.
+    pub tags: Vec<SmolStr>,
+}
+
+/// The summaries that changed between two positions of the log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SummaryChanges {
+    /// Services whose instances changed in any way, as they are now.
+    pub changed: Vec<ServiceSummary>,
+    /// Services without any instance left.
+    pub removed: Vec<FoldedName>,
+}
+
+/// The records of a slice by node, in order. A node has `None` if it has not changed since the caller's index.
+pub type NodeRecords = Vec<(FoldedName, Option<Vec<SnapshotRecord>>)>;
+
+impl State {
+    /// Returns the changes to the visible services since `after`, or all their summaries if it is zero. Returns `None`
+    /// if the tombstones no longer reach back that far, in which case the caller must restart from zero.
+    pub fn summaries_after(&self, after: Index, is_visible: impl Fn(&FoldedName) -> bool) -> Option<SummaryChanges> {
+        if after > Index(0) && after < self.topics.service_tombstones.floor {
+            return None;
+        }
+        let changed = self.services.iter().filter(|(key, service)| service.index > after && is_visible(key));
+        let changed = changed.filter_map(|(_, service)| {
+            let (name, tags) = (service.name()?.clone(), service.tags().cloned().collect());
+            Some(ServiceSummary { name, index: service.index, tags })
+        });
+        let removed = self.topics.service_tombstones.indexes.iter();
+        let removed = removed.filter(|(key, index)| after > Index(0) && **index > after && is_visible(key));
+        Some(SummaryChanges { changed: changed.collect(), removed: removed.map(|(key, _)| key.clone()).collect() })
+    }
+
+    /// Returns the slice of a service by node, for a caller that has it as of `known`.
+    pub fn service_records_after(&self, service: &FoldedName, known: Index) -> NodeRecords {
+        let mut nodes = NodeRecords::new();
+        for record in self.whole_slice(&Topic::Service(service.clone())) {
+            if let SnapshotRecord::Node(node) = &record {
+                let key = node.value.name.folded();
+                let has_changed = self.index_of(&Topic::Node(key.clone())) > known;
+                nodes.push((key, has_changed.then(Vec::new)));
+            }
+            if let Some((_, Some(records))) = nodes.last_mut() {
+                records.push(record);
+            }
+        }
+        nodes
+    }
+
+    /// Returns the node records for a caller that has them as of `known`. With `runs`, includes only the nodes that run
+    /// a matching service.
+    pub fn node_records_after(&self, known: Index, runs: Option<&dyn Fn(&FoldedName) -> bool>) -> NodeRecords {
+        let visible =
+            self.nodes.iter().filter(|(_, node)| runs.is_none_or(|runs| node.service_keys().iter().any(runs)));
+        visible.map(|(key, node)| (key.clone(), (node.index > known).then(|| vec![node.record()]))).collect()
+    }
+}

@@ -1,0 +1,121 @@
+//! Answers from [`RemoteLookup`](tribune_core::RemoteLookup): other datacenters, searches across datacenters, and
+//! executed prepared queries.
+
+use std::net::IpAddr;
+
+use tribune_core::dns::{
+    AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, RemoteDnsTarget, ResponseCode, Zone, draft_from_records,
+};
+use tribune_core::federation::FederatedRecords;
+use tribune_core::prepared_query::QueryOrigin;
+use tribune_core::{CallError, DatacenterName, FoundRecords};
+
+use super::{DeferredLookup, DeferredQuery, DnsHandler, DnsPacketOutcome, DnsReply};
+use crate::cache::DnsCacheSlot;
+use crate::config::Config;
+
+/// A question that the local state cannot answer.
+pub(super) struct RemoteDnsQuestion {
+    pub(super) question: DnsQuestion,
+    pub(super) target: RemoteDnsTarget,
+    /// The answer if the datacenter or sameness group is unknown.
+    pub(super) unknown: AnswerDraft,
+}
+
+impl RemoteDnsQuestion {
+    fn is_prepared_query(&self) -> bool {
+        matches!(self.target, RemoteDnsTarget::Datacenter { subject: DnsSubject::Query(_), .. })
+    }
+}
+
+impl DnsHandler {
+    /// Answers from cached remote records, or returns the required lookup.
+    pub(super) fn answer_from_remote(
+        &self,
+        reply: &DnsReply<'_>,
+        slot: DnsCacheSlot<'_>,
+        asked: RemoteDnsQuestion,
+        out: &mut Vec<u8>,
+    ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
+        let (config, remote) = (&*reply.context.config, &self.sources.remote);
+        let cached = match &asked.target {
+            RemoteDnsTarget::Datacenter { datacenter, subject } => {
+                let origin = query_origin(&config.zone, datacenter, reply.source());
+                remote.cached(datacenter, subject, &origin, &config.authority).map(single_part)
+            }
+            // A search also reads the local catalog, which is not loaded yet or for which the token is not authorized.
+            RemoteDnsTarget::Search(_)
+                if !config.is_authorized || (self.sources.has_whole_catalog && reply.context.state.is_none()) =>
+            {
+                return Ok(reply.write_code(ResponseCode::ServFail, out));
+            }
+            RemoteDnsTarget::Search(search) => {
+                if let Some(service) = asked.unknown.dependencies.service() {
+                    self.note_questions(service, reply, 1);
+                }
+                remote.cached_search(search, &config.authority)
+            }
+        };
+        let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(asked))) };
+        let records = without_expired(records, config);
+        // A prepared query's result also depends on its definition and on the client, which no version covers.
+        let is_kept = !asked.is_prepared_query();
+        let (cache, key) = (slot.cache, slot.key.for_other_datacenter());
+        if is_kept && let Some(prepared) = cache.get_remote(&key, &records) {
+            return Ok(reply.write_prepared(prepared, out));
+        }
+        let draft = draft_remote(config, &asked.question, &records, reply.source());
+        reply.write_draft(draft, asked.question.record_type, out, |prepared, _| {
+            if is_kept {
+                cache.insert_remote(&key, prepared, &records);
+            }
+        })
+    }
+
+    /// Fetches the remote records and drafts the answer, which is a SERVFAIL if they are unavailable.
+    pub(super) async fn ask_remote(&self, deferred: &DeferredQuery, asked: &RemoteDnsQuestion) -> AnswerDraft {
+        let (config, remote) = (&*deferred.config, &self.sources.remote);
+        let fetched = match &asked.target {
+            RemoteDnsTarget::Datacenter { datacenter, subject } => {
+                let origin = query_origin(&config.zone, datacenter, deferred.source);
+                remote.fetch(datacenter, subject, &origin, &config.authority).await.map(single_part)
+            }
+            RemoteDnsTarget::Search(search) => remote.search(search, &config.authority).await,
+        };
+        match fetched {
+            Ok(records) => draft_remote(config, &asked.question, &without_expired(records, config), deferred.source),
+            Err(CallError::Refused(_)) => asked.unknown.clone(),
+            Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
+                if asked.is_prepared_query() {
+                    metrics::counter!("dns.queries_unanswered").increment(1);
+                }
+                AnswerDraft::unreachable()
+            }
+        }
+    }
+}
+
+/// The origin of a question from `client`, for a prepared query that `datacenter` executes.
+fn query_origin(zone: &Zone, datacenter: &DatacenterName, client: IpAddr) -> QueryOrigin {
+    QueryOrigin { node: zone.node.clone().filter(|_| *datacenter == zone.datacenter), client: Some(client) }
+}
+
+fn single_part(found: FoundRecords) -> FederatedRecords {
+    FederatedRecords { parts: vec![found], unreachable: Vec::new() }
+}
+
+/// Discards the parts that are older than [`Config::max_stale`], and lists their datacenters as unreachable.
+fn without_expired(mut records: FederatedRecords, config: &Config) -> FederatedRecords {
+    let Some(max_stale) = config.max_stale else { return records };
+    for part in records.parts.extract_if(.., |part| part.age.is_some_and(|age| age > max_stale)) {
+        if !records.unreachable.contains(&part.datacenter) {
+            records.unreachable.push(part.datacenter);
+        }
+    }
+    records
+}
+
+fn draft_remote(config: &Config, question: &DnsQuestion, records: &FederatedRecords, client: IpAddr) -> AnswerDraft {
+    draft_from_records(question, records, &config.zone, config.translate_wan_addrs, client)
+        .unwrap_or_else(|| AnswerDraft::empty(ResponseCode::ServFail, DraftDependencies::Everything))
+}

@@ -1,0 +1,289 @@
+//! Handler tests of stale answers, sameness groups and `_all`, with scripted remote lookups.
+
+use parking_lot::Mutex;
+use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ConfigKind, SamenessGroup};
+use tribune_core::federation::SearchScope;
+use tribune_core::prepared_query::{PreparedQueryDefinition, ServiceQuery};
+use tribune_core::{
+    Command, InstanceId, Node, NodeName, Registration, ServiceAddress, ServiceInstance, ServiceName, SmallMap,
+};
+
+use super::*;
+
+const SERVFAIL: u8 = 2;
+const NXDOMAIN: u8 = 3;
+const STALE: Option<u8> = Some(3);
+const UNREACHABLE: Option<u8> = Some(22);
+
+/// Returns the same records for every lookup, and fails without any. The only sameness group is `europe`.
+#[derive(Default)]
+struct ScriptedRemote {
+    records: Mutex<Option<FederatedRecords>>,
+    is_cached: bool,
+}
+
+#[async_trait::async_trait]
+impl RemoteLookup for ScriptedRemote {
+    fn cached(&self, _: &DatacenterName, _: &DnsSubject, _: &QueryOrigin, _: &Authority) -> Option<FoundRecords> {
+        self.records.lock().clone().filter(|_| self.is_cached)?.parts.pop()
+    }
+
+    async fn fetch(
+        &self,
+        _: &DatacenterName,
+        _: &DnsSubject,
+        _: &QueryOrigin,
+        _: &Authority,
+    ) -> Result<FoundRecords, CallError> {
+        self.records.lock().clone().and_then(|mut records| records.parts.pop()).ok_or_else(away)
+    }
+
+    fn cached_search(&self, search: &ServiceSearch, authority: &Authority) -> Option<FederatedRecords> {
+        self.search(search, authority).now_or_never()?.ok().filter(|_| self.is_cached)
+    }
+
+    async fn search(&self, search: &ServiceSearch, _: &Authority) -> Result<FederatedRecords, CallError> {
+        match &search.scope {
+            SearchScope::Group(name) if name.as_str() != "europe" => Err(CallError::Refused("no such group".into())),
+            _ => self.records.lock().clone().ok_or_else(away),
+        }
+    }
+}
+
+/// A server of dc1 with one draft cache for all questions.
+struct FederatedServer {
+    state: State,
+    remote: Arc<ScriptedRemote>,
+    config: LiveDnsConfig,
+    cache: DnsAnswerCache,
+}
+
+impl FederatedServer {
+    /// Returns one server whose remote lookups are cached, and one that must wait for them.
+    fn both() -> [Self; 2] {
+        [true, false].map(|is_cached| {
+            let max_stale = Some(Duration::from_secs(3600));
+            let mut config = Config { translate_wan_addrs: true, max_stale, ..config() };
+            config.zone.service_ttl = [("*", 300)].into_iter().collect();
+            let remote = Arc::new(ScriptedRemote { is_cached, ..ScriptedRemote::default() });
+            Self { state: State::default(), remote, config: LiveDnsConfig::new(config), cache: cache() }
+        })
+    }
+
+    fn script(&self, parts: Vec<FoundRecords>, unreachable: &[&str]) {
+        let unreachable = unreachable.iter().map(|name| DatacenterName::new(*name).unwrap()).collect();
+        *self.remote.records.lock() = Some(FederatedRecords { parts, unreachable });
+    }
+
+    fn apply(&mut self, command: &Command) {
+        self.state.apply(Index(self.state.index().0 + 1), command);
+    }
+
+    /// Asks with EDNS, and returns the response.
+    async fn send(&mut self, name: &str, kind: RecordType) -> Vec<u8> {
+        let catalog =
+            Arc::new(Servers { state: Arc::new(self.state.clone()), is_whole: true, cached: true, are_there: true });
+        let sources =
+            DnsSources { catalog, has_whole_catalog: true, remote: self.remote.clone(), on_service_query: None };
+        let handler = DnsHandler::new(sources, self.config.clone(), Vec::new());
+        let mut packet = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x01".to_vec();
+        packet.extend_from_slice(DomainName::parse(&format!("{name}.consul")).unwrap().as_wire());
+        packet.extend_from_slice(&kind.0.to_be_bytes());
+        packet.extend_from_slice(b"\x00\x01\x00\x00\x29\x04\xd0\x00\x00\x00\x00\x00\x00");
+        let mut out = Vec::new();
+        match handler.answer_packet(&handler.context(), &mut self.cache, &packet, PEER, DnsTransport::Udp, &mut out) {
+            DnsPacketOutcome::Deferred(deferred) => handler.run_deferred(deferred).await.unwrap(),
+            DnsPacketOutcome::Reply | DnsPacketOutcome::Ignored => out,
+        }
+    }
+
+    /// Checks the response code, the answer section and the Extended DNS Error for a question of type A.
+    async fn check(&mut self, name: &str, code: u8, addresses: &[&str], error: Option<u8>) {
+        let response = self.send(name, RecordType::A).await;
+        assert_eq!((response[3] & 0x0f, extended_error(&response)), (code, error), "{name}");
+        assert_eq!(answers(&response), addresses, "{name}");
+        let ttl = if error.is_some() { 30 } else { 300 };
+        assert!(Message::from_vec(&response).unwrap().answers.iter().all(|record| record.ttl == ttl), "{name}");
+    }
+}
+
+fn answers(response: &[u8]) -> Vec<String> {
+    Message::from_vec(response).unwrap().answers.iter().map(|record| record.data.to_string()).collect()
+}
+
+/// Returns the code of the Extended DNS Error, which is the only option and therefore ends the response.
+fn extended_error(response: &[u8]) -> Option<u8> {
+    let (code, before) = response.split_last()?;
+    before.ends_with(&[0, 6, 0, 15, 0, 2, 0]).then_some(*code)
+}
+
+fn instance(service: &str, address: &str) -> ServiceInstance {
+    let (id, name) = (InstanceId::new(format!("{service}-{address}")).unwrap(), ServiceName::new(service).unwrap());
+    ServiceInstance { address: address.into(), port: 80, ..ServiceInstance::new(id, name) }
+}
+
+fn register(instance: ServiceInstance) -> Command {
+    let node = Node::new(NodeName::new("n1").unwrap(), "10.0.0.1");
+    Command::from(Registration { service: Some(instance), ..Registration::new(node) })
+}
+
+fn part_with(datacenter: &str, instances: impl IntoIterator<Item = ServiceInstance>) -> FoundRecords {
+    let mut state = State::default();
+    for instance in instances {
+        state.apply(Index(state.index().0 + 1), &register(instance));
+    }
+    let found = FoundRecords::new(DatacenterName::new(datacenter).unwrap(), Arc::new(state), Authority::anonymous());
+    FoundRecords { version: Some(1), ..found }
+}
+
+/// The records of a datacenter that has `web` at these addresses.
+fn part(datacenter: &str, addresses: &[&str]) -> FoundRecords {
+    part_with(datacenter, addresses.iter().map(|address| instance("web", address)))
+}
+
+fn aged(seconds: u64, part: FoundRecords) -> FoundRecords {
+    FoundRecords { age: Some(Duration::from_secs(seconds)), ..part }
+}
+
+fn default_group(includes_local: bool) -> Command {
+    let group = SamenessGroup { is_default_for_failover: true, includes_local, members: vec!["fra".into()] };
+    let content = ConfigContent::SamenessGroup(group);
+    let entry = ConfigEntry { name: "Europe".into(), meta: SmallMap::default(), content };
+    Command::Config(Box::new(ConfigChange::Put { entry, expected: None }))
+}
+
+#[tokio::test]
+async fn answers_about_an_unreachable_datacenter_are_marked() {
+    for mut server in FederatedServer::both() {
+        server.apply(&register(instance("alias", "web.service.fra.consul")));
+        server.check("web.service.fra", SERVFAIL, &[], UNREACHABLE).await;
+        server.check("alias.service", SERVFAIL, &[], UNREACHABLE).await;
+        server.script(vec![part("fra", &["10.2.0.1"])], &[]);
+        server.check("web.service.fra", 0, &["10.2.0.1"], None).await;
+        server.script(vec![aged(60, part("fra", &["10.2.0.1"]))], &[]);
+        server.check("web.service.fra", 0, &["10.2.0.1"], STALE).await;
+        server.check("db.service.fra", SERVFAIL, &[], UNREACHABLE).await;
+        server.check("alias.service", 0, &["web.service.fra.consul.", "10.2.0.1"], STALE).await;
+        server.script(vec![aged(3601, part("fra", &["10.2.0.1"]))], &[]);
+        server.check("web.service.fra", SERVFAIL, &[], UNREACHABLE).await;
+    }
+}
+
+#[tokio::test]
+async fn remote_drafts_are_cached_by_datacenter_and_version() {
+    let [mut server, _] = FederatedServer::both();
+    for (datacenter, version, address, expected) in [
+        ("fra", Some(1), "10.2.0.1", "10.2.0.1"),
+        ("fra", Some(1), "10.2.0.2", "10.2.0.1"),
+        ("fra", Some(2), "10.2.0.3", "10.2.0.3"),
+        ("ams", Some(2), "10.2.0.4", "10.2.0.4"),
+        ("ams", None, "10.2.0.5", "10.2.0.5"),
+        ("ams", None, "10.2.0.6", "10.2.0.6"),
+    ] {
+        server.script(vec![FoundRecords { version, ..part(datacenter, &[address]) }], &[]);
+        server.check("web.service.europe.sg", 0, &[expected], None).await;
+    }
+}
+
+#[tokio::test]
+async fn a_search_fails_only_if_nothing_is_found_and_a_datacenter_is_unreachable() {
+    for mut server in FederatedServer::both() {
+        for name in ["web.service.europe.sg", "web.service._all"] {
+            server.script(Vec::new(), &[]);
+            server.check(name, NXDOMAIN, &[], None).await;
+            server.script(Vec::new(), &["ams"]);
+            server.check(name, SERVFAIL, &[], UNREACHABLE).await;
+            server.script(vec![part("fra", &["10.2.0.1"])], &["ams"]);
+            server.check(name, 0, &["10.2.0.1"], UNREACHABLE).await;
+            server.script(vec![aged(60, part("fra", &["10.2.0.1"]))], &["ams", "fra"]);
+            server.check(name, 0, &["10.2.0.1"], STALE).await;
+        }
+        for name in ["web.service.asia.sg", "n1.node._all", "web.query._all", "web.query.europe.sg"] {
+            server.check(name, NXDOMAIN, &[], None).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn all_datacenters_are_listed_in_order_with_their_own_addresses() {
+    let with_wan = |address: &str, wan: &str| {
+        let tag = |tag: &str, address: &str, port| (tag.into(), ServiceAddress { address: address.into(), port });
+        let tagged_addresses = [tag("wan", wan, 8080), tag("wan_ipv4", address, 80)].into_iter().collect();
+        [ServiceInstance { tagged_addresses, ..instance("web", address) }]
+    };
+    for mut server in FederatedServer::both() {
+        let local = part_with("dc1", with_wan("10.1.0.1", "198.51.100.1"));
+        server.script(vec![local, part("ams", &[]), part_with("fra", with_wan("10.2.0.6", "198.51.100.6"))], &[]);
+        server.check("web.service._all", 0, &["10.1.0.1", "198.51.100.6"], None).await;
+        let expected = ["1 1 80 0a010001.addr.dc1.consul.", "2 1 8080 c6336406.addr.fra.consul."];
+        assert_eq!(answers(&server.send("_web._tcp._all", RecordType::SRV).await), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_trimmed_answer_keeps_the_local_instances_and_its_mark() {
+    let [mut server, _] = FederatedServer::both();
+    let remote = part_with("fra", (0..100).map(|host| instance("web", &format!("10.2.0.{host}"))));
+    server.script(vec![part("dc1", &["10.1.0.1", "10.1.0.2"]), aged(60, remote)], &["fra"]);
+    // The length of the name varies the space that remains after the last record.
+    for name in ["web.service._all", "web.service._all.dc", "_web._tcp.service._all", "_web._tcp.service._all.dc"] {
+        let response = server.send(name, RecordType::A).await;
+        let addresses = answers(&response);
+        assert!(response.len() <= UDP_BYTES_MAX && addresses.len() < 102, "{name}");
+        assert!(addresses[..2].iter().all(|address| address.starts_with("10.1.")), "{addresses:?}");
+        assert_eq!(extended_error(&response), STALE);
+    }
+}
+
+#[tokio::test]
+async fn plain_names_fail_over_within_the_default_group() {
+    for mut server in FederatedServer::both() {
+        server.script(vec![part("fra", &["10.2.0.1"])], &[]);
+        server.apply(&register(instance("alias", "web.service.consul")));
+        server.check("web.service", NXDOMAIN, &[], None).await;
+        server.check("alias.service", 0, &["web.service.consul."], None).await;
+        server.apply(&default_group(true));
+        server.check("web.service", 0, &["10.2.0.1"], None).await;
+        server.check("alias.service", 0, &["web.service.consul.", "10.2.0.1"], None).await;
+        server.check("web.service.dc1", NXDOMAIN, &[], None).await;
+        server.apply(&register(instance("web", "10.1.0.1")));
+        server.check("web.service", 0, &["10.1.0.1"], None).await;
+        server.apply(&default_group(false));
+        server.check("web.service", 0, &["10.2.0.1"], None).await;
+        server.script(Vec::new(), &["fra"]);
+        server.check("web.service", SERVFAIL, &[], UNREACHABLE).await;
+        server.check("consul.service", NXDOMAIN, &[], None).await;
+        let (kind, name) = (ConfigKind::SamenessGroup, FoldedName::new("europe"));
+        server.apply(&Command::Config(Box::new(ConfigChange::Delete { kind, name, expected: None })));
+        server.check("web.service", 0, &["10.1.0.1"], None).await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_agent_fails_over_when_its_slice_has_the_default_group() {
+    let mut state = State::default();
+    state.apply(Index(1), &default_group(true));
+    for cached in [true, false] {
+        let [FederatedServer { remote, config, .. }, _] = FederatedServer::both();
+        let catalog = Arc::new(Servers { state: Arc::new(state.clone()), is_whole: true, cached, are_there: true });
+        let sources = DnsSources { catalog, has_whole_catalog: false, remote: remote.clone(), on_service_query: None };
+        let agent = DnsHandler::new(sources, config, Vec::new());
+        assert_eq!(resolve(&agent, "web.service.consul").await.0, SERVFAIL);
+        let parts = vec![part("fra", &["10.2.0.1"])];
+        *remote.records.lock() = Some(FederatedRecords { parts, unreachable: Vec::new() });
+        assert_eq!(resolve(&agent, "web.service.consul").await, (0, vec!["10.2.0.1".to_owned()], !cached));
+    }
+}
+
+#[tokio::test]
+async fn a_query_with_a_sameness_group_is_executed_despite_local_instances() {
+    let service = ServiceQuery { service: "web".into(), sameness_group: "europe".into(), ..ServiceQuery::default() };
+    let query = PreparedQueryDefinition { id: "1".into(), name: "q".into(), service, ..Default::default() };
+    for mut server in FederatedServer::both() {
+        server.apply(&default_group(false));
+        server.apply(&register(instance("web", "10.1.0.1")));
+        server.apply(&Command::PutQuery { query: Box::new(query.clone()), is_new: true });
+        server.script(vec![FoundRecords { query: Some(Arc::new(query.clone())), ..part("fra", &["10.2.0.1"]) }], &[]);
+        server.check("q.query", 0, &["10.2.0.1"], None).await;
+    }
+}

@@ -1,0 +1,235 @@
+//! Reads that involve other datacenters: their scope, their shared renderings, and the headers that mark a response as
+//! stale or incomplete. They never have a read plan, because their responses do not follow the local state.
+
+use std::hash::{BuildHasher, Hash};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use axum::response::Response;
+use foldhash::quality::FixedState;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use tribune_api::error::{NO_PATH_TO_DATACENTER, REMOTE_DC_UNREACHABLE};
+use tribune_api::{AddressTranslation, ApiError, Layout, OriginAgent, headers};
+use tribune_core::federation::{ALL_DATACENTERS, FederatedRecords, RemoteCatalogs};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index};
+
+use crate::error::Error;
+use crate::limits::RENDERED_INLINE_BYTES_MAX;
+use crate::read::blocking::{AGE, CACHE, CACHE_HIT, CachedAnswer};
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::response_cache::ResponseKey;
+use crate::server_context::ServerContext;
+
+const UNREACHABLE: HeaderName = HeaderName::from_static(headers::UNREACHABLE);
+
+/// The datacenters that a read covers, unless that is only the local one.
+#[derive(Debug)]
+pub(crate) enum FederatedScope {
+    /// One other datacenter, from the cache.
+    Cached(DatacenterName),
+    /// The first member of a sameness group that has a healthy instance.
+    Group(FoldedName),
+    /// All datacenters.
+    All,
+}
+
+/// A rendering of the data of one or more datacenters.
+pub(crate) struct FederatedAnswer {
+    pub(crate) shared: CachedAnswer,
+    /// The datacenters that could have changed the response but are unreachable.
+    pub(crate) unreachable: Vec<DatacenterName>,
+    /// The age of the oldest data that could not be confirmed.
+    pub(crate) age: Option<Duration>,
+}
+
+/// Selects the addresses that a client gets for each datacenter.
+#[derive(Debug, Clone)]
+pub(crate) struct AddressPolicy {
+    origin: Arc<OriginAgent>,
+    /// The datacenter of this server.
+    pub(crate) own: DatacenterName,
+    requested: AddressTranslation,
+}
+
+impl FederatedScope {
+    /// Returns the scope that a request names, or `None` for the local datacenter.
+    pub(crate) fn of(read: &DatacenterRead) -> Result<Option<Self>, ApiError> {
+        let datacenter = read.query.datacenter().filter(|name| !name.eq_ignore_ascii_case(read.dc.name()));
+        let scope = match (datacenter, read.query.sameness_group()) {
+            (None, None) => return Ok(None),
+            (None, Some(group)) => Self::Group(FoldedName::new(group)),
+            (Some(name), Some(_)) => {
+                let text = format!("Cannot specify ?sameness-group with ?dc={name}, conflicting semantics.");
+                return Err(ApiError::bad_request(text));
+            }
+            (Some(name), None) if name.eq_ignore_ascii_case(ALL_DATACENTERS) => Self::All,
+            (Some(name), None) => {
+                let name = DatacenterName::new(name.to_lowercase()).ok().filter(|_| read.requested.cached);
+                Self::Cached(name.ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))?)
+            }
+        };
+        read.query.refuse_unsupported()?;
+        Ok(Some(scope))
+    }
+
+    /// Adds the scope, the layout and the address translation to a cache key.
+    pub(crate) fn complete_query(&self, read: &DatacenterRead, query: &mut CacheableQuery) {
+        match self {
+            Self::Cached(datacenter) => query.add_parameter("dc", datacenter.as_str()),
+            Self::Group(group) => query.add_parameter("group", group.as_str()),
+            Self::All => query.add_parameter("dc", ALL_DATACENTERS),
+        }
+        if read.query.layout == Layout::Pretty {
+            query.add_parameter("pretty", "");
+        }
+        AddressPolicy::of(read).complete_query(query);
+    }
+}
+
+impl FederatedAnswer {
+    /// Renders the records of the service that `query` is about, unless the same versions have been rendered before.
+    pub(crate) async fn render(
+        read: &DatacenterRead,
+        query: &CacheableQuery,
+        records: FederatedRecords,
+        render: impl FnOnce(&[FoundRecords], &AtomicBool) -> Result<Vec<u8>, ApiError> + Send + 'static,
+    ) -> Result<Self, Error> {
+        let (age, FederatedRecords { parts, unreachable }) = (records.age(), records);
+        let version = parts.iter().fold(0, |before: u64, part| {
+            // A random version is never found again.
+            let version = part.version.unwrap_or_else(|| read.dc.jitter.next_random());
+            stable_hash((before, &part.datacenter, &part.authority, version))
+        });
+        let authority = parts.first().map_or(&read.context.authority, |part| &part.authority).clone();
+        let key = ResponseKey { authority, query: query.key.clone() };
+        let prepare = move || {
+            let bytes =
+                |part: &FoundRecords| part.state.estimated_bytes(query.topics.subject(), RENDERED_INLINE_BYTES_MAX);
+            let is_large = query.is_slow || parts.iter().map(bytes).sum::<usize>() >= RENDERED_INLINE_BYTES_MAX;
+            (is_large, move |omission: &AtomicBool| render(&parts, omission))
+        };
+        let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
+        Ok(Self { shared, unreachable, age })
+    }
+
+    /// Returns a hash of the body and the unreachable datacenters, which is the same on every server.
+    pub(crate) fn content_hash(&self) -> u64 {
+        let mut unreachable: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
+        unreachable.sort_unstable();
+        stable_hash((self.shared.answer.json.digest, unreachable))
+    }
+
+    /// Builds the response with the rendered body.
+    pub(crate) async fn into_response_at(mut self, read: &DatacenterRead, index: Index) -> Response {
+        self.shared.index = index;
+        let mut response = read.dc.to_response(&self.shared, &read.options, read.takes_gzip).await;
+        self.insert_marks(read, response.headers_mut());
+        response
+    }
+
+    /// Inserts the headers that mark a response as incomplete or stale, if it is.
+    pub(crate) fn insert_marks(&self, read: &DatacenterRead, headers: &mut HeaderMap) {
+        if !self.unreachable.is_empty() {
+            let names: Vec<&str> = self.unreachable.iter().map(DatacenterName::as_str).collect();
+            headers.extend(HeaderValue::from_str(&names.join(",")).ok().map(|names| (UNREACHABLE, names)));
+        }
+        let Some(age) = self.age else { return };
+        // Clients take an age of zero as confirmed.
+        headers.insert(AGE, HeaderValue::from(age.as_secs().max(1)));
+        if read.options.cached {
+            headers.insert(CACHE, CACHE_HIT);
+        }
+    }
+}
+
+impl AddressPolicy {
+    pub(crate) fn of(read: &DatacenterRead) -> Self {
+        let origin = Arc::clone(&read.context.origin);
+        Self { origin, own: read.dc.config.name.clone(), requested: read.query.addresses() }
+    }
+
+    /// Returns the translation for the instances of `datacenter`.
+    pub(crate) fn translation_for(&self, datacenter: &DatacenterName) -> AddressTranslation {
+        let is_of_client = *datacenter == self.origin.datacenter;
+        if is_of_client && *datacenter != self.own {
+            // The request was forwarded here, and failed over to the client's own datacenter.
+            AddressTranslation::Off
+        } else if !is_of_client && self.origin.settings.translates_addresses {
+            AddressTranslation::Wan
+        } else {
+            self.requested
+        }
+    }
+
+    /// Adds the policy to a cache key.
+    pub(crate) fn complete_query(&self, query: &mut CacheableQuery) {
+        if self.origin.settings.translates_addresses {
+            query.add_parameter("translated for", self.origin.datacenter.as_str());
+        }
+        if self.requested == AddressTranslation::Wan {
+            query.add_parameter("wan for", self.origin.datacenter.as_str());
+        }
+    }
+}
+
+impl ServerContext {
+    /// Returns the other datacenters, nearest first.
+    pub(crate) fn other_datacenters(&self) -> Vec<DatacenterName> {
+        self.server.remote_catalogs().map(|remote| remote.nearest()).unwrap_or_default()
+    }
+
+    /// Returns the access to other datacenters, or the error for an unknown datacenter if there is none.
+    pub(crate) fn require_remote_catalogs(&self) -> Result<Arc<dyn RemoteCatalogs>, ApiError> {
+        self.server.remote_catalogs().ok_or_else(|| ApiError::server_error(NO_PATH_TO_DATACENTER))
+    }
+
+    /// Like [`RemoteCatalogs::first_match`], but also works on a server that cannot federate.
+    pub(crate) async fn first_match(
+        &self,
+        local: &FoundRecords,
+        order: &[DatacenterName],
+        service: &FoldedName,
+        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> FederatedRecords {
+        match self.server.remote_catalogs() {
+            Some(remote) => remote.first_match(local, order, service, matches).await,
+            None if order.contains(&local.datacenter) && matches(local) => records_of(local.clone()),
+            None => FederatedRecords::default(),
+        }
+    }
+
+    /// Returns whether the permissions behind `authority` have changed, such as during a wait for another datacenter.
+    pub(crate) async fn have_rights_changed(&self, authority: &Authority) -> Result<bool, Error> {
+        let state = self.dc.replica.state();
+        Ok(self.dc.current_authority(&state, authority).await? != *authority)
+    }
+}
+
+/// Returns the result that consists of one datacenter's records.
+pub(crate) fn records_of(part: FoundRecords) -> FederatedRecords {
+    let unreachable = part.age.map(|_| part.datacenter.clone()).into_iter().collect();
+    FederatedRecords { parts: vec![part], unreachable }
+}
+
+/// Returns a hash that depends on nothing but the value, for one release and architecture.
+pub(crate) fn stable_hash(value: impl Hash) -> u64 {
+    FixedState::with_seed(0).hash_one(value)
+}
+
+/// Converts the failure to read another datacenter.
+pub(crate) fn remote_read_error(error: CallError) -> ApiError {
+    match &error {
+        CallError::Refused(reason) if error.is_denied() => ApiError::new(403, reason),
+        CallError::Refused(_) => ApiError::server_error(NO_PATH_TO_DATACENTER).with_detail(error),
+        CallError::NotSent(_) | CallError::Unknown(_) => {
+            ApiError::server_error(REMOTE_DC_UNREACHABLE).with_detail(error)
+        }
+    }
+}
+
+/// Returns the error for a sameness group that does not exist.
+pub(crate) fn unknown_group_error(group: &str, datacenter: &DatacenterName) -> ApiError {
+    ApiError::bad_request(format!("Sameness group {group:?} does not exist in datacenter {datacenter}"))
+}

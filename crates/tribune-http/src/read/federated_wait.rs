@@ -1,0 +1,191 @@
+//! Blocking queries that involve other datacenters. A read of one cached datacenter uses that datacenter's index, and a
+//! read that combines several uses a [content index](crate::read::content_index).
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::response::Response;
+use http::HeaderValue;
+use tokio::time::{Instant, timeout_at};
+use tribune_api::ApiError;
+use tribune_api::error::REMOTE_DC_UNREACHABLE;
+use tribune_core::federation::RemoteCatalogs;
+use tribune_core::{Authority, FoundRecords, Index, State, WatchedTopics, reauthorize_after};
+
+use crate::error::Error;
+use crate::read::blocking::{KNOWN_LEADER, LAST_CONTACT, WaitingQuery};
+use crate::read::content_index::{describes_content, next_content_index};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::FederatedAnswer;
+use crate::read::response_cache::RenderedJson;
+
+/// Maximum wait of a client whose index is ahead of the cache. The cache lags by a second at most, so after this time
+/// the index must be from before the datacenter was rebuilt, and the client needs the current data.
+const CACHE_CATCH_UP_MAX: Duration = Duration::from_secs(5);
+
+/// The result of evaluating a read that combines several datacenters.
+pub(crate) struct FederatedEvaluation<T> {
+    pub(crate) output: T,
+    /// A hash of the content, which is the same on every server.
+    pub(crate) hash: u64,
+    pub(crate) local: LocalDependency,
+}
+
+/// The local data that a result depends on.
+pub(crate) struct LocalDependency {
+    topics: WatchedTopics,
+    /// The authority that the data was read with. A prepared query may have its own token.
+    authority: Authority,
+    index: Index,
+}
+
+/// A blocking query that waits for the cached data of one other datacenter.
+struct RemoteCacheWait {
+    /// The client's index.
+    known: Index,
+    /// The response that the client has, once the cache has been at its index.
+    seen: Option<Arc<RenderedJson>>,
+    begun: Instant,
+    wait: Duration,
+    _counted: WaitingQuery,
+}
+
+impl RemoteCacheWait {
+    fn new(read: &DatacenterRead) -> Self {
+        let wait = read.dc.jitter.add_to(read.options.wait);
+        Self { known: read.options.index, seen: None, begun: Instant::now(), wait, _counted: read.dc.count_waiting() }
+    }
+
+    /// Returns the end of the wait while the cache is at `index`.
+    fn deadline(&self, index: Index) -> Instant {
+        self.begun + if index < self.known { self.wait.min(CACHE_CATCH_UP_MAX) } else { self.wait }
+    }
+
+    /// Returns whether the response at `index` is new to the client. The index may advance without changing it.
+    fn is_new(&mut self, json: &Arc<RenderedJson>, index: Index) -> bool {
+        if self.seen.is_none() && index == self.known {
+            self.seen = Some(Arc::clone(json));
+        }
+        self.seen.as_ref().map_or(index > self.known, |seen| !seen.same_as(json))
+    }
+}
+
+impl LocalDependency {
+    /// Returns the local records, versioned by `topics`, and the dependency on them.
+    pub(crate) fn on_records(
+        read: &DatacenterRead,
+        topics: WatchedTopics,
+        state: Arc<State>,
+        authority: Authority,
+    ) -> (FoundRecords, Self) {
+        let view = state.view(&authority);
+        let (version, index) = (Some(topics.data_index(view).0), topics.visible_index(view));
+        let records = FoundRecords::new(read.dc.config.name.clone(), state, authority.clone());
+        (FoundRecords { version, ..records }, Self { topics, authority, index })
+    }
+
+    /// Waits for a change here or in another datacenter. Returns `false` if the wait ended without one, at `until` or
+    /// because the server is stopping.
+    async fn wait(&self, read: &DatacenterRead, generation: u64, until: Instant) -> Result<bool, Error> {
+        let remote = async {
+            match read.server.remote_catalogs() {
+                Some(remote) => remote.wait_for_change(generation).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            outcome = read.dc.watch(&self.topics, &read.options, &self.authority, self.index, until) => {
+                let outcome = outcome?;
+                let index = self.topics.visible_index(outcome.state.view(&outcome.authority));
+                Ok(index > self.index || outcome.authority != self.authority)
+            }
+            () = remote => Ok(true),
+        }
+    }
+}
+
+/// Evaluates a read that combines several datacenters, starting from `state`. A blocking query is evaluated again after
+/// each change, until its content differs from the client's or its time is up. Returns the result and its index.
+pub(crate) async fn wait_for_content<T, F>(
+    read: &DatacenterRead,
+    mut state: Arc<State>,
+    evaluate: impl Fn(Arc<State>, Authority) -> F,
+) -> Result<(T, Index), Error>
+where
+    F: Future<Output = Result<FederatedEvaluation<T>, Error>>,
+{
+    let (known, mut caller) = (read.options.index, read.context.authority.clone());
+    let until = Instant::now() + read.dc.jitter.add_to(read.options.wait);
+    let (mut first_hash, mut is_over, mut waiting) = (None, false, None);
+    loop {
+        let generation = read.server.remote_catalogs().map_or(0, |remote| remote.generation());
+        caller = read.dc.current_authority(&state, &caller).await?;
+        let FederatedEvaluation { output, hash, local } = Box::pin(evaluate(state, caller.clone())).await?;
+        if read.have_rights_changed(&caller).await? || read.have_rights_changed(&local.authority).await? {
+            state = read.dc.replica.state();
+            continue;
+        }
+        if !describes_content(known, hash) || *first_hash.get_or_insert(hash) != hash {
+            let tick = read.dc.index_clock.tick_at(SystemTime::now());
+            return Ok((output, next_content_index(known, tick, hash)));
+        }
+        if is_over || Instant::now() >= until {
+            return Ok((output, known));
+        }
+        // A waiting query must not keep old states alive.
+        drop(output);
+        waiting.get_or_insert_with(|| read.dc.count_waiting());
+        let wait = Box::pin(local.wait(read, generation, until));
+        let (has_changed, renewed) = reauthorize_after(&*read.dc.authorizer, &caller, wait).await?;
+        (is_over, caller) = (has_changed.transpose()? == Some(false), renewed);
+        state = read.read_state().await?;
+    }
+}
+
+/// Responds to a read of one other datacenter. `evaluate` renders the cached data for a caller, and returns it with its
+/// index there. The local state is not read, so this needs no leader.
+pub(crate) async fn respond_from_remote_cache<F>(
+    read: &DatacenterRead,
+    remote: &dyn RemoteCatalogs,
+    evaluate: impl Fn(Authority) -> F,
+) -> Result<Response, Error>
+where
+    F: Future<Output = Result<(FederatedAnswer, Index), Error>>,
+{
+    let (known, mut caller) = (read.options.index, read.context.authority.clone());
+    let mut waiting = None;
+    loop {
+        let generation = remote.generation();
+        let (answer, index) = evaluate(caller.clone()).await?;
+        if read.have_rights_changed(&caller).await? {
+            caller = read.dc.authorizer.renew(&caller).await?;
+            continue;
+        }
+        if answer.age.is_some_and(|age| !read.accepts_stale(age)) {
+            return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
+        }
+        // Never 0, which clients interpret as a non-blocking query.
+        let index = index.max(Index(1));
+        if waiting.is_none() && index > known {
+            return Ok(cached_response(read, answer, index).await);
+        }
+        let wait = waiting.get_or_insert_with(|| RemoteCacheWait::new(read));
+        let until = wait.deadline(index);
+        if wait.is_new(&answer.shared.answer.json, index) || Instant::now() >= until {
+            return Ok(cached_response(read, answer, index).await);
+        }
+        drop(answer);
+        let change = timeout_at(until, remote.wait_for_change(generation));
+        caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;
+    }
+}
+
+/// Builds the response from another datacenter's cached data. The leader headers describe that datacenter.
+async fn cached_response(read: &DatacenterRead, answer: FederatedAnswer, index: Index) -> Response {
+    let age = answer.age;
+    let mut response = answer.into_response_at(read, index).await;
+    let behind = u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+    response.headers_mut().insert(KNOWN_LEADER, HeaderValue::from_static(if age.is_none() { "true" } else { "false" }));
+    response.headers_mut().insert(LAST_CONTACT, HeaderValue::from(behind));
+    response
+}

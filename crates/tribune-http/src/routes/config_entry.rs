@@ -1,0 +1,132 @@
+//! Handlers for `/v1/config` and `/v1/exported-services`. Kinds that cannot be stored read as empty, like in a Consul
+//! without a service mesh, and fail with 501 when written.
+
+use axum::Router;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use bytes::Bytes;
+use serde_json::json;
+use tribune_api::config_entry::{
+    ConfigEntryDocument, ConfigEntryJson, kind_name, list_effective_exports, parse_kind, parse_stored_kind,
+};
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::config_entry::{ConfigChange, ConfigKind, ConfigRefusal};
+use tribune_core::state::View;
+use tribune_core::{Command, CommandOutcome, CommandRefusal, FoldedName, Index, Topic};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::response::JsonBody;
+use crate::routes::mesh::list_nothing;
+use crate::server_context::ServerContext;
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/config", put(put_entry))
+        .route("/v1/config/{*rest}", get(read_entries).delete(delete_entry))
+        .route("/v1/exported-services", get(list_exports))
+}
+
+async fn put_entry(context: Authorized<ServerContext>, query: Query, body: Bytes) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let entry = ConfigEntryDocument::from_body(&body)?.into_entry()?;
+    let is_done = apply_change(&context, ConfigChange::Put { entry, expected: parse_cas(&query)? }).await?;
+    Ok(json::to_vec(&is_done, query.layout)?.into())
+}
+
+/// Responds with `{}`, or with a boolean for `?cas`, as Consul does.
+async fn delete_entry(context: Authorized<ServerContext>, path: PathTail, query: Query) -> Result<JsonBody, Error> {
+    query.refuse_unsupported()?;
+    let (kind, name) = split_kind_and_name(&path);
+    if name.is_empty() {
+        return Err(ApiError::not_found("Must provide both a kind and name to delete").into());
+    }
+    let expected = parse_cas(&query)?;
+    let change = ConfigChange::Delete { kind: parse_stored_kind(kind)?, name: FoldedName::new(name), expected };
+    let is_done = apply_change(&context, change).await?;
+    let body = if expected.is_some() { json!(is_done) } else { json!({}) };
+    Ok(json::to_vec(&body, query.layout)?.into())
+}
+
+/// Applies a change. Returns `false` if its compare-and-set index does not match.
+async fn apply_change(context: &Authorized<ServerContext>, change: ConfigChange) -> Result<bool, Error> {
+    match context.propose(Command::Config(Box::new(change))).await? {
+        CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => Ok(true),
+        CommandOutcome::Refused(CommandRefusal::Config(ConfigRefusal::Modified)) => Ok(false),
+        CommandOutcome::Refused(refusal) => Err(ApiError::from(refusal).into()),
+    }
+}
+
+async fn read_entries(path: PathTail, read: DatacenterRead) -> Result<Response, Error> {
+    let (kind, name) = split_kind_and_name(&path);
+    match (parse_kind(kind)?, name) {
+        (Some(kind), "") => list_entries(&read, kind).await,
+        (Some(kind), name) => get_entry(&read, kind, name).await,
+        (None, "") => list_nothing(read).await,
+        (None, name) => Err(not_found(kind, name)),
+    }
+}
+
+async fn list_entries(read: &DatacenterRead, kind: ConfigKind) -> Result<Response, Error> {
+    if read.requested.filter.is_some() {
+        return Err(ApiError::bad_request("configuration entries cannot be filtered: omit ?filter").into());
+    }
+    let query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
+    let list = move |view: View<'_>, layout| {
+        let may_read = || guarding_resource(kind).is_none_or(|it| view.authority().allows(it, "", Access::Read));
+        let entries = view.state().config_entries(kind).filter(|_| view.shows(may_read()));
+        json::list_to_vec(entries.map(ConfigEntryJson::from), layout)
+    };
+    read.respond_without_consistency(query, list).await
+}
+
+/// Responds with one entry. A 404 carries an index too, so that a blocking query can wait for the entry to appear.
+async fn get_entry(read: &DatacenterRead, kind: ConfigKind, name: &str) -> Result<Response, Error> {
+    let mut query = CacheableQuery::new("/v1/config/", kind_name(kind), Topic::Config);
+    let folded = FoldedName::new(name);
+    query.add_parameter("name", folded.as_str());
+    if let Some(resource) = guarding_resource(kind) {
+        query = query.needing(resource, "", Access::Read);
+    }
+    let render = move |view: View<'_>, layout| {
+        json::found_to_vec(view.state().config_entry(kind, folded.as_str()).map(ConfigEntryJson::from), layout)
+    };
+    let respond = |found: Bytes| match found.is_empty() {
+        true => not_found(kind_name(kind), name).into_response(),
+        false => JsonBody::from(found).into_response(),
+    };
+    read.respond_with(query, render, respond).await
+}
+
+async fn list_exports(read: DatacenterRead) -> Result<Response, Error> {
+    let query = CacheableQuery::new("/v1/exported-services", "", Topic::Services);
+    let mut query = query.needing(Resource::Mesh, "", Access::Read);
+    query.topics.add_topic(Topic::Config);
+    let list = |view: View<'_>, layout| json::list_to_vec(list_effective_exports(view), layout);
+    read.respond_without_consistency(query, list).await
+}
+
+/// Returns the resource that a caller must be able to read to see entries of a kind. As in Consul, anyone may read
+/// sameness groups.
+fn guarding_resource(kind: ConfigKind) -> Option<Resource> {
+    match kind {
+        ConfigKind::SamenessGroup => None,
+        ConfigKind::ExportedServices => Some(Resource::Mesh),
+    }
+}
+
+fn split_kind_and_name(path: &PathTail) -> (&str, &str) {
+    path.0.split_once('/').unwrap_or((&path.0, ""))
+}
+
+fn parse_cas(query: &Query) -> Result<Option<Index>, ApiError> {
+    let index = query.parse_number("cas").map_err(|error| ApiError::bad_request(format!("Invalid cas: {error}")))?;
+    Ok(index.map(Index))
+}
+
+fn not_found(kind: &str, name: &str) -> Error {
+    ApiError::not_found(format!("Config entry not found for {kind:?} / {name:?}")).into()
+}

@@ -1,0 +1,205 @@
+//! The instances of a service beyond the local datacenter, for `/v1/health/service/` and `/v1/catalog/service/`: from
+//! the cache of another datacenter, from the first healthy member of a sameness group, or from all datacenters.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use axum::response::Response;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use tribune_api::render::{CatalogServiceJson, HealthEntryJson};
+use tribune_api::{AddressTranslation, ApiError, Layout, json};
+use tribune_core::config_entry::SERVER_SERVICE;
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs};
+use tribune_core::filter::Filterable;
+use tribune_core::state::InstanceView;
+use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, HealthStatus, Index, State, Topic};
+
+use crate::error::Error;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::{
+    AddressPolicy, FederatedAnswer, FederatedScope, records_of, remote_read_error, unknown_group_error,
+};
+use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
+use crate::read::selection::{CompiledFilter, ListSelection};
+
+/// The JSON form of an instance.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum InstanceForm {
+    /// With its checks, as in `/v1/health/service/`.
+    Health,
+    /// As in `/v1/catalog/service/`.
+    Catalog,
+}
+
+/// A request for the instances of a service.
+struct InstanceListing {
+    form: InstanceForm,
+    service: FoldedName,
+    selection: ListSelection,
+    query: CacheableQuery,
+    addresses: AddressPolicy,
+    layout: Layout,
+}
+
+/// The sameness group of a request, and the filter that an instance must pass to end the failover.
+struct GroupFailover {
+    group: FoldedName,
+    filter: Arc<CompiledFilter>,
+}
+
+/// Responds with the selected instances in `scope`. `query` describes the same request to the local datacenter.
+pub(super) fn list_federated_instances(
+    read: &DatacenterRead,
+    scope: FederatedScope,
+    form: InstanceForm,
+    service: FoldedName,
+    selection: ListSelection,
+    mut query: CacheableQuery,
+) -> BoxFuture<'_, Result<Response, Error>> {
+    scope.complete_query(read, &mut query);
+    if matches!(scope, FederatedScope::Group(_)) {
+        query.topics.add_topic(Topic::Config);
+    }
+    let (addresses, layout) = (AddressPolicy::of(read), read.query.layout);
+    let listing = Arc::new(InstanceListing { form, service, selection, query, addresses, layout });
+    match scope {
+        FederatedScope::Cached(datacenter) => Box::pin(listing.respond_cached(read, datacenter)),
+        FederatedScope::Group(group) => Box::pin(listing.respond_combined(read, Some(group))),
+        FederatedScope::All => Box::pin(listing.respond_combined(read, None)),
+    }
+}
+
+impl InstanceListing {
+    async fn respond_cached(
+        self: Arc<Self>,
+        read: &DatacenterRead,
+        datacenter: DatacenterName,
+    ) -> Result<Response, Error> {
+        let remote = read.require_remote_catalogs()?;
+        respond_from_remote_cache(read, &*remote, |caller| self.read_cached(read, &*remote, &datacenter, caller)).await
+    }
+
+    async fn read_cached(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        remote: &dyn RemoteCatalogs,
+        datacenter: &DatacenterName,
+        caller: Authority,
+    ) -> Result<(FederatedAnswer, Index), Error> {
+        let found = remote.read_service(datacenter, &self.service, &caller).await.map_err(remote_read_error)?;
+        let index = found.state.index_of(self.query.topics.subject());
+        Ok((self.answer(read, records_of(found)).await?, index))
+    }
+
+    /// Responds for a sameness group, or else for all datacenters.
+    async fn respond_combined(
+        self: Arc<Self>,
+        read: &DatacenterRead,
+        group: Option<FoldedName>,
+    ) -> Result<Response, Error> {
+        let failover = match group {
+            Some(group) => Some(GroupFailover { group, filter: self.compile_health_filter(read).await? }),
+            None => None,
+        };
+        let _waiting = read.note_service_client(&self.service);
+        let evaluate = |state, caller| self.evaluate(read, failover.as_ref(), state, caller);
+        let (answer, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
+        Ok(answer.into_response_at(read, index).await)
+    }
+
+    async fn compile_health_filter(self: &Arc<Self>, read: &DatacenterRead) -> Result<Arc<CompiledFilter>, ApiError> {
+        let listing = Arc::clone(self);
+        let compile = move || listing.selection.compile_filter::<HealthEntryJson<'_>>().map(Arc::new);
+        if self.query.is_slow { read.options.client.run_in_pool(compile).await? } else { compile() }
+    }
+
+    async fn evaluate(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        failover: Option<&GroupFailover>,
+        state: Arc<State>,
+        caller: Authority,
+    ) -> Result<FederatedEvaluation<FederatedAnswer>, Error> {
+        self.query.note_cached_access(&caller);
+        let (own, local) = LocalDependency::on_records(read, self.query.topics.clone(), state, caller);
+        let records = match (failover, read.server.remote_catalogs()) {
+            (Some(failover), _) => self.fail_over(read, failover, own).await?,
+            (None, Some(remote)) => remote.union(&own, &self.service).await,
+            (None, None) => records_of(own),
+        };
+        let output = self.answer(read, records).await?;
+        Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
+    }
+
+    /// Returns the records of the first member with a healthy selected instance, or else the local ones if this
+    /// datacenter is a member.
+    async fn fail_over(
+        &self,
+        read: &DatacenterRead,
+        failover: &GroupFailover,
+        own: FoundRecords,
+    ) -> Result<FederatedRecords, ApiError> {
+        let name = failover.group.as_str();
+        let group = own.state.sameness_group(name).ok_or_else(|| unknown_group_error(name, &own.datacenter))?;
+        if self.service.as_str() == SERVER_SERVICE {
+            return Ok(records_of(own));
+        }
+        let order = group.failover_order(&own.datacenter, &read.other_datacenters());
+        let matches = |part: &FoundRecords| self.has_healthy_instance(part, &failover.filter);
+        let mut records = read.first_match(&own, &order, &self.service, &matches).await;
+        if records.parts.is_empty() && order.contains(&own.datacenter) {
+            records.parts.push(own);
+        }
+        Ok(records)
+    }
+
+    fn has_healthy_instance(&self, part: &FoundRecords, filter: &CompiledFilter) -> bool {
+        let (datacenter, addresses) = (part.datacenter.as_str(), self.addresses.translation_for(&part.datacenter));
+        self.selection.instances_of(part.state.view(&part.authority), &self.service).any(|instance| {
+            instance.status() != HealthStatus::Critical
+                && filter.matches(&HealthEntryJson { instance, datacenter, addresses })
+        })
+    }
+
+    async fn answer(
+        self: &Arc<Self>,
+        read: &DatacenterRead,
+        records: FederatedRecords,
+    ) -> Result<FederatedAnswer, Error> {
+        let listing = Arc::clone(self);
+        let render = move |parts: &[FoundRecords], omission: &AtomicBool| match listing.form {
+            InstanceForm::Health => listing.render(parts, omission, |instance, datacenter, addresses| {
+                HealthEntryJson { instance, datacenter, addresses }
+            }),
+            InstanceForm::Catalog => listing.render(parts, omission, |instance, datacenter, addresses| {
+                CatalogServiceJson { instance, datacenter, addresses }
+            }),
+        };
+        FederatedAnswer::render(read, &self.query, records, render).await
+    }
+
+    fn render<'a, T: Filterable + Serialize>(
+        &'a self,
+        parts: &'a [FoundRecords],
+        omission: &'a AtomicBool,
+        to_entry: impl Fn(InstanceView<'a>, &'a str, AddressTranslation) -> T,
+    ) -> Result<Vec<u8>, ApiError> {
+        let filter = self.selection.compile_filter::<T>()?;
+        let mut entries = Vec::new();
+        for part in parts {
+            let view = part.state.view(&part.authority).noting_omissions(omission);
+            let instances = self.selection.instances_of(view, &self.service);
+            // Node names and coordinates have a meaning only within one datacenter.
+            let instances = match part.datacenter == self.addresses.own {
+                true => self.selection.sort_nearest_first(view, instances, |it| it.node.value.name.folded()),
+                false => instances.collect(),
+            };
+            let addresses = self.addresses.translation_for(&part.datacenter);
+            let all = instances.into_iter().map(|instance| to_entry(instance, part.datacenter.as_str(), addresses));
+            entries.extend(all.filter(|entry| filter.matches(entry)));
+        }
+        json::list_to_vec(entries, self.layout)
+    }
+}

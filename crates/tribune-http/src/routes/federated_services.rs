@@ -1,0 +1,134 @@
+//! `/v1/catalog/services` beyond the local datacenter: from the cache of another datacenter, or merged from all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use axum::response::Response;
+use futures::future::{BoxFuture, join_all};
+use tribune_api::{ApiError, Layout, json};
+use tribune_core::federation::{RemoteCatalogs, RemoteServiceList};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, Index, State, Topic};
+
+use crate::error::Error;
+use crate::limits::RENDERED_INLINE_BYTES_MAX;
+use crate::read::cacheable_query::{CacheableQuery, is_large};
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::{FederatedAnswer, FederatedScope, remote_read_error, stable_hash};
+use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, respond_from_remote_cache, wait_for_content};
+use crate::read::response_cache::ResponseKey;
+
+/// The lists of services that a response merges.
+#[derive(Default)]
+struct ServiceLists {
+    own: Option<FoundRecords>,
+    remote: Vec<RemoteServiceList>,
+    unreachable: Vec<DatacenterName>,
+}
+
+/// Responds with the names and tags of the services in `scope`. `query` describes the same request to the local
+/// datacenter.
+pub(super) fn list_federated_services(
+    read: &DatacenterRead,
+    scope: FederatedScope,
+    mut query: CacheableQuery,
+) -> BoxFuture<'_, Result<Response, Error>> {
+    scope.complete_query(read, &mut query);
+    Box::pin(async move {
+        if let FederatedScope::Cached(datacenter) = &scope {
+            let remote = read.require_remote_catalogs()?;
+            let evaluate = |caller| read_cached(read, &query, &*remote, datacenter, caller);
+            return respond_from_remote_cache(read, &*remote, evaluate).await;
+        }
+        let evaluate = |state, caller| read_all(read, &query, state, caller);
+        let (answer, index) = wait_for_content(read, read.read_state().await?, evaluate).await?;
+        Ok(answer.into_response_at(read, index).await)
+    })
+}
+
+async fn read_cached(
+    read: &DatacenterRead,
+    query: &CacheableQuery,
+    remote: &dyn RemoteCatalogs,
+    datacenter: &DatacenterName,
+    caller: Authority,
+) -> Result<(FederatedAnswer, Index), Error> {
+    let list = remote.list_services(datacenter, &caller).await.map_err(remote_read_error)?;
+    let (index, mut lists) = (list.index, ServiceLists::default());
+    lists.add(datacenter, Ok(list));
+    Ok((lists.into_answer(read, query, caller).await?, index))
+}
+
+async fn read_all(
+    read: &DatacenterRead,
+    query: &CacheableQuery,
+    state: Arc<State>,
+    caller: Authority,
+) -> Result<FederatedEvaluation<FederatedAnswer>, Error> {
+    query.note_cached_access(&caller);
+    let (own, local) = LocalDependency::on_records(read, query.topics.clone(), state, caller.clone());
+    let mut lists = ServiceLists { own: Some(own), ..ServiceLists::default() };
+    if let Some(remote) = read.server.remote_catalogs() {
+        let others = remote.nearest();
+        let calls: Vec<_> = others.iter().map(|datacenter| remote.list_services(datacenter, &caller)).collect();
+        let results = join_all(calls).await;
+        others.iter().zip(results).for_each(|(datacenter, result)| lists.add(datacenter, result));
+    }
+    let output = lists.into_answer(read, query, caller).await?;
+    Ok(FederatedEvaluation { hash: output.content_hash(), output, local })
+}
+
+impl ServiceLists {
+    fn add(&mut self, datacenter: &DatacenterName, result: Result<RemoteServiceList, CallError>) {
+        let is_unconfirmed = match &result {
+            Ok(list) => list.age.is_some(),
+            // Unless the caller was denied, the datacenter has just been removed.
+            Err(error @ CallError::Refused(_)) => error.is_denied(),
+            Err(CallError::NotSent(_) | CallError::Unknown(_)) => true,
+        };
+        if is_unconfirmed {
+            self.unreachable.push(datacenter.clone());
+        }
+        self.remote.extend(result.ok());
+    }
+
+    /// Renders the lists, unless the same ones have been rendered before.
+    async fn into_answer(
+        mut self,
+        read: &DatacenterRead,
+        query: &CacheableQuery,
+        authority: Authority,
+    ) -> Result<FederatedAnswer, Error> {
+        let (age, unreachable) =
+            (self.remote.iter().filter_map(|list| list.age).max(), std::mem::take(&mut self.unreachable));
+        // The index of a remote list does not cover the caller's permissions there, so its content is the version.
+        let own_version = self.own.as_ref().and_then(|own| own.version).unwrap_or_default();
+        let version = self.remote.iter().fold(own_version, |before, list| stable_hash((before, &list.services)));
+        let (key, layout) = (ResponseKey { authority, query: query.key.clone() }, read.query.layout);
+        let prepare = move || (self.is_large(), move |omission: &AtomicBool| self.render(omission, layout));
+        let shared = read.dc.render_version(key, version, &read.options.client, prepare).await?;
+        Ok(FederatedAnswer { shared, unreachable, age })
+    }
+
+    fn is_large(&self) -> bool {
+        let services = self.remote.iter().flat_map(|list| &list.services);
+        let bytes = services.map(|(name, tags)| name.as_str().len() + tags.iter().map(|tag| tag.len()).sum::<usize>());
+        bytes.sum::<usize>() >= RENDERED_INLINE_BYTES_MAX
+            || self.own.as_ref().is_some_and(|own| is_large(&own.state, &Topic::Services))
+    }
+
+    /// Renders each service once, with the tags from all lists and the name as the first list spells it.
+    fn render(&self, omission: &AtomicBool, layout: Layout) -> Result<Vec<u8>, ApiError> {
+        let mut merged: BTreeMap<FoldedName, (&str, BTreeSet<&str>)> = BTreeMap::new();
+        let own = self.own.iter().flat_map(|own| own.state.view(&own.authority).noting_omissions(omission).services());
+        for service in own {
+            let tags = service.tags().map(|tag| tag.as_str()).collect();
+            merged.insert(service.name().folded(), (service.name().as_str(), tags));
+        }
+        for (name, tags) in self.remote.iter().flat_map(|list| &list.services) {
+            let (_, all_tags) = merged.entry(name.folded()).or_insert_with(|| (name.as_str(), BTreeSet::new()));
+            all_tags.extend(tags.iter().map(|tag| tag.as_str()));
+        }
+        json::object_to_vec(merged.into_values(), layout)
+    }
+}

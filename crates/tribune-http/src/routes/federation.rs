@@ -1,0 +1,210 @@
+//! Handlers for the writes below `/v1/tribune/datacenters/`: admitting, removing and promoting a datacenter.
+//!
+//! Each one writes only to this datacenter's log. The links spread the decision to the other datacenters.
+
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use axum::routing::{delete, put};
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, AclChange, AclKey, Resource};
+use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, Promotion};
+use tribune_core::{Authority, Command, DatacenterName, State, Timestamp};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::forwarded_call::ForwardedCall;
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+/// Time for which another cluster may take over an admitted name: enough to start its servers.
+const TAKEOVER_PERIOD: Duration = Duration::from_secs(3600);
+
+/// Maximum wait for a primary that has just been admitted. It is below the timeout of a call to the leader.
+const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(7);
+
+/// Pause between attempts to reach that primary.
+const PRIMARY_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Maximum wait for the replacement of the local ACL data, which follows the wait for the primary.
+const REPLACEMENT_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Allows the primary to replace a replica of another origin.
+const REPLACE_ACLS: &str = "replace-acls";
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new()
+        .route("/v1/tribune/datacenters/{name}", delete(remove_datacenter))
+        .route("/v1/tribune/datacenters/{name}/admit", put(admit_datacenter))
+        .route("/v1/tribune/datacenters/{name}/primary", put(promote_datacenter))
+}
+
+/// Parses the datacenter name in a path.
+pub(super) fn parse_datacenter(PathTail(name): &PathTail) -> Result<DatacenterName, ApiError> {
+    let invalid = |why: &str| ApiError::bad_request(format!("invalid datacenter name {name:?}: {why}"));
+    match name.to_lowercase() {
+        name if name == ALL_DATACENTERS => Err(invalid("it is reserved")),
+        name => DatacenterName::new(name).map_err(|error| invalid(&error.to_string())),
+    }
+}
+
+async fn admit_datacenter(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+    mut call: ForwardedCall,
+) -> Result<JsonBody, Error> {
+    let datacenter = context.parse_other_datacenter(&name)?;
+    let is_forced = query.has_flag(REPLACE_ACLS);
+    let state = context.dc.replica.confirmed_state().await?;
+    let replaces_acls = context.admission_replaces_acls(&state, &datacenter, is_forced);
+    drop(state);
+    if replaces_acls {
+        context.authority.require(Resource::Acl, "", Access::Write)?;
+        // Only the leader replicates, and so learns the origin of the primary.
+        call.show_token(&context.authority);
+        context.forward_unless_leader(&query, call).await?;
+    } else if is_forced {
+        return Err(bad_request(format!("{REPLACE_ACLS} applies only to the primary datacenter, with ACLs enabled")));
+    }
+    let until = Timestamp::from(SystemTime::now()).saturating_add(TAKEOVER_PERIOD);
+    context.change_federation(FederationChange::Admit { datacenter: datacenter.clone(), until }).await?;
+    if replaces_acls {
+        context.adopt_acl_origin(&datacenter, is_forced).await?;
+    }
+    Ok(json::to_vec(&true, query.layout)?.into())
+}
+
+async fn remove_datacenter(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+) -> Result<JsonBody, Error> {
+    let datacenter = context.parse_other_datacenter(&name)?;
+    let state = context.dc.replica.confirmed_state().await?;
+    if context.replicates_from(&state, &datacenter) {
+        return Err(bad_request(format!(
+            "{datacenter} is the primary datacenter: first promote another one with `tribune federation primary NAME`"
+        )));
+    }
+    if state.federation().datacenter(&datacenter).is_none() {
+        return Err(ApiError::not_found(format!("datacenter {datacenter} is not known")).into());
+    }
+    context.change_federation(FederationChange::Remove(datacenter.clone())).await?;
+    if context.is_primary() && state.acl().admission(&datacenter).is_some() {
+        // This follows from the removal, so it needs no permission of its own.
+        let withdrawal = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Admission(datacenter)])));
+        context.dc.replica.propose(&Authority::Unrestricted, withdrawal).await?;
+    }
+    Ok(json::to_vec(&true, query.layout)?.into())
+}
+
+async fn promote_datacenter(
+    context: Authorized<ServerContext>,
+    name: PathTail,
+    query: Query,
+) -> Result<JsonBody, Error> {
+    let state = context.dc.replica.confirmed_state().await?;
+    context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
+    let datacenter = parse_datacenter(&name)?;
+    context.check_promotable(&state, &datacenter)?;
+    let federation = state.federation();
+    if federation.promotion().is_none_or(|known| known.datacenter != datacenter) {
+        let generation = federation.promotion().map_or(1, |known| known.generation.saturating_add(1));
+        let recorded = federation.acl_origin().or(federation.identity(&datacenter)).cloned();
+        let origin = recorded.or_else(|| context.dc.replica.cluster_id().map(|id| ClusterId(id.into())));
+        let origin = origin.ok_or_else(|| ApiError::server_error("this server has no cluster ID yet: retry"))?;
+        context.change_federation(FederationChange::Promote(Promotion { generation, datacenter, origin })).await?;
+    }
+    Ok(json::to_vec(&true, query.layout)?.into())
+}
+
+impl Authorized<ServerContext> {
+    fn parse_other_datacenter(&self, name: &PathTail) -> Result<DatacenterName, Error> {
+        match parse_datacenter(name)? {
+            own if own == self.dc.config.name => {
+                Err(bad_request(format!("{own} is the local datacenter: run this in another one")))
+            }
+            other => Ok(other),
+        }
+    }
+
+    async fn change_federation(&self, change: FederationChange) -> Result<(), Error> {
+        self.apply(Command::Federation(Box::new(change))).await
+    }
+
+    fn replicates_from(&self, state: &State, other: &DatacenterName) -> bool {
+        self.dc.authorizer.default_policy().is_some()
+            && state.federation().primary(&self.dc.config.primary_datacenter) == other
+    }
+
+    /// Returns whether admitting `other` lets it overwrite the local ACL data. A replica may be the last copy of a lost
+    /// primary's data, so that takes an explicit request.
+    fn admission_replaces_acls(&self, state: &State, other: &DatacenterName, is_forced: bool) -> bool {
+        self.replicates_from(state, other) && (is_forced || state.has_own_acl_data(&self.dc.config.name))
+    }
+
+    /// Records the ACL origin of the primary as the local one, which lets replication overwrite the local data.
+    async fn adopt_acl_origin(&self, primary: &DatacenterName, is_forced: bool) -> Result<(), Error> {
+        let origin = self.fetch_acl_origin(primary).await?;
+        let state = self.dc.replica.confirmed_state().await?;
+        if state.federation().acl_origin() == Some(&origin) {
+            return Ok(());
+        }
+        self.dc.current_authority(&state, &self.authority).await?.require(Resource::Acl, "", Access::Write)?;
+        if !self.admission_replaces_acls(&state, primary, is_forced) {
+            return Err(ApiError::server_error("the primary or the local ACL data changed meanwhile: retry").into());
+        }
+        self.change_federation(FederationChange::SetAclOrigin(origin)).await?;
+        // Replication continues in the background if this takes longer.
+        let _ = tokio::time::timeout(REPLACEMENT_WAIT_MAX, self.server.sync_acl_replica()).await;
+        Ok(())
+    }
+
+    /// Returns the ACL origin that the primary reports now. Its link may need a moment after the admission.
+    async fn fetch_acl_origin(&self, primary: &DatacenterName) -> Result<ClusterId, ApiError> {
+        let status = || self.server.acl_replication().filter(|status| status.source == *primary);
+        let asking = async {
+            loop {
+                if self.server.sync_acl_replica().await
+                    && let Some(origin) = status().and_then(|status| status.source_origin)
+                {
+                    return origin;
+                }
+                tokio::time::sleep(PRIMARY_RETRY_PAUSE).await;
+            }
+        };
+        tokio::time::timeout(PRIMARY_WAIT_MAX, asking).await.map_err(|_| {
+            let status = status();
+            let why = status.as_ref().and_then(|it| it.current_error()).unwrap_or("it reported no ACL origin");
+            ApiError::server_error(format!(
+                "{primary} is admitted, but the local ACL data is unchanged; repeat this command once {primary} is \
+                 reachable, runs this version and has admitted {}: {why}",
+                self.dc.name()
+            ))
+        })
+    }
+
+    fn check_promotable(&self, state: &State, datacenter: &DatacenterName) -> Result<(), Error> {
+        if *datacenter != self.dc.config.name {
+            return Err(bad_request(format!("a datacenter can only promote itself: run this in {datacenter}")));
+        }
+        if self.dc.authorizer.default_policy().is_none() {
+            return Err(bad_request("ACLs are disabled, so there is no primary datacenter".to_owned()));
+        }
+        if !self.may_see_shared_secrets() {
+            let text = "Permission denied: a promotion affects all datacenters, so it requires a global token";
+            return Err(ApiError::new(403, text).into());
+        }
+        if !state.acl().management_tokens(SystemTime::now().into()).any(|token| token.value.is_global()) {
+            return Err(bad_request(format!(
+                "{datacenter} has no global management token: promote a datacenter that has replicated the ACLs"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn bad_request(text: String) -> Error {
+    ApiError::bad_request(text).into()
+}

@@ -1,0 +1,98 @@
+//! Executes a prepared query that involves other datacenters, from the cache of their services.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use axum::response::{IntoResponse, Response};
+use tribune_api::json;
+use tribune_api::prepared_query::QueryExecuteResponse;
+use tribune_core::prepared_query::{PreparedQueryDefinition, failover_datacenters, has_match};
+use tribune_core::{Authority, DatacenterName, FoldedName, FoundRecords, State, Topic};
+
+use super::execute::{QueryRendering, executing_authority, find_query_for, query_topics, serialization_error};
+use crate::error::Error;
+use crate::forwarded_call::ForwardedCall;
+use crate::read::cacheable_query::CacheableQuery;
+use crate::read::datacenter_read::DatacenterRead;
+use crate::read::federated::{AddressPolicy, FederatedAnswer, stable_hash, unknown_group_error};
+use crate::read::federated_wait::{FederatedEvaluation, LocalDependency, wait_for_content};
+use crate::response::JsonBody;
+
+/// The outcome of a failover, before its instances are shuffled and limited.
+struct FailoverOutcome {
+    query: PreparedQueryDefinition,
+    rendering: QueryRendering,
+    /// The number of other datacenters that were tried.
+    failovers: usize,
+    answer: FederatedAnswer,
+}
+
+/// Returns the datacenters that a query tries, in order.
+pub(super) fn failover_order(
+    read: &DatacenterRead,
+    state: &State,
+    query: &PreparedQueryDefinition,
+) -> Result<Vec<DatacenterName>, Error> {
+    let own = &read.dc.config.name;
+    let others = if query.service.fails_over() { read.other_datacenters() } else { Vec::new() };
+    let order = failover_datacenters(&query.service, state, own, &others);
+    Ok(order.ok_or_else(|| unknown_group_error(&query.service.sameness_group, own))?)
+}
+
+/// Responds with the instances of the first datacenter that has any. With an index it blocks until the result changes.
+pub(super) async fn execute_with_failover(
+    read: &DatacenterRead,
+    call: &ForwardedCall,
+    name: &str,
+    state: Arc<State>,
+) -> Result<Response, Error> {
+    let evaluate = |state, caller| fail_over(read, call, name, state, caller);
+    let (FailoverOutcome { query, rendering, failovers, answer }, index) =
+        wait_for_content(read, state, evaluate).await?;
+    let body = QueryExecuteResponse { failovers: failovers as u64, ..rendering.into_body(read, &query).await? };
+    let mut response = JsonBody::from(json::to_vec(&body, read.query.layout)?).into_response();
+    read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
+    answer.insert_marks(read, response.headers_mut());
+    Ok(response)
+}
+
+async fn fail_over(
+    read: &DatacenterRead,
+    call: &ForwardedCall,
+    name: &str,
+    state: Arc<State>,
+    caller: Authority,
+) -> Result<FederatedEvaluation<FailoverOutcome>, Error> {
+    let query = find_query_for(&state, name, &read.query)?;
+    let (order, service) = (failover_order(read, &state, &query)?, FoldedName::new(&query.service.service));
+    let authority = executing_authority(read, &query, &caller).await?;
+    let mut topics = query_topics(&query);
+    if read.query.get_non_empty("near").is_some() {
+        topics.add_topic(Topic::Coordinates);
+    }
+    let (own, local) = LocalDependency::on_records(read, topics, state, authority);
+    let matches = |part: &FoundRecords| has_match(part.state.view(&part.authority), &query.service);
+    let records = read.first_match(&own, &order, &service, &matches).await;
+
+    let found = records.parts.first();
+    let position = found.and_then(|found| order.iter().position(|name| *name == found.datacenter));
+    let tried = &order[..position.map_or(order.len(), |position| position + 1)];
+    let failovers = tried.iter().filter(|name| **name != own.datacenter).count();
+    // A sameness group may exclude the local instances, so they cannot stand in for an empty result.
+    let shown = found.cloned().unwrap_or(FoundRecords { state: Arc::default(), ..own });
+    let policy = AddressPolicy::of(read);
+    let addresses = policy.translation_for(&shown.datacenter);
+    let node = call.origin.node_in(&shown.datacenter).map(|node| node.folded());
+    let rendering = QueryRendering::new(read, call, node, &query, shown, addresses);
+
+    // The hash must not depend on the shuffle, so it covers a rendering with a fixed seed, which all requests share.
+    let criteria = serde_json::to_string(&query.service).map_err(serialization_error)?;
+    let mut cached = CacheableQuery::new("/v1/query/failover", &criteria, Topic::Service(service));
+    cached.add_parameter("near", rendering.near_node().map_or("", FoldedName::as_str));
+    policy.complete_query(&mut cached);
+    let unshuffled = rendering.clone();
+    let render = move |_: &[FoundRecords], _: &AtomicBool| unshuffled.render(0, usize::MAX);
+    let answer = FederatedAnswer::render(read, &cached, records, render).await?;
+    let hash = stable_hash((answer.content_hash(), failovers, &query.service.service, query.dns_ttl.as_str()));
+    Ok(FederatedEvaluation { output: FailoverOutcome { query, rendering, failovers, answer }, hash, local })
+}

@@ -1,0 +1,273 @@
+//! Reads that involve other datacenters, on a server whose cache of them is a fake.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use http::Request;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tribune_api::EntrySettings;
+use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, SamenessGroup};
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
+use tribune_core::{
+    Authority, CallError, Command, CommonFeatureLevel, DatacenterName, FeatureLevel, FoldedName, FoundRecords,
+    ReadConsistency, SmallMap, Topic,
+};
+
+use crate::node::{Answer, TestNode};
+
+/// The records of `dc2` and `dc3`. A datacenter without records is unreachable and not cached.
+struct FakeCatalogs {
+    records: Mutex<Vec<FoundRecords>>,
+    generation: watch::Sender<u64>,
+}
+
+impl FakeCatalogs {
+    /// Caches the current state of `source` as that of a datacenter. With an age, the datacenter is unreachable.
+    fn store(&self, name: &str, source: &TestNode, age: Option<u64>) {
+        let state = source.replica.state();
+        let (version, age) = (Some(state.index().0), age.map(Duration::from_secs));
+        let found = FoundRecords::new(DatacenterName::new(name).unwrap(), state, Authority::Anonymous);
+        let mut records = self.records.lock().unwrap();
+        records.retain(|other| other.datacenter != found.datacenter);
+        records.push(FoundRecords { version, age, ..found });
+        self.generation.send_modify(|generation| *generation += 1);
+    }
+
+    fn find(&self, datacenter: &DatacenterName) -> Result<FoundRecords, CallError> {
+        if !self.nearest().contains(datacenter) {
+            return Err(CallError::Refused("unknown".to_owned()));
+        }
+        let found = self.records.lock().unwrap().iter().find(|it| it.datacenter == *datacenter).cloned();
+        found.ok_or_else(|| CallError::NotSent("down".to_owned()))
+    }
+
+    fn collect(&self, local: &FoundRecords, order: &[DatacenterName]) -> FederatedRecords {
+        let mut all = FederatedRecords::default();
+        for name in order {
+            let found = if *name == local.datacenter { Some(local.clone()) } else { self.find(name).ok() };
+            if found.as_ref().is_none_or(|found| found.age.is_some()) {
+                all.unreachable.push(name.clone());
+            }
+            all.parts.extend(found);
+        }
+        all
+    }
+}
+
+#[async_trait]
+impl RemoteCatalogs for FakeCatalogs {
+    fn nearest(&self) -> Vec<DatacenterName> {
+        ["dc2", "dc3"].map(|name| DatacenterName::new(name).unwrap()).to_vec()
+    }
+
+    async fn read_service(
+        &self,
+        name: &DatacenterName,
+        _: &FoldedName,
+        _: &Authority,
+    ) -> Result<FoundRecords, CallError> {
+        self.find(name)
+    }
+
+    async fn list_services(&self, name: &DatacenterName, caller: &Authority) -> Result<RemoteServiceList, CallError> {
+        let FoundRecords { state, age, .. } = self.find(name)?;
+        let services = state.view(caller).services().map(|it| (it.name().clone(), it.tags().cloned().collect()));
+        Ok(RemoteServiceList { services: services.collect(), index: state.index_of(&Topic::Services), age })
+    }
+
+    async fn first_match(
+        &self,
+        local: &FoundRecords,
+        order: &[DatacenterName],
+        _: &FoldedName,
+        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> FederatedRecords {
+        let mut all = self.collect(local, order);
+        all.parts.retain(|part| matches(part));
+        all.parts.truncate(1);
+        all
+    }
+
+    async fn union(&self, local: &FoundRecords, _: &FoldedName) -> FederatedRecords {
+        self.collect(local, &[vec![local.datacenter.clone()], self.nearest()].concat())
+    }
+
+    fn generation(&self) -> u64 {
+        *self.generation.borrow()
+    }
+
+    async fn wait_for_change(&self, seen: u64) {
+        self.generation.subscribe().wait_for(|generation| *generation > seen).await.unwrap();
+    }
+}
+
+/// Starts a server of `dc1`, and one of `dc2` with the instance `far`, which the former has cached. `dc3` is down.
+async fn start(settings: EntrySettings) -> (TestNode, TestNode, Arc<FakeCatalogs>) {
+    let far = TestNode::with(EntrySettings::default(), |config| config.name = DatacenterName::new("dc2").unwrap());
+    let (node, far) = tokio::join!(TestNode::with(settings, |_| {}), far);
+    let catalogs = Arc::new(FakeCatalogs { records: Mutex::default(), generation: watch::Sender::new(0) });
+    *node.others.catalogs.lock().unwrap() = Some(catalogs.clone());
+    register(&far, "far", "passing").await;
+    catalogs.store("dc2", &far, None);
+    (node, far, catalogs)
+}
+
+/// Registers an instance of `web` that is tagged with the name of its node.
+async fn register(node: &TestNode, name: &str, status: &str) {
+    let body = json!({"Node": name, "Address": "10.0.0.1", "TaggedAddresses": {"wan": "198.51.100.1"},
+                      "Service": {"Service": "web", "Tags": [name]},
+                      "Check": {"Name": "c", "CheckID": "c", "Status": status, "ServiceID": "web"}});
+    node.done("/v1/catalog/register", &body.to_string()).await;
+}
+
+async fn write_group(node: &TestNode, includes_local: bool) {
+    node.replica.read(ReadConsistency::Default).await.unwrap();
+    let features = CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() };
+    node.replica.set_common_features(node.replica.cluster().term, features);
+    let group = SamenessGroup { includes_local, members: vec!["dc2".into()], ..SamenessGroup::default() };
+    let entry =
+        ConfigEntry { name: "eu".into(), meta: SmallMap::default(), content: ConfigContent::SamenessGroup(group) };
+    let command = Command::Config(Box::new(ConfigChange::Put { entry, expected: None }));
+    node.replica.propose(&Authority::Unrestricted, command).await.unwrap();
+}
+
+/// Returns `node@datacenter` for each entry of a health response.
+fn places(entries: &Value) -> String {
+    let place = |it: &Value| format!("{}@{}", it["Node"]["Node"], it["Node"]["Datacenter"]).replace('"', "");
+    entries.as_array().unwrap().iter().map(place).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the values of `X-Cache`, `Age` and `X-Tribune-Unreachable`.
+fn marks(answer: &Answer) -> [&str; 3] {
+    ["x-cache", "age", "x-tribune-unreachable"]
+        .map(|name| answer.headers.get(name).map_or("", |it| it.to_str().unwrap()))
+}
+
+/// Returns the response to a blocking query that is waiting when `change` runs.
+async fn after_change(node: &TestNode, uri: &str, change: impl Future<Output = ()>) -> Answer {
+    let index = node.get(uri).await.index();
+    assert_eq!(node.get(&format!("{uri}&index={index}&wait=5ms")).await.index(), index, "{uri}");
+    let blocking = format!("{uri}&index={index}&wait=60s");
+    let (answer, ()) = tokio::join!(node.get(&blocking), change);
+    assert!(answer.index() > index, "{uri}");
+    answer
+}
+
+#[tokio::test]
+async fn a_cached_read_equals_the_response_of_its_datacenter() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    register(&node, "near", "passing").await;
+    register(&far, "ill", "critical").await;
+    catalogs.store("dc2", &far, None);
+    for uri in [
+        "/v1/health/service/web?cached",
+        "/v1/health/service/web?cached&passing&pretty",
+        "/v1/catalog/service/web?cached&tag=ill",
+        "/v1/catalog/service/web?cached&filter=Node==far",
+        "/v1/catalog/services?cached",
+    ] {
+        let expected = far.get(uri).await;
+        node.get(uri).await;
+        for (parameter, expected_marks) in [("dc", ["MISS", "", ""]), ("datacenter", ["HIT", "0", ""])] {
+            let answer = node.get(&format!("{uri}&{parameter}=dc2")).await;
+            assert_eq!((answer.said(), answer.index()), (expected.said(), expected.index()), "{uri}");
+            assert_eq!(marks(&answer), expected_marks, "{uri}");
+        }
+    }
+    let change = async {
+        register(&far, "ill", "passing").await;
+        catalogs.store("dc2", &far, None);
+    };
+    let answer = after_change(&node, "/v1/health/service/web?cached&passing&dc=dc2", change).await;
+    assert_eq!(places(&answer.json()), "far@dc2 ill@dc2");
+}
+
+#[tokio::test]
+async fn a_stale_read_is_marked_and_bounded_by_the_client() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    catalogs.store("dc2", &far, Some(30));
+    let uri = "/v1/health/service/web?cached&dc=";
+    let answer = node.get(&format!("{uri}dc2")).await;
+    assert_eq!(marks(&answer), ["HIT", "30", "dc2"]);
+    assert_eq!(answer.headers["x-consul-knownleader"], "false");
+    for (control, status) in [
+        ("max-age=60", 200),
+        ("max-age=10", 500),
+        ("max-age=60, must-revalidate", 500),
+        ("max-age=10, stale-if-error=60", 200),
+        ("stale-if-error=10", 500),
+    ] {
+        let answer = node.ask(Request::get(format!("{uri}dc2")).header("cache-control", control), "").await;
+        assert_eq!(answer.status, status, "{control}");
+    }
+    assert_eq!(node.get(&format!("{uri}dc3")).await.said(), (500, "Remote DC has no server currently reachable"));
+    assert_eq!(node.get(&format!("{uri}dc9")).await.said(), (500, "No path to datacenter"));
+}
+
+#[tokio::test]
+async fn the_union_covers_all_datacenters_and_names_the_missing() {
+    let (node, far, catalogs) = start(EntrySettings { translates_addresses: true, ..EntrySettings::default() }).await;
+    assert_eq!(node.get("/v1/catalog/datacenters").await.json(), json!(["dc1", "dc2", "dc3"]));
+    let uri = "/v1/health/service/web?dc=_all";
+    let answer = after_change(&node, uri, register(&node, "near", "passing")).await;
+    assert_eq!((places(&answer.json()).as_str(), marks(&answer)), ("near@dc1 far@dc2", ["", "", "dc3"]));
+    let catalog = node.get("/v1/catalog/service/web?dc=_all").await.json();
+    assert_eq!([&catalog[0]["Address"], &catalog[1]["Address"]], ["10.0.0.1", "198.51.100.1"]);
+    let answer = after_change(&node, uri, async { catalogs.store("dc2", &far, Some(0)) }).await;
+    assert_eq!(marks(&answer), ["", "1", "dc2,dc3"]);
+    let services = node.get("/v1/catalog/services?dc=_all").await;
+    assert_eq!((&services.json()["web"], marks(&services)), (&json!(["far", "near"]), ["", "1", "dc2,dc3"]));
+    assert_eq!(node.get("/v1/catalog/services?dc=_all&node-meta=a:b").await.status, 400);
+}
+
+#[tokio::test]
+async fn a_group_fails_over_to_the_first_healthy_match() {
+    let (node, _far, _) = start(EntrySettings::default()).await;
+    let uri = "/v1/health/service/web?sg=eu";
+    assert_eq!(node.get(uri).await.said(), (400, "Sameness group \"eu\" does not exist in datacenter dc1"));
+    write_group(&node, true).await;
+    register(&node, "near", "critical").await;
+    assert_eq!(places(&node.get(uri).await.json()), "far@dc2");
+    assert_eq!(places(&node.get(&format!("{uri}&tag=near")).await.json()), "near@dc1");
+    assert_eq!(places(&after_change(&node, uri, register(&node, "near", "warning")).await.json()), "near@dc1");
+    for parameter in ["passing", "tag=far", "filter=Node.Node==far"] {
+        assert_eq!(places(&node.get(&format!("{uri}&{parameter}")).await.json()), "far@dc2", "{parameter}");
+    }
+    assert_eq!(places(&after_change(&node, uri, write_group(&node, false)).await.json()), "far@dc2");
+    assert_eq!(node.get(&format!("{uri}&tag=near")).await.json(), json!([]));
+    for refused in ["catalog/service/web?", "health/connect/web?", "health/service/web?dc=_all&"] {
+        assert_eq!(node.get(&format!("/v1/{refused}sameness-group=eu")).await.status, 400, "{refused}");
+    }
+}
+
+#[tokio::test]
+async fn a_prepared_query_fails_over_to_cached_instances() {
+    let (node, far, catalogs) = start(EntrySettings::default()).await;
+    let failover = json!({"Datacenters": ["dc9", "dc3", "dc2"]});
+    let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
+    node.ask(Request::post("/v1/query"), query.to_string()).await.json();
+    let uri = "/v1/query/q/execute?limit=1";
+    let outcome = |answer: &Answer| {
+        let body = answer.json();
+        json!([places(&body["Nodes"]), body["Datacenter"], body["Failovers"]])
+    };
+    catalogs.store("dc2", &far, Some(30));
+    let answer = node.get(uri).await;
+    assert_eq!((outcome(&answer), marks(&answer)), (json!(["far@dc2", "dc2", 2]), ["", "30", "dc3,dc2"]));
+    let change = async {
+        register(&far, "far", "critical").await;
+        catalogs.store("dc2", &far, None);
+    };
+    let answer = after_change(&node, uri, change).await;
+    assert_eq!((outcome(&answer), marks(&answer)), (json!(["", "dc1", 2]), ["", "", "dc3"]));
+    let answer = after_change(&node, uri, register(&node, "a", "passing")).await;
+    assert_eq!(outcome(&answer), json!(["a@dc1", "dc1", 0]));
+    // The shuffle does not count as a change.
+    register(&node, "b", "passing").await;
+    let index = node.get(uri).await.index();
+    for _ in 0..8 {
+        assert_eq!(node.get(&format!("{uri}&index={index}&wait=1ms")).await.index(), index);
+    }
+}

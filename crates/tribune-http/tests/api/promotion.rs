@@ -1,0 +1,55 @@
+//! Tests of admitting, removing and promoting a datacenter, on a secondary whose primary is `dc1`.
+
+use serde_json::json;
+use tribune_core::acl::DefaultPolicy;
+use tribune_core::{DatacenterName, Index};
+
+use crate::acl::prepare;
+use crate::acl_regressions::put_manager;
+use crate::node::TestNode;
+
+async fn start_secondary() -> TestNode {
+    prepare(TestNode::with_default_policy("dc2", DefaultPolicy::Deny).await).await
+}
+
+#[tokio::test]
+async fn a_promoted_datacenter_writes_acls_itself_and_stays_closed_to_bootstrap() {
+    let node = start_secondary().await;
+    let (manager, local) = (put_manager(&node, false).await, put_manager(&node, true).await);
+    assert_eq!(manager.ask("PUT", "tribune/datacenters/dc3/primary", "").await.status, 400);
+    assert_eq!(local.ask("PUT", "tribune/datacenters/dc2/primary", "").await.status, 403);
+    for _ in 0..2 {
+        assert_eq!(manager.ask("PUT", "tribune/datacenters/dc2/primary", "").await.said(), (200, "true"));
+        assert_eq!(node.replica.state().federation().promotion().unwrap().generation, 1);
+    }
+    assert_eq!(manager.put("acl/policy", json!({"Name": "p"})).await.status, 200);
+    assert!(node.others.noted().is_empty(), "the write was forwarded");
+
+    let refused = node.put("/v1/acl/bootstrap", "").await;
+    assert_eq!(refused.status, 403);
+    let index = refused.text().rsplit(' ').next().unwrap().trim_end_matches(')').parse().unwrap();
+    *node.others.bootstrap_reset.lock().unwrap() = Some(Index(index));
+    assert_eq!(node.put("/v1/acl/bootstrap", "").await.status, 200);
+}
+
+#[tokio::test]
+async fn only_a_known_datacenter_that_is_neither_local_nor_primary_is_removed() {
+    let node = start_secondary().await;
+    let manager = put_manager(&node, false).await;
+    for (method, path, status) in [
+        ("DELETE", "dc3", 404),
+        ("DELETE", "dc2", 400),
+        ("PUT", "dc2/admit", 400),
+        ("PUT", "_all/admit", 400),
+        ("PUT", "dc3/admit?replace-acls", 400),
+        ("PUT", "dc1/admit", 200),
+        ("DELETE", "dc1", 400),
+        ("PUT", "dc3/admit", 200),
+        ("DELETE", "dc3", 200),
+    ] {
+        assert_eq!(manager.ask(method, &format!("tribune/datacenters/{path}"), "").await.status, status, "{path}");
+    }
+    let state = node.replica.state();
+    assert!(state.federation().datacenter(&DatacenterName::new("dc3").unwrap()).unwrap().is_removed);
+    assert_eq!(state.federation().acl_origin(), None, "a plain admission lets the primary replace a replica");
+}

@@ -1,0 +1,76 @@
+//! Connections between datacenters: almost no idle traffic, and silence instead of keep-alive pings.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
+use tribune_core::CallError;
+use tribune_net::{
+    Acceptor, AcceptorLimits, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport, WAN_SILENCE_MAX,
+    wait_for_silence,
+};
+
+use crate::node::{Node, ask, request};
+use crate::pki::dc;
+
+/// Paused time advances to the next timer while bytes are in flight, so a timer must always be this near.
+const STEP: Duration = Duration::from_millis(100);
+
+fn wan_client() -> NodeClient {
+    NodeClient::plain().with_config(NodeClientConfig::for_wan())
+}
+
+async fn wan_node() -> Node {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    Node::start(Acceptor::new(listener, AcceptorLimits::for_nodes().for_datacenters()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_poll_is_pinged_every_two_minutes() {
+    let (client, node) = (wan_client(), wan_node().await);
+    let (to, begun) = (node.endpoint("dc2"), Instant::now());
+    // A ping in either direction makes the client receive bytes.
+    let mut arrivals = BTreeSet::new();
+    let observe = async {
+        while begun.elapsed() < Duration::from_secs(300) {
+            sleep(STEP).await;
+            arrivals.extend(client.last_heard(&to).filter(|heard| *heard > begun + Duration::from_secs(5)));
+        }
+    };
+    tokio::select! {
+        ended = client.send(&to, request("/wait/600000"), begun + Duration::from_secs(600)) => panic!("{ended:?}"),
+        () = observe => {}
+    }
+    assert_eq!(arrivals.len(), 2, "{arrivals:?}");
+}
+
+#[tokio::test]
+async fn disconnect_aborts_requests_and_the_next_one_reconnects() {
+    let (client, node) = (wan_client(), wan_node().await);
+    let to = node.endpoint("dc2");
+    assert_eq!(client.last_heard(&to), None);
+    let (pending, ()) = tokio::join!(ask(&client, &to, "/wait/60000"), async {
+        ask(&client, &to, "/wait/20").await.unwrap();
+        assert!(client.last_heard(&to).is_some());
+        client.disconnect(&to);
+    });
+    assert!(matches!(pending, Err(CallError::Unknown(_))), "{pending:?}");
+    assert_eq!(ask(&client, &to, "/").await.unwrap(), "hello");
+}
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_cancels_only_an_old_connection_attempt() {
+    let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let to = NodeEndpoint { address: mute.local_addr().unwrap(), datacenter: dc("dc2") };
+    let (client, begun) = (wan_client(), Instant::now());
+    let (pending, ()) = tokio::join!(ask(&client, &to, "/"), async {
+        sleep(STEP).await;
+        client.disconnect(&to);
+        assert_eq!(client.connection_count(), 1);
+        wait_for_silence(&client, &to, Instant::now(), WAN_SILENCE_MAX).await;
+        client.disconnect(&to);
+    });
+    assert!(matches!(pending, Err(CallError::NotSent(_))), "{pending:?}");
+    assert!(begun.elapsed() < NodeClientConfig::for_wan().connect_timeout);
+}

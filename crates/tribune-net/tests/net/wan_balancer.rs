@@ -1,0 +1,225 @@
+//! The balancer's silence rule between datacenters, over simulated links in paused time.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Empty, StreamBody};
+use hyper::body::Frame;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+use tribune_core::CallError;
+use tribune_net::{
+    BalancedRequest, Balancer, BodyError, DiscoveredEndpoint, NodeEndpoint, NodeTransport, RemoteBody, RequestKind,
+    WAN_SILENCE_MAX, remote_body,
+};
+
+use crate::node::request;
+use crate::pki::dc;
+
+const WAIT: Duration = Duration::from_secs(60);
+const KINDS: [RequestKind; 4] =
+    [RequestKind::Read, RequestKind::Write, RequestKind::Wait(WAIT), RequestKind::Watch(WAIT)];
+
+fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// The links to servers whose ports are their indexes. `/wait/<ms>` responds late, and `/open` never ends its body.
+struct SimulatedLinks(Mutex<Vec<SimulatedLink>>);
+
+#[derive(Clone, Default)]
+struct SimulatedLink {
+    round_trip: Duration,
+    /// Responses are delayed until then.
+    stalled_until: Option<Instant>,
+    /// Whether other bytes keep arriving.
+    is_busy: bool,
+    last_heard: Option<Instant>,
+    requests: usize,
+    disconnects: usize,
+}
+
+impl SimulatedLinks {
+    fn with<T>(&self, to: &NodeEndpoint, change: impl FnOnce(&mut SimulatedLink) -> T) -> T {
+        change(&mut self.0.lock()[usize::from(to.address.port())])
+    }
+}
+
+#[async_trait]
+impl NodeTransport for SimulatedLinks {
+    async fn send(
+        &self,
+        to: &NodeEndpoint,
+        request: Request<Bytes>,
+        _deadline: Instant,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let path = request.uri().path();
+        let work = path.strip_prefix("/wait/").map_or(0, |it| it.parse().unwrap());
+        self.with(to, |link| link.requests += usize::from(path != "/ping"));
+        // A cold connection needs a handshake.
+        sleep(self.with(to, |link| link.round_trip * if link.last_heard.is_some() { 1 } else { 4 }) + ms(work)).await;
+        sleep_until(self.with(to, |link| link.stalled_until).unwrap_or_else(Instant::now)).await;
+        self.with(to, |link| link.last_heard = Some(Instant::now()));
+        Ok(Response::new(match path {
+            "/open" => remote_body(StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, BodyError>>())),
+            _ => remote_body(Empty::<Bytes>::new()),
+        }))
+    }
+
+    fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {
+        self.with(to, |link| if link.is_busy { Some(Instant::now()) } else { link.last_heard })
+    }
+
+    fn disconnect(&self, to: &NodeEndpoint) {
+        self.with(to, |link| link.disconnects += 1);
+    }
+}
+
+struct RemoteServers {
+    links: Arc<SimulatedLinks>,
+    balancer: Arc<Balancer>,
+    candidates: Vec<DiscoveredEndpoint>,
+}
+
+impl RemoteServers {
+    /// Creates servers of which the first is preferred. If `is_warm`, it has just responded.
+    async fn new(count: u16, is_warm: bool) -> Self {
+        let link = SimulatedLink { round_trip: ms(10), ..SimulatedLink::default() };
+        let links = Arc::new(SimulatedLinks(Mutex::new(vec![link; usize::from(count)])));
+        let candidate = |port: u16| DiscoveredEndpoint {
+            name: port.to_string(),
+            endpoint: NodeEndpoint { address: SocketAddr::from(([10, 0, 0, 1], port)), datacenter: dc("dc2") },
+            round_trip: Some(ms(10 + 100 * u64::from(port))),
+        };
+        let balancer = Arc::new(Balancer::for_wan(links.clone(), request("/ping"), 1));
+        let servers = Self { links, balancer, candidates: (0..count).map(candidate).collect() };
+        if is_warm {
+            servers.send(RequestKind::Read, "/").await.unwrap().unwrap();
+        }
+        servers
+    }
+
+    fn send(&self, kind: RequestKind, path: &str) -> JoinHandle<Result<Response<RemoteBody>, CallError>> {
+        let is_blocking = matches!(kind, RequestKind::Wait(_) | RequestKind::Watch(_));
+        let request = BalancedRequest {
+            request: request(path),
+            kind,
+            answer_timeout: if is_blocking { WAIT } else { ms(10_000) },
+            begun: Instant::now(),
+            with_wait: |request, _| request.clone(),
+        };
+        let (balancer, candidates) = (self.balancer.clone(), self.candidates.clone());
+        tokio::spawn(async move { balancer.send(&candidates, &request, WAN_SILENCE_MAX).await })
+    }
+
+    /// Stalls the first `count` servers.
+    fn stall(&self, count: usize, time: Duration) {
+        self.links.0.lock().iter_mut().take(count).for_each(|link| link.stalled_until = Some(Instant::now() + time));
+    }
+
+    fn total(&self, count: impl Fn(&SimulatedLink) -> usize) -> usize {
+        self.links.0.lock().iter().map(count).sum()
+    }
+}
+
+/// Returns each kind of request, with a cold and a warm connection.
+fn cases() -> Vec<(RequestKind, bool)> {
+    KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_link_fails_no_request() {
+    let faults: [fn(&mut SimulatedLink); 3] = [
+        |link| link.stalled_until = Some(Instant::now() + ms(2000)),
+        |link| link.round_trip = ms(600),
+        |link| (link.stalled_until, link.is_busy) = (Some(Instant::now() + ms(8000)), true),
+    ];
+    for (number, fault) in faults.into_iter().enumerate() {
+        for (kind, is_warm) in cases() {
+            for count in [1, 3] {
+                let servers = RemoteServers::new(count, is_warm).await;
+                servers.links.0.lock().iter_mut().for_each(fault);
+                let sent = servers.send(kind, "/").await.unwrap();
+                assert!(sent.is_ok(), "fault {number}, {kind:?}, warm: {is_warm}, {count} servers");
+                assert_eq!(servers.total(|link| link.disconnects), 0);
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_response_is_not_silence() {
+    for kind in KINDS {
+        let servers = RemoteServers::new(1, true).await;
+        assert!(servers.send(kind, "/wait/9000").await.unwrap().is_ok(), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_costs_one_silence_limit_and_heals() {
+    for (kind, is_warm) in cases() {
+        let (servers, begun) = (RemoteServers::new(3, is_warm).await, Instant::now());
+        servers.stall(3, ms(20_000));
+        let error = servers.send(kind, "/").await.unwrap().unwrap_err();
+        let is_lost = is_warm && matches!(kind, RequestKind::Write | RequestKind::Watch(_));
+        assert_eq!(matches!(error, CallError::Unknown(_)), is_lost, "{kind:?}, warm: {is_warm}");
+        assert!((ms(3000)..ms(3600)).contains(&begun.elapsed()), "{kind:?}: {:?}", begun.elapsed());
+
+        sleep_until(begun + ms(3600)).await;
+        assert!(matches!(servers.send(kind, "/").await.unwrap(), Err(CallError::NotSent(_))));
+        assert!(begun.elapsed() < ms(3610), "{kind:?} did not fail immediately");
+        assert_eq!(servers.total(|link| link.disconnects), 3);
+
+        sleep_until(begun + ms(22_000)).await;
+        assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?} after healing");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_dead_server_is_bypassed() {
+    for kind in KINDS {
+        let (servers, begun) = (RemoteServers::new(3, false).await, Instant::now());
+        servers.stall(1, WAIT);
+        assert!(servers.send(kind, "/").await.unwrap().is_ok(), "{kind:?}");
+        assert!(begun.elapsed() < ms(500), "{kind:?}: {:?}", begun.elapsed());
+        sleep(ms(3500)).await;
+        let statuses = servers.balancer.statuses(&servers.candidates);
+        assert_eq!(statuses.iter().filter(|status| status.is_available).count(), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_query_outlasts_a_stall_but_leaves_a_silent_server() {
+    for count in [1, 3] {
+        let servers = RemoteServers::new(count, true).await;
+        let query = servers.send(RequestKind::Wait(WAIT), "/wait/50000");
+        for _ in 0..4 {
+            sleep(ms(2700)).await;
+            servers.stall(3, ms(2000));
+        }
+        sleep(ms(4000)).await;
+        let requests = servers.total(|link| link.requests);
+        assert_eq!((query.is_finished(), requests), (false, 2));
+
+        servers.stall(1, WAIT);
+        sleep(ms(6200)).await;
+        match count {
+            1 => assert!(query.is_finished() && query.await.unwrap().is_err()),
+            _ => assert_eq!(servers.total(|link| link.requests), requests + 1),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_body_fails_when_its_server_falls_silent() {
+    let servers = RemoteServers::new(1, true).await;
+    let mut body = servers.send(RequestKind::Read, "/open").await.unwrap().unwrap().into_body();
+    assert!(tokio::time::timeout(ms(20_000), body.frame()).await.is_err(), "the server is only quiet");
+    servers.stall(1, WAIT);
+    assert!(tokio::time::timeout(ms(6200), body.frame()).await.unwrap().unwrap().is_err());
+}

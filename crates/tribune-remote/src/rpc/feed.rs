@@ -1,0 +1,265 @@
+//! Serves `/rpc/feed`: the change stream from which another datacenter caches this one's services.
+//!
+//! A call waits for changes after its cursor and returns a summary of each changed service. The caller then requests
+//! the records of those that it caches, and receives only the nodes that changed. An idle call is therefore small
+//! however much is cached, and this server keeps no state between calls.
+//!
+//! The caller applies the permissions of its clients itself, so it must enforce the same ACLs as this datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Response;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tribune_core::acl::DefaultPolicy;
+use tribune_core::federation::ClusterId;
+use tribune_core::state::{NodeRecords, SummaryChanges};
+use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
+
+use super::server::bounded_response;
+use super::{RpcService, decode_message, encode_message};
+use crate::forward::error::ForwardError;
+use crate::forward::request::RequestKind;
+use crate::forward::response_body::RemoteBody;
+use crate::wan::restriction::RemoteCaller;
+
+/// Maximum wait of a call. The heartbeats of the link show that its connection is alive.
+pub(crate) const FEED_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum number of slices that one call may request.
+pub(crate) const WANTED_SLICES_MAX: usize = 4096;
+
+/// Interval at which a waiting call checks the caller's access and this server's leader.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Encoded size after which no further slice is added to a response. The caller requests the rest immediately.
+const BATCH_BYTES_MAX: usize = 2 << 20;
+
+/// Maximum encoded size of one slice: about 40,000 instances.
+const SLICE_BYTES_MAX: usize = 24 << 20;
+
+/// A request for the changes after a cursor.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FeedRequest {
+    pub(crate) cursor: Option<FeedCursor>,
+    /// The slices to return, each with the index as of which the caller has it, or zero.
+    pub(crate) wanted: Vec<(Topic, Index)>,
+    /// The origin of the ACLs that the caller enforces, if any.
+    pub(crate) acl_origin: Option<ClusterId>,
+    /// Whether the last call was denied. This one then waits for access.
+    pub(crate) was_denied: bool,
+    pub(crate) wait_ms: u64,
+}
+
+/// A position in a datacenter's changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FeedCursor {
+    /// The Raft cluster and the index of its last restore. Indexes are comparable only within one lineage.
+    lineage: (Option<ClusterId>, Index),
+    /// For a restricted caller, the index of the configuration entries that define its exports.
+    exports: Option<Index>,
+    pub(crate) index: Index,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum FeedResponse {
+    Changes(Box<FeedChanges>),
+    /// The caller does not enforce this datacenter's ACLs, so it must read with the token of each client.
+    Denied,
+    /// This server has no state that is at least as recent as the caller's.
+    Behind,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FeedChanges {
+    pub(crate) cursor: FeedCursor,
+    /// Whether the summaries are complete, and the caller's slices are no base for further changes.
+    pub(crate) is_full: bool,
+    pub(crate) is_leaderless: bool,
+    /// `None` if ACLs are disabled.
+    pub(crate) default_policy: Option<DefaultPolicy>,
+    pub(crate) summaries: SummaryChanges,
+    /// The index of the list of services.
+    pub(crate) services_index: Index,
+    /// The index of the nodes, if the visible ones may have changed.
+    pub(crate) nodes_index: Option<Index>,
+    /// A prefix of the wanted slices. One that is too large has `None`.
+    pub(crate) slices: Vec<(Topic, Option<FeedNodes>)>,
+}
+
+/// All nodes of a slice in order, each with its encoded records unless the caller has them.
+pub(crate) type FeedNodes = Vec<(FoldedName, Option<Bytes>)>;
+
+/// What one caller may read of a state.
+struct FeedView {
+    state: Arc<State>,
+    cursor: FeedCursor,
+    /// The caller, if it is restricted.
+    consumer: Option<DatacenterName>,
+    is_leaderless: bool,
+    default_policy: Option<DefaultPolicy>,
+}
+
+impl FeedRequest {
+    fn wait(&self) -> Duration {
+        Duration::from_millis(self.wait_ms).min(FEED_WAIT_MAX)
+    }
+
+    /// Returns the request's retry semantics.
+    pub(crate) fn kind(&self) -> RequestKind {
+        if self.wait_ms == 0 { RequestKind::Read } else { RequestKind::Watch(self.wait()) }
+    }
+}
+
+impl RpcService {
+    pub(super) async fn answer_feed(
+        &self,
+        body: &[u8],
+        caller: &RemoteCaller,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let request: FeedRequest = decode_message(body)?;
+        let until = Instant::now() + request.wait();
+        loop {
+            let wait = until.saturating_duration_since(Instant::now()).min(RECHECK_INTERVAL);
+            let seen = match self.feed_view(&request, caller) {
+                Ok(view) if wait.is_zero() || view.has_news(request.cursor.as_ref()) => {
+                    return bounded_response(view.encode(request).await?);
+                }
+                Ok(view) => view.state.index(),
+                Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
+                Err(response) => return bounded_response(encode_message(&response)?),
+            };
+            let due = Instant::now() + wait;
+            match self.catalog.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
+                // A catalog that is shutting down returns at once.
+                Ok(state) if state.index() <= seen => {
+                    drop(state);
+                    tokio::time::sleep_until(due.min(Instant::now() + Duration::from_millis(50))).await;
+                }
+                Ok(_) => {}
+                Err(_) => return bounded_response(encode_message(&FeedResponse::Behind)?),
+            }
+        }
+    }
+
+    fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
+        let is_leaderless = !self.has_leader();
+        let state = self.catalog.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let lineage = (self.forwarder.as_ref().and_then(|it| it.topology().log_id()), state.restored().at);
+        let is_behind = |known: &FeedCursor| match known.lineage == lineage {
+            true => known.index > state.index(),
+            false => is_leaderless,
+        };
+        if request.cursor.as_ref().is_some_and(is_behind) {
+            return Err(FeedResponse::Behind);
+        }
+        let default_policy = self.authorizer.default_policy();
+        let shares_acls = || {
+            state.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
+                && caller.via.iter().all(|datacenter| self.is_admitted(&state, datacenter))
+        };
+        if default_policy.is_some() && !shares_acls() {
+            return Err(FeedResponse::Denied);
+        }
+        let consumer = caller.is_restricted().then(|| caller.origin().clone());
+        let exports = consumer.as_ref().map(|_| state.index_of(&Topic::Config));
+        let cursor = FeedCursor { lineage, exports, index: state.index() };
+        Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
+    }
+}
+
+impl FeedView {
+    fn is_visible(&self, service: &FoldedName) -> bool {
+        self.consumer.as_ref().is_none_or(|consumer| {
+            self.state.exported_services().is_some_and(|exports| exports.allows(consumer, service.as_str()))
+        })
+    }
+
+    /// Returns the summaries that changed after a cursor, or `None` if the caller has to start over.
+    fn summaries_after(&self, known: Option<&FeedCursor>) -> Option<SummaryChanges> {
+        let known = known.filter(|it| (&it.lineage, it.exports) == (&self.cursor.lineage, self.cursor.exports))?;
+        if self.state.index_of(&Topic::Catalog) <= known.index {
+            return Some(SummaryChanges::default());
+        }
+        self.state.summaries_after(known.index, |service| self.is_visible(service))
+    }
+
+    fn nodes_index(&self, known: Index, summaries: &SummaryChanges) -> Option<Index> {
+        match self.consumer {
+            // The topic of a service covers the nodes that run it.
+            Some(_) => (*summaries != SummaryChanges::default()).then_some(self.cursor.index),
+            None => Some(self.state.index_of(&Topic::Nodes)).filter(|index| *index > known),
+        }
+    }
+
+    fn has_news(&self, known: Option<&FeedCursor>) -> bool {
+        let (Some(summaries), Some(known)) = (self.summaries_after(known), known) else { return true };
+        self.is_leaderless
+            || summaries != SummaryChanges::default()
+            || self.nodes_index(known.index, &summaries).is_some()
+    }
+
+    async fn encode(self, request: FeedRequest) -> Result<Bytes, ForwardError> {
+        let is_small = request.wanted.is_empty() && request.cursor.is_some();
+        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request)?)));
+        match is_small {
+            true => encode(),
+            false => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable)),
+        }
+    }
+
+    fn into_changes(self, request: &FeedRequest) -> Result<FeedChanges, ForwardError> {
+        let changes = self.summaries_after(request.cursor.as_ref());
+        let (is_full, known) = (changes.is_none(), request.cursor.as_ref().map_or(Index(0), |known| known.index));
+        let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
+        let mut summaries = changes.or_else(all).unwrap_or_default();
+        // Blocking queries must see a change of the exports.
+        let exports = self.cursor.exports.unwrap_or_default();
+        summaries.changed.iter_mut().for_each(|summary| summary.index = summary.index.max(exports));
+        let (mut slices, mut bytes) = (Vec::new(), 0);
+        for (topic, known) in request.wanted.iter().take(WANTED_SLICES_MAX) {
+            let (slice, size) = self.slice(topic, if is_full { Index(0) } else { *known })?;
+            slices.push((topic.clone(), slice));
+            bytes += size;
+            if bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(FeedChanges {
+            is_full,
+            is_leaderless: self.is_leaderless,
+            default_policy: self.default_policy,
+            services_index: self.state.index_of(&Topic::Services).max(exports),
+            nodes_index: if is_full { Some(self.cursor.index) } else { self.nodes_index(known, &summaries) },
+            summaries,
+            slices,
+            cursor: self.cursor,
+        })
+    }
+
+    /// Returns a slice and the number of bytes that were encoded for it.
+    fn slice(&self, topic: &Topic, known: Index) -> Result<(Option<FeedNodes>, usize), ForwardError> {
+        let nodes = match topic {
+            Topic::Service(name) if self.is_visible(name) => self.state.service_records_after(name, known),
+            Topic::Nodes if self.consumer.is_some() => {
+                // A node can become visible without changing.
+                self.state.node_records_after(Index(0), Some(&|service| self.is_visible(service)))
+            }
+            Topic::Nodes => self.state.node_records_after(known, None),
+            _ => NodeRecords::new(),
+        };
+        let (mut encoded, mut bytes) = (Vec::with_capacity(nodes.len()), 0);
+        for (name, records) in nodes {
+            let records = records.as_ref().map(encode_message).transpose()?;
+            bytes += name.as_str().len() + records.as_ref().map_or(0, Bytes::len);
+            if bytes > SLICE_BYTES_MAX {
+                return Ok((None, bytes));
+            }
+            encoded.push((name, records));
+        }
+        Ok((Some(encoded), bytes))
+    }
+}

@@ -1,0 +1,328 @@
+//! One server's directory of datacenters, and the rules for what it accepts from whom. Pure: time is an argument.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use smol_str::SmolStr;
+use tokio::time::Instant;
+use tribune_core::federation::{
+    ALL_DATACENTERS, ClaimRejection, ClusterId, DATACENTERS_MAX, DatacenterEntry, NameConflict, WanServer,
+};
+use tribune_core::state::FederationTable;
+use tribune_core::{DatacenterName, Timestamp};
+
+use super::WanAddressFilter;
+use super::digest::DirectoryDigest;
+use super::message::LinkRejection;
+
+/// Time for which a conflict is reported after it was last seen. A rejected datacenter retries at least every 30 s.
+const CONFLICT_TIME: Duration = Duration::from_secs(90);
+/// Maximum number of conflicts that are remembered.
+const CONFLICTS_MAX: usize = 64;
+/// Maximum amount by which a peer that is not fully trusted can raise this server's version, so that it cannot exhaust it.
+const REFUTED_STEP_MAX: u64 = 1024;
+/// The number of entries from which a digest saves more than it costs.
+const DIGEST_ENTRIES_MIN: usize = 8;
+
+/// How much of a peer's directory is accepted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum PeerTrust {
+    /// Only its own servers.
+    #[default]
+    Restricted,
+    /// Also datacenters that are unknown so far.
+    Limited,
+    /// Everything, including removals and admissions.
+    Full,
+}
+
+/// The entries, each with the sequence number of its last change.
+#[derive(Debug)]
+pub(super) struct DatacenterDirectory {
+    pub(super) own: DatacenterName,
+    /// Increases with each change that peers have to learn.
+    pub(super) sequence: u64,
+    entries: BTreeMap<DatacenterName, (DatacenterEntry, u64)>,
+    digest: DirectoryDigest,
+    /// This server's name and description, which overrule what others say about it.
+    own_server: Option<(SmolStr, WanServer)>,
+    conflicts: BTreeMap<(DatacenterName, ClusterId), (NameConflict, Instant)>,
+    address_filter: Option<Arc<dyn WanAddressFilter>>,
+}
+
+impl DatacenterDirectory {
+    pub(super) fn new(own: DatacenterName, address_filter: Option<Arc<dyn WanAddressFilter>>) -> Self {
+        Self {
+            own,
+            address_filter,
+            sequence: 0,
+            entries: BTreeMap::new(),
+            digest: DirectoryDigest::new(),
+            own_server: None,
+            conflicts: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn get(&self, name: &DatacenterName) -> Option<&DatacenterEntry> {
+        self.entries.get(name).map(|(entry, _)| entry)
+    }
+
+    /// Returns the entry of this datacenter, or `None` until [`DatacenterDirectory::load`] has run.
+    pub(super) fn own_entry(&self) -> Option<&DatacenterEntry> {
+        self.get(&self.own)
+    }
+
+    pub(super) fn identity(&self) -> Option<&ClusterId> {
+        self.own_entry()?.cluster.as_ref()
+    }
+
+    /// Returns the entries that changed after a sequence number.
+    pub(super) fn entries_after(&self, sequence: u64) -> impl Iterator<Item = &DatacenterEntry> {
+        self.entries.values().filter(move |(_, changed)| *changed > sequence).map(|(entry, _)| entry)
+    }
+
+    /// Returns the digest, unless the directory is small.
+    pub(super) fn digest(&self) -> Option<&DirectoryDigest> {
+        (self.entries.len() >= DIGEST_ENTRIES_MIN).then_some(&self.digest)
+    }
+
+    /// Returns the entries that changed after a sequence number, except those that a peer with this digest has. The own
+    /// entry identifies this cluster, and is never omitted for that reason.
+    pub(super) fn entries_for(&self, sequence: u64, digest: Option<&DirectoryDigest>) -> Vec<DatacenterEntry> {
+        let is_held = |name: &DatacenterName| digest.is_some_and(|digest| self.digest.agrees_on(digest, name));
+        self.entries_after(sequence).filter(|entry| entry.name == self.own || !is_held(&entry.name)).cloned().collect()
+    }
+
+    pub(super) fn next_sequence(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
+    }
+
+    /// Returns the reason an address is not allowed, or `None` if it is.
+    pub(super) fn address_rejection(&self, address: SocketAddr) -> Option<String> {
+        self.address_filter.as_ref()?.rejection(address.ip())
+    }
+
+    /// Edits an entry, creating it if there is room. Servers at addresses that are not allowed are omitted.
+    pub(super) fn edit(&mut self, name: &DatacenterName, edit: impl FnOnce(&mut DatacenterEntry)) {
+        let mut entry = match self.get(name) {
+            Some(entry) => entry.clone(),
+            None if self.entries.len() >= DATACENTERS_MAX || name.as_str() == ALL_DATACENTERS => return,
+            None => DatacenterEntry::new(name.clone()),
+        };
+        edit(&mut entry);
+        let was_member = entry.is_member();
+        entry.servers.retain(|_, server| self.address_rejection(server.address).is_none());
+        if was_member && !entry.is_member() && *name != self.own {
+            // The result would describe a datacenter that has left, whose name is free.
+            return;
+        }
+        if let Some((name, server)) = self.own_server.as_ref().filter(|_| *name == self.own) {
+            entry.update_server(name, server.clone());
+        }
+        if self.get(name).map_or(entry != DatacenterEntry::new(name.clone()), |known| *known != entry) {
+            let sequence = self.next_sequence();
+            self.digest.toggle(&entry);
+            if let Some((old, _)) = self.entries.insert(name.clone(), (entry, sequence)) {
+                self.digest.toggle(&old);
+            }
+        }
+    }
+
+    pub(super) fn set_own_server(&mut self, name: SmolStr, server: WanServer) {
+        self.own_server = Some((name, server));
+        if self.own_entry().is_some() {
+            self.edit(&self.own.clone(), |_| {});
+        }
+    }
+
+    /// Merges what the log has recorded. The log decides if servers have accepted different clusters under one name.
+    pub(super) fn load(&mut self, recorded: &FederationTable, identity: &ClusterId) {
+        for other in recorded.datacenters() {
+            if self.get(&other.name) == Some(other) {
+                continue;
+            }
+            self.edit(&other.name, |entry| {
+                let known = std::mem::replace(entry, other.clone());
+                entry.merge(&known);
+            });
+        }
+        // The identity changes when a snapshot is restored.
+        self.edit(&self.own.clone(), |entry| match &entry.cluster {
+            Some(cluster) if cluster != identity => {
+                (entry.epoch, entry.cluster) = (entry.epoch.saturating_add(1), Some(identity.clone()));
+            }
+            _ => (entry.cluster, entry.is_removed) = (Some(identity.clone()), false),
+        });
+    }
+
+    /// Returns the entries that would change the log. A datacenter that has never met another one records nothing, so
+    /// that it can still be downgraded.
+    pub(super) fn unrecorded<'a>(&'a self, recorded: &'a FederationTable) -> impl Iterator<Item = &'a DatacenterEntry> {
+        self.entries_after(0).filter(|_| self.entries.len() > 1).filter(|entry| {
+            recorded.datacenter(&entry.name).is_none_or(|known| {
+                known != *entry && {
+                    let mut merged = known.clone();
+                    merged.merge(entry);
+                    merged != *known
+                }
+            })
+        })
+    }
+
+    /// Accepts or rejects the entry that a datacenter presents for itself. Its name must be authenticated.
+    pub(super) fn claim(
+        &mut self,
+        claimed: &DatacenterEntry,
+        now: Instant,
+        time: Timestamp,
+    ) -> Result<(), Box<LinkRejection>> {
+        let rejections: Option<Vec<_>> = claimed.addresses().into_iter().map(|it| self.address_rejection(it)).collect();
+        if let Some(reason) = rejections.and_then(|mut reasons| reasons.pop()) {
+            return Err(self.rejection(reason, None));
+        }
+        let mut entry = self.get(&claimed.name).cloned().unwrap_or_else(|| DatacenterEntry::new(claimed.name.clone()));
+        let verdict = match (self.identity(), claimed.name == self.own) {
+            (Some(identity), true) if claimed.cluster.as_ref() != Some(identity) => {
+                Err(ClaimRejection::OwnedBy(identity.clone()))
+            }
+            _ => entry.claim(claimed, time),
+        };
+        match verdict {
+            Ok(()) => {
+                self.edit(&claimed.name, |known| *known = entry);
+                Ok(())
+            }
+            Err(ClaimRejection::Removed) => Err(self.rejection(removal_reason(&claimed.name), None)),
+            Err(ClaimRejection::OwnedBy(_)) => {
+                let conflict = conflict_between(&entry, claimed);
+                conflict.iter().for_each(|conflict| self.note_conflict(conflict, now));
+                Err(self.rejection(conflict.as_ref().map(ToString::to_string).unwrap_or_default(), conflict))
+            }
+        }
+    }
+
+    fn rejection(&self, reason: String, conflict: Option<NameConflict>) -> Box<LinkRejection> {
+        let servers = self.own_entry().map(DatacenterEntry::addresses).unwrap_or_default();
+        Box::new(LinkRejection { reason, conflict, servers })
+    }
+
+    /// Merges an entry from a peer's directory, as far as the peer is trusted.
+    pub(super) fn learn(&mut self, other: &DatacenterEntry, trust: PeerTrust, now: Instant) {
+        let known = self.get(&other.name);
+        if other.name == self.own {
+            // Other datacenters may remove servers, which refute that, but cannot remove or replace this datacenter.
+            if !other.is_removed && other.cluster.as_ref() == self.identity() {
+                match trust {
+                    PeerTrust::Full => self.edit(&other.name, |entry| entry.merge(other)),
+                    PeerTrust::Limited | PeerTrust::Restricted => self.refute(other),
+                }
+            }
+            return;
+        }
+        match (trust, known) {
+            (PeerTrust::Full, Some(known)) if known.conflicting_owner(other).is_some() => {
+                conflict_between(known, other).iter().for_each(|conflict| self.note_conflict(conflict, now));
+            }
+            (PeerTrust::Full, _) => self.edit(&other.name, |entry| entry.merge(other)),
+            (PeerTrust::Limited, None) if other.is_member() => self.edit(&other.name, |entry| {
+                (entry.cluster, entry.servers) = (other.cluster.clone(), other.servers.clone());
+            }),
+            (PeerTrust::Limited | PeerTrust::Restricted, _) => {}
+        }
+    }
+
+    /// Outbids a peer's description of this server, without accepting anything else from it.
+    fn refute(&mut self, other: &DatacenterEntry) {
+        let Some(name) = self.own_server.as_ref().map(|(name, _)| name.clone()) else { return };
+        let Some(described) = other.servers.get(&name) else { return };
+        self.edit(&other.name, |entry| {
+            if let Some(known) = entry.servers.get_mut(&name).filter(|known| described > *known) {
+                known.version = described.version.min(known.version.saturating_add(REFUTED_STEP_MAX)).saturating_add(1);
+            }
+        });
+    }
+
+    pub(super) fn note_conflict(&mut self, conflict: &NameConflict, now: Instant) {
+        self.conflicts.retain(|_, (_, seen)| now - *seen < CONFLICT_TIME);
+        let key = (conflict.datacenter.clone(), conflict.claimant.clone());
+        let is_new = !self.conflicts.contains_key(&key);
+        if is_new && self.conflicts.len() >= CONFLICTS_MAX {
+            return;
+        }
+        if is_new {
+            tracing::warn!("{conflict}");
+        }
+        self.conflicts.insert(key, (conflict.clone(), now));
+    }
+
+    /// Forgets that this datacenter was rejected, after another one has accepted it.
+    pub(super) fn forget_own_rejection(&mut self) {
+        if let Some(identity) = self.identity().cloned() {
+            self.conflicts.remove(&(self.own.clone(), identity));
+        }
+    }
+
+    /// Returns the recent conflicts, except those that a removal, a takeover or a restore has settled.
+    pub(super) fn conflicts(&self, now: Instant) -> Vec<NameConflict> {
+        let is_open = |conflict: &&NameConflict| {
+            let owner = self.get(&conflict.datacenter).and_then(|entry| entry.cluster.as_ref());
+            owner == Some(&conflict.owner) || Some(&conflict.claimant) == self.identity()
+        };
+        let recent = self.conflicts.values().filter(|(_, seen)| now - *seen < CONFLICT_TIME);
+        recent.map(|(conflict, _)| conflict).filter(is_open).cloned().collect()
+    }
+}
+
+pub(super) fn removal_reason(name: &DatacenterName) -> String {
+    format!(
+        "datacenter {name} was removed from the federation; run `tribune federation admit {name}` in another one to let it rejoin"
+    )
+}
+
+fn conflict_between(owner: &DatacenterEntry, claimant: &DatacenterEntry) -> Option<NameConflict> {
+    Some(NameConflict {
+        datacenter: owner.name.clone(),
+        owner: owner.cluster.clone()?,
+        owner_addresses: owner.addresses(),
+        claimant: claimant.cluster.clone()?,
+        claimant_addresses: claimant.addresses(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::federation::WanServerStatus;
+
+    use super::*;
+
+    fn server(version: u64, status: WanServerStatus) -> WanServer {
+        WanServer {
+            version,
+            status,
+            address: SocketAddr::from(([10, 0, 0, 1], 8302)),
+            tags: BTreeMap::new(),
+            via: Vec::new(),
+            primary: None,
+            is_primary_by_default: false,
+            needs_gossip: false,
+        }
+    }
+
+    #[test]
+    fn a_server_refutes_an_untrusted_peer_without_believing_it() {
+        let own = DatacenterName::new("edge").unwrap();
+        let mut directory = DatacenterDirectory::new(own, None);
+        directory.load(&FederationTable::default(), &ClusterId("one".into()));
+        directory.set_own_server("s1".into(), server(0, WanServerStatus::Alive));
+        for (claimed, refuted) in [(5, 6), (u64::MAX, 7 + REFUTED_STEP_MAX)] {
+            let mut other = directory.own_entry().unwrap().clone();
+            other.servers = ["s1", "s2"].map(|name| (name.into(), server(claimed, WanServerStatus::Left))).into();
+            directory.learn(&other, PeerTrust::Restricted, Instant::now());
+            let expected = [("s1".into(), server(refuted, WanServerStatus::Alive))];
+            assert_eq!(directory.own_entry().unwrap().servers, expected.into());
+        }
+    }
+}

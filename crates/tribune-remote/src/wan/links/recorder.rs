@@ -1,0 +1,104 @@
+//! Keeps the directory and the local log in step. The log makes the directory durable, and shares it among the servers
+//! of a datacenter. Links work from memory, so they do not depend on a quorum.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::sleep;
+use tribune_core::federation::{ClusterId, DatacenterIdentity, FederationChange};
+use tribune_core::{Authority, CallError, State, Topic};
+
+use super::Links;
+
+/// Interval between checks for the first state of a server that has just started.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout of one wait for a change of the state.
+const STATE_WAIT: Duration = Duration::from_secs(600);
+/// Time for which the leader collects changes before it proposes them.
+const LEADER_DELAY: Duration = Duration::from_millis(50);
+/// The same for other servers. Most changes reach the leader too, which has recorded them by then.
+const FOLLOWER_DELAY: Duration = Duration::from_millis(400);
+/// Delay after a failed proposal, for example without a quorum or during an upgrade.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of entries in one proposal, which keeps it far below the size limit of the log.
+const ENTRIES_MAX: usize = 16;
+
+/// The log of the local datacenter.
+#[async_trait]
+pub trait FederationLog: Send + Sync + 'static {
+    /// Returns the ID of the Raft cluster, or `None` before this server has joined one.
+    fn cluster_id(&self) -> Option<ClusterId>;
+    /// Returns whether this server is the leader.
+    fn is_leader(&self) -> bool;
+    /// Proposes a change and waits until it is committed.
+    async fn record(&self, change: FederationChange) -> Result<(), CallError>;
+}
+
+impl Links {
+    /// Merges the log into the directory whenever it changes, and reassesses the trust in peers when the ACLs do.
+    pub(super) async fn follow_log(&self) {
+        let (catalog, authority) = (&self.0.catalog, &Authority::Unrestricted);
+        loop {
+            if let Some((federation, acl)) = self
+                .state()
+                .filter(|state| self.load(state))
+                .map(|state| (state.index_of(&Topic::Federation), state.index_of(&Topic::Acl)))
+            {
+                tokio::select! {
+                    biased;
+                    _ = catalog.wait_for_change(&Topic::Federation, federation, STATE_WAIT, authority) => {}
+                    _ = async { tokio::join!(catalog.wait_for_change(&Topic::Acl, acl, STATE_WAIT, authority), sleep(RETRY_PAUSE)) } => {}
+                }
+            }
+            sleep(STATE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `false` if the datacenter has no identity yet.
+    fn load(&self, state: &State) -> bool {
+        let recorded = state.federation();
+        let identity = recorded.identity(&self.0.config.datacenter).cloned().or_else(|| self.0.log.cluster_id());
+        let Some(identity) = identity else { return false };
+        self.update(|table| {
+            table.directory.load(recorded, &identity);
+            if table.promotion.as_ref() != recorded.promotion() {
+                table.promotion = recorded.promotion().cloned();
+                table.directory.next_sequence();
+            }
+        });
+        true
+    }
+
+    /// Proposes what the log lacks.
+    pub(super) async fn record_changes(&self) {
+        let mut changes = self.changes();
+        loop {
+            sleep(if self.0.log.is_leader() { LEADER_DELAY } else { FOLLOWER_DELAY }).await;
+            changes.mark_unchanged();
+            match self.next_change() {
+                None => drop(changes.changed().await),
+                Some(change) => {
+                    if let Err(error) = self.0.log.record(change).await {
+                        tracing::debug!(%error, "failed to record the federation in the log; retrying");
+                        sleep(RETRY_PAUSE).await;
+                    }
+                }
+            }
+        }
+    }
+
+    fn next_change(&self) -> Option<FederationChange> {
+        let (state, own) = (self.state()?, &self.0.config.datacenter);
+        let table = self.0.table.read();
+        let is_federated = table.directory.entries_after(0).any(|entry| entry.name != *own);
+        if is_federated && state.federation().identity(own).is_none() {
+            let cluster = table.directory.identity()?.clone();
+            return Some(FederationChange::Identify(DatacenterIdentity { datacenter: own.clone(), cluster }));
+        }
+        if let Some(promotion) = table.offered_promotion.as_ref().filter(|it| state.follows_promotion(own, it)) {
+            return Some(FederationChange::Promote(promotion.clone()));
+        }
+        let entries: Vec<_> = table.directory.unrecorded(state.federation()).take(ENTRIES_MAX).cloned().collect();
+        (!entries.is_empty()).then_some(FederationChange::Merge(entries))
+    }
+}

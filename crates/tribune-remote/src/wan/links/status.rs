@@ -1,0 +1,85 @@
+//! The status of the links, for operators.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, sleep};
+use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState};
+use tribune_core::{DatacenterName, Timestamp};
+use tribune_net::WAN_SILENCE_MAX;
+
+use super::directory::removal_reason;
+use super::table::{DatacenterLink, LinkHealth, LinkTable};
+use super::{Links, VERDICT_TIMEOUT};
+
+/// Interval at which [`Links::check`] looks at the results of its probes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Links {
+    /// Probes the links that have been quiet for a few seconds, and waits for the results.
+    pub async fn check(&self) {
+        let started = Instant::now();
+        let is_quiet = |link: &DatacenterLink| {
+            link.endpoint().is_some() && link.last_contact.is_none_or(|last| last + WAN_SILENCE_MAX < started)
+        };
+        self.0.table.read().links.values().filter(|link| is_quiet(link)).for_each(|link| link.wake.notify_one());
+        let is_open = || self.0.table.read().links.values().any(|link| is_quiet(link) || link.state.0.is_none());
+        while started.elapsed() < VERDICT_TIMEOUT && is_open() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the status as it is known now, without the ages of cached services.
+    pub fn status(&self) -> FederationStatus {
+        let table = self.0.table.read();
+        let own = table.directory.own_entry();
+        let others = table.directory.entries_after(0).filter(|entry| entry.name != table.directory.own);
+        let entries = own.into_iter().chain(others.filter(|entry| entry.is_member() || entry.is_removed));
+        FederationStatus {
+            datacenters: entries.map(|entry| self.status_of(&table, entry)).collect(),
+            conflicts: table.directory.conflicts(Instant::now()),
+            join_failure: None,
+        }
+    }
+
+    /// Returns for how long a datacenter has been unreachable or rejected, or `None` if it is not known to be.
+    pub fn lost_for(&self, datacenter: &DatacenterName) -> Option<Duration> {
+        let table = self.0.table.read();
+        let (state, since) = &table.links.get(datacenter)?.state;
+        state.as_ref().filter(|state| !state.is_reachable()).map(|_| since.elapsed())
+    }
+
+    /// Returns the time of the last response on the direct link to a datacenter.
+    pub fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
+        self.0.table.read().links.get(datacenter)?.last_contact
+    }
+
+    fn status_of(&self, table: &LinkTable, entry: &DatacenterEntry) -> DatacenterStatus {
+        let link = table.links.get(&entry.name);
+        let (state, reason) = match link {
+            Some(link) => (link.state.0.clone().unwrap_or(LinkState::Unreachable), reason_of(link)),
+            None if entry.is_removed => (LinkState::Rejected, removal_reason(&entry.name)),
+            None => (LinkState::Local, String::new()),
+        };
+        let round_trip = link.filter(|_| state.is_reachable()).and_then(|link| match link.endpoint() {
+            Some(_) => link.distance.round_trip,
+            None => table.distance(&entry.name, link),
+        });
+        let elapsed = link.map_or(self.0.started, |link| link.state.1).elapsed();
+        let since = SystemTime::now().checked_sub(elapsed).map_or(Timestamp(0), Timestamp::from);
+        DatacenterStatus { entry: entry.clone(), state, since, reason, round_trip, cache_age: None }
+    }
+}
+
+fn reason_of(link: &DatacenterLink) -> String {
+    match (&link.health, &link.state.0) {
+        (LinkHealth::Up { is_tunnel: false, .. }, _) => "",
+        (LinkHealth::Up { is_tunnel: true, .. }, _) => "it accepts no connections, and has opened a reverse tunnel",
+        (LinkHealth::Down { reason, .. }, _) => reason,
+        (LinkHealth::Connecting, Some(LinkState::Unreachable)) => {
+            "federation.via excludes a direct link, and no admitted datacenter relays to it"
+        }
+        (LinkHealth::Connecting, _) if link.may_dial => "the first connection attempt is in progress",
+        (LinkHealth::Connecting, _) => "federation.via excludes a direct link",
+    }
+    .to_owned()
+}

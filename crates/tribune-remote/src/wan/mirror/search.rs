@@ -1,0 +1,165 @@
+//! Reads of one service across datacenters: failover to the first that has instances, and the union of all.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesOrdered;
+use tokio::time::timeout;
+use tribune_core::federation::{FederatedRecords, RemoteCatalogs, RemoteServiceList};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, State, Topic};
+
+use super::CatalogMirror;
+use super::read::with_rights;
+
+/// Maximum wait for a change. The read that follows confirms the data before it stops being current.
+const CHANGE_WAIT_MAX: Duration = Duration::from_millis(1500);
+
+type RecordMatcher<'a> = &'a (dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync);
+
+/// Returns the local records of a service, versioned like those of other datacenters.
+pub(crate) fn local_records(
+    own: &DatacenterName,
+    state: Arc<State>,
+    service: &FoldedName,
+    caller: &Authority,
+) -> FoundRecords {
+    let version = Some(with_rights(state.index_of(&Topic::Service(service.clone())).0, caller));
+    FoundRecords { version, ..FoundRecords::new(own.clone(), state, caller.clone()) }
+}
+
+impl CatalogMirror {
+    /// Returns the result of [`RemoteCatalogs::first_match`], unless that needs a remote call.
+    pub(crate) fn peek_first_match(
+        &self,
+        local: &FoundRecords,
+        order: &[DatacenterName],
+        service: &FoldedName,
+        matches: RecordMatcher<'_>,
+    ) -> Option<FederatedRecords> {
+        let (topic, mut records) = (Topic::Service(service.clone()), FederatedRecords::default());
+        for name in order {
+            let result =
+                if *name == local.datacenter { Ok(local.clone()) } else { self.peek(name, &topic, &local.authority)? };
+            if add_candidate(&mut records, name, result, matches) {
+                break;
+            }
+        }
+        Some(records)
+    }
+
+    /// Returns the result of [`RemoteCatalogs::union`], unless that needs a remote call.
+    pub(crate) fn peek_union(&self, local: &FoundRecords, service: &FoldedName) -> Option<FederatedRecords> {
+        let (topic, others) = (Topic::Service(service.clone()), self.nearest());
+        let results = others.iter().map(|name| self.peek(name, &topic, &local.authority)).collect::<Option<_>>()?;
+        Some(unite(local, &others, results))
+    }
+}
+
+#[async_trait]
+impl RemoteCatalogs for CatalogMirror {
+    fn nearest(&self) -> Vec<DatacenterName> {
+        self.0.forwarder.topology().nearest()
+    }
+
+    async fn read_service(
+        &self,
+        datacenter: &DatacenterName,
+        service: &FoldedName,
+        caller: &Authority,
+    ) -> Result<FoundRecords, CallError> {
+        self.read(datacenter, &Topic::Service(service.clone()), caller).await
+    }
+
+    async fn list_services(
+        &self,
+        datacenter: &DatacenterName,
+        caller: &Authority,
+    ) -> Result<RemoteServiceList, CallError> {
+        self.read_list(datacenter, caller).await
+    }
+
+    async fn first_match(
+        &self,
+        local: &FoundRecords,
+        order: &[DatacenterName],
+        service: &FoldedName,
+        matches: &(dyn for<'r> Fn(&'r FoundRecords) -> bool + Sync),
+    ) -> FederatedRecords {
+        if let Some(records) = self.peek_first_match(local, order, service, matches) {
+            return records;
+        }
+        // Read all at once, so that the request waits for the WAN only once.
+        let mut reads = FuturesOrdered::new();
+        for name in order {
+            reads.push_back(async move {
+                match *name == local.datacenter {
+                    true => (name, Ok(local.clone())),
+                    false => (name, self.read_service(name, service, &local.authority).await),
+                }
+            });
+        }
+        let mut records = FederatedRecords::default();
+        while let Some((name, result)) = reads.next().await {
+            if add_candidate(&mut records, name, result, matches) {
+                break;
+            }
+        }
+        records
+    }
+
+    async fn union(&self, local: &FoundRecords, service: &FoldedName) -> FederatedRecords {
+        let others = self.nearest();
+        let reads: Vec<_> = others.iter().map(|name| self.read_service(name, service, &local.authority)).collect();
+        unite(local, &others, join_all(reads).await)
+    }
+
+    fn generation(&self) -> u64 {
+        *self.0.generation.borrow()
+    }
+
+    async fn wait_for_change(&self, seen: u64) {
+        let mut generations = self.0.generation.subscribe();
+        let _ = timeout(CHANGE_WAIT_MAX, async { generations.wait_for(|now| *now > seen).await.is_ok() }).await;
+    }
+}
+
+/// Adds the next member of a failover, and returns whether it ends the search. Stale records are the last resort.
+fn add_candidate(
+    records: &mut FederatedRecords,
+    datacenter: &DatacenterName,
+    result: Result<FoundRecords, CallError>,
+    matches: RecordMatcher<'_>,
+) -> bool {
+    records.unreachable.extend(is_unconfirmed(&result).then(|| datacenter.clone()));
+    let Some(found) = result.ok().filter(|found| matches(found)) else { return false };
+    let is_current = found.age.is_none();
+    if is_current || records.parts.is_empty() {
+        records.parts = vec![found];
+    }
+    is_current
+}
+
+fn unite(
+    local: &FoundRecords,
+    others: &[DatacenterName],
+    results: Vec<Result<FoundRecords, CallError>>,
+) -> FederatedRecords {
+    let unconfirmed = others.iter().zip(&results).filter(|(_, result)| is_unconfirmed(result));
+    let unreachable = unconfirmed.map(|(name, _)| name.clone()).collect();
+    FederatedRecords {
+        parts: std::iter::once(local.clone()).chain(results.into_iter().flatten()).collect(),
+        unreachable,
+    }
+}
+
+/// Returns whether a datacenter may have other instances than the result shows. One that is unknown has none.
+fn is_unconfirmed(result: &Result<FoundRecords, CallError>) -> bool {
+    match result {
+        Ok(found) => found.age.is_some(),
+        Err(error @ CallError::Refused(_)) => error.is_denied(),
+        Err(CallError::NotSent(_) | CallError::Unknown(_)) => true,
+    }
+}

@@ -1,0 +1,78 @@
+//! What the forwarder and the gateway need to know about the federation. [`Links`](crate::Links) implements it.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::time::Instant;
+use tribune_core::DatacenterName;
+use tribune_core::federation::ClusterId;
+use tribune_net::{EndpointDiscovery, NodeEndpoint};
+
+use crate::forward::error::ForwardError;
+
+/// The members of the federation and the routes to them. Only the `async` methods block.
+#[async_trait]
+pub trait WanTopology: EndpointDiscovery {
+    /// Returns the cluster ID of this datacenter, or `None` while this server has no state.
+    fn identity(&self) -> Option<ClusterId>;
+
+    /// Returns the ID of this datacenter's Raft cluster. Unlike the identity, it changes when the log starts over.
+    fn log_id(&self) -> Option<ClusterId>;
+
+    /// Returns the ways to reach another datacenter.
+    ///
+    /// # Errors
+    ///
+    /// [`ForwardError::UnknownDatacenter`] if it is not a member, and [`ForwardError::Unreachable`] while this server
+    /// has not loaded the directory.
+    fn route(&self, datacenter: &DatacenterName) -> Result<WanRoute, ForwardError>;
+
+    /// Returns the other datacenters, nearest first.
+    fn nearest(&self) -> Vec<DatacenterName>;
+
+    /// Returns whether requests are accepted from a server of `datacenter` that states this cluster ID.
+    fn accepts(&self, datacenter: &DatacenterName, cluster: Option<&str>) -> bool;
+
+    /// Returns whether `federation.restricted` matches a datacenter.
+    fn is_restricted(&self, datacenter: &DatacenterName) -> bool;
+
+    /// Checks the link to a datacenter soon, because a request has failed.
+    fn suspect(&self, datacenter: &DatacenterName);
+
+    /// Returns the interval between heartbeats on an idle link.
+    fn heartbeat_interval(&self) -> Duration;
+
+    /// Returns the server that carries long-lived internal calls for a datacenter: the one that its link, or that of a
+    /// relay, is connected to. The link's heartbeats then cover those calls too.
+    async fn stream_endpoint(&self, datacenter: &DatacenterName, may_relay: bool)
+    -> Result<NodeEndpoint, ForwardError>;
+
+    /// Returns once `endpoint` no longer carries the calls for a datacenter.
+    async fn wait_for_move(&self, datacenter: &DatacenterName, endpoint: &NodeEndpoint);
+
+    /// Serves a link call from a server whose certificate names `from`, and returns the encoded response.
+    async fn answer_link(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError>;
+}
+
+/// The ways to reach a datacenter. It is unreachable if there are none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WanRoute {
+    /// Whether to try its own servers.
+    pub is_direct: bool,
+    /// The datacenters that may be able to relay to it.
+    pub relays: Vec<DatacenterName>,
+    /// The cluster that must receive the requests.
+    pub cluster: Option<ClusterId>,
+    /// Whether one of its servers runs a version that does not enforce restrictions.
+    pub has_older_servers: bool,
+    /// When its direct link last showed that it has a leader.
+    pub confirmed_at: Option<Instant>,
+}
+
+impl WanRoute {
+    /// Returns whether there is any way to the datacenter.
+    pub fn exists(&self) -> bool {
+        self.is_direct || !self.relays.is_empty()
+    }
+}

@@ -1,0 +1,159 @@
+//! Tests for what a restricted datacenter can read, directly and through a relay.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::IntoResponse;
+use http_body_util::Full;
+use tokio::time::{sleep, timeout};
+use tribune_api::QueryParameters;
+use tribune_core::config_entry::{ConfigChange, ConfigContent, ConfigEntry, ExportedServices, ServiceExport};
+use tribune_core::{Authority, Catalog, Command, FoldedName, Index, ReadConsistency, Topic};
+use tribune_remote::WanRoute;
+
+use crate::topology::direct_route;
+use crate::world::{Shelf, World, ask, dc, get, read};
+
+const SECOND: Duration = Duration::from_secs(1);
+const WAIT: Duration = Duration::from_secs(60);
+
+/// Replaces the exports with these services, for `shop-*`.
+pub(crate) fn export(shelf: &Shelf, services: &[&str]) {
+    let to_export = |service: &&str| ServiceExport { service: (*service).into(), consumers: vec!["shop-*".into()] };
+    let content = ConfigContent::ExportedServices(ExportedServices(services.iter().map(to_export).collect()));
+    let entry = ConfigEntry { name: "default".into(), meta: Default::default(), content };
+    assert!(shelf.apply(&Command::Config(Box::new(ConfigChange::Put { entry, expected: None }))).is_change());
+}
+
+/// Serves the list of services, and the number of instances of any service with blocking queries.
+async fn api(shelf: Arc<Shelf>, request: Request) -> axum::response::Response {
+    assert!(!request.headers().contains_key("accept-encoding") || !request.uri().path().ends_with("services"));
+    let Some(name) = request.uri().path().strip_prefix("/v1/health/service/") else {
+        return ([("x-consul-results-filtered-by-acls", "true")], r#"{"billing":["v1"],"secret":[]}"#).into_response();
+    };
+    let query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap();
+    let (topic, all) = (Topic::Service(FoldedName::new(name)), Authority::Unrestricted);
+    if let Some(index) = query.get("index") {
+        shelf.wait_for_change(&topic, Index(index.parse().unwrap()), WAIT, &all).await.unwrap();
+    }
+    let state = shelf.newest();
+    ([("x-consul-index", state.index_of(&topic).0)], state.view(&all).instances(name).count().to_string())
+        .into_response()
+}
+
+/// `hub` has `billing`, which it exports, and `secret`. Nothing is restricted yet.
+fn world() -> (World, Arc<Shelf>) {
+    let (world, hub) = (World::default(), Arc::new(Shelf::default()));
+    hub.register("billing", "n1");
+    hub.register("secret", "n2");
+    export(&hub, &["billing"]);
+    let shelf = hub.clone();
+    world.put_server("hub", "hub", hub.clone(), Router::new().fallback(move |request| api(shelf.clone(), request)));
+    for name in ["shop-1", "office"] {
+        world.put_server(name, name, Arc::default(), Router::new());
+    }
+    (world, hub)
+}
+
+async fn assert_sees_only_exports(world: &World) {
+    let shop = world.forwarder("shop-1");
+    assert_eq!(ask(&shop, "hub", "/v1/health/service/%62illing").await.2, "1");
+    let absent = ask(&shop, "hub", "/v1/health/service/absent").await;
+    assert_eq!((absent.0, absent.2.as_str()), (200, "0"));
+    for name in ["secret", "SECRET", "%73ecret"] {
+        assert_eq!(ask(&shop, "hub", &format!("/v1/health/service/{name}")).await, absent);
+    }
+    let mut list = get("/v1/catalog/services");
+    list.headers_mut().insert("accept-encoding", "gzip".parse().unwrap());
+    let (_, headers, body) = read(shop.answer(&dc("hub"), list).await).await;
+    assert_eq!(body.trim(), r#"{"billing":["v1"]}"#);
+    assert!(!headers.contains_key("x-consul-results-filtered-by-acls"));
+    let write = http::Request::put("/v1/catalog/register").body(Full::default()).unwrap();
+    for request in [write, get("/v1/kv/a"), get("/v1/agent/self"), get("/v1/health/service/billing?sg=all")] {
+        let (status, _, body) = read(shop.answer(&dc("hub"), request).await).await;
+        assert!(status == 403 && body.contains("federation.restricted"), "{status} {body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restricted_datacenter_sees_only_what_is_exported() {
+    let (world, _) = world();
+    world.topology("hub").restrict("shop-1");
+    assert_sees_only_exports(&world).await;
+    assert_eq!(ask(&world.forwarder("office"), "hub", "/v1/health/service/secret").await.2, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_passes_its_restriction_on() {
+    let (world, _) = world();
+    world.topology("shop-1").set_relays("hub", &["office"]);
+    world.topology("office").restrict("shop-1");
+    assert_sees_only_exports(&world).await;
+    world.topology("office").set_route("hub", WanRoute { has_older_servers: true, ..direct_route("hub") });
+    assert_eq!(ask(&world.forwarder("shop-1"), "hub", "/v1/health/service/billing").await.0, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restricted_datacenter_is_no_relay() {
+    for restricting in ["hub", "office"] {
+        let (world, _) = world();
+        world.topology("office").set_relays("hub", &["shop-1"]);
+        let status = async || ask(&world.forwarder("office"), "hub", "/v1/health/service/secret").await.0;
+        assert_eq!(status().await, 200);
+        world.topology(restricting).restrict("shop-1");
+        assert_eq!(status().await, 500, "{restricting}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocking_queries_follow_the_exports_and_not_hidden_services() {
+    let (world, hub) = world();
+    world.topology("hub").restrict("shop-1");
+    let shop = world.forwarder("shop-1");
+    let watch = async |name: &str| {
+        let index = ask(&shop, "hub", &format!("/v1/health/service/{name}")).await.1["x-consul-index"].clone();
+        let uri = format!("/v1/health/service/{name}?index={}&wait=60s", index.to_str().unwrap());
+        timeout(5 * SECOND, ask(&shop, "hub", &uri)).await.ok().map(|(_, _, body)| body)
+    };
+    let (register, revoke) = (|| hub.register("secret", "n3"), || export(&hub, &["secret"]));
+    let later = async |change: &dyn Fn()| {
+        sleep(SECOND).await;
+        change();
+    };
+    assert_eq!(tokio::join!(watch("secret"), later(&register)).0, None);
+    let (billing, secret, ()) = tokio::join!(watch("billing"), watch("secret"), later(&revoke));
+    assert_eq!((billing.as_deref(), secret.as_deref()), (Some("0"), Some("2")));
+    // An index from before the revocation does not block.
+    let missed = timeout(SECOND, ask(&shop, "hub", "/v1/health/service/billing?index=3")).await;
+    assert_eq!(missed.unwrap().2, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reload_applies_to_a_waiting_query() {
+    let (world, hub) = world();
+    let (shop, restrict) = (world.forwarder("shop-1"), async {
+        sleep(SECOND).await;
+        world.topology("hub").restrict("shop-1");
+        hub.register("secret", "n3");
+    });
+    assert_eq!(tokio::join!(ask(&shop, "hub", "/v1/health/service/secret?index=3"), restrict).0.0, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slices_contain_only_exported_services() {
+    let (world, hub) = world();
+    world.topology("hub").restrict("shop-1");
+    let catalog = world.forwarder("shop-1").catalog_cache(Default::default()).catalog(dc("hub"));
+    let caller = Authority::anonymous();
+    let count = async |name: &str| {
+        let state = catalog.read(&Topic::Service(FoldedName::new(name)), ReadConsistency::Stale, &caller).await;
+        state.unwrap().view(&caller).instances(name).count()
+    };
+    assert_eq!((count("billing").await, count("secret").await), (1, 0));
+    assert!(catalog.read(&Topic::Nodes, ReadConsistency::Stale, &caller).await.is_err());
+    export(&hub, &["secret"]);
+    sleep(2 * SECOND).await;
+    assert_eq!((count("billing").await, count("secret").await), (0, 1));
+}

@@ -1,0 +1,24 @@
+//! `tribune config list`: the names of the configuration entries of one kind.
+
+use tribune_client::config_entry;
+
+use super::require_flag;
+use crate::cli::connection::ScopeArguments;
+use crate::cli::output::{CommandResult, succeed_with};
+
+/// Lists the names of the configuration entries of one kind.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ConfigListArguments {
+    /// The kind: sameness-group or exported-services.
+    #[arg(long)]
+    kind: Option<String>,
+    #[command(flatten)]
+    scope: ScopeArguments,
+}
+
+pub(super) fn run(arguments: &ConfigListArguments) -> CommandResult {
+    let kind = require_flag("kind", arguments.kind.as_deref())?;
+    let failure = format!("Error listing config entries for kind {kind:?}");
+    let entries = arguments.scope.query(&failure, config_entry::list(kind))?;
+    succeed_with(entries.into_iter().map(|entry| entry.name + "\n").collect::<String>())
+}

@@ -1,0 +1,158 @@
+//! `tribune federation`: shows the datacenters, and removes, admits or promotes one.
+
+pub(super) mod table;
+
+use jiff::Timestamp;
+use tribune_client::federation::{self, FederationBody};
+use tribune_client::{Client, Error};
+
+use super::connection::{ConnectionArguments, block_on};
+use super::output::{CommandResult, align_columns, indent_json, request_failed, row, succeed_with};
+use crate::columns::wrap_text;
+
+/// The explanation for a 404 from the status endpoint.
+pub(super) const SERVER_TOO_OLD: &str = "the server is too old to report on datacenters; use tribune members -wan";
+/// Width to which problems are wrapped, so that they fit 80 columns with their mark.
+const PROBLEM_COLUMNS: usize = 78;
+
+/// Shows the state of each datacenter and the problems of the federation, or removes, admits or promotes a datacenter.
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct FederationArguments {
+    #[command(subcommand)]
+    command: Option<FederationCommand>,
+    /// Output format.
+    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
+    format: String,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum FederationCommand {
+    /// Lifts the ban on a removed datacenter, and for one hour lets a rebuilt cluster take over its name. In a
+    /// datacenter with tokens of its own, admitting the primary replaces them with the primary's.
+    Admit(FederationAdmitArguments),
+    /// Promotes a datacenter to primary, using its replica of the ACL data. Run it against an agent of that datacenter.
+    /// The promotion overrides primary_datacenter, and needs no restart.
+    Primary(FederationMemberArguments),
+    /// Removes a datacenter from all others, whether it is running or not. Its certificates are rejected until it is
+    /// admitted again.
+    Remove(FederationMemberArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct FederationMemberArguments {
+    /// Name of the datacenter.
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Debug, clap::Args)]
+struct FederationAdmitArguments {
+    /// Also replaces this datacenter's replicated ACL data with that of NAME, a primary that was rebuilt without it.
+    #[arg(long)]
+    replace_acls: bool,
+    #[command(flatten)]
+    member: FederationMemberArguments,
+}
+
+pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
+    match &arguments.command {
+        None => show(arguments),
+        Some(FederationCommand::Admit(arguments)) => admit(arguments),
+        Some(FederationCommand::Primary(arguments)) => promote(arguments),
+        Some(FederationCommand::Remove(arguments)) => remove(arguments),
+    }
+}
+
+/// Reads the status of the federation. Returns `None` if the server is too old to report it.
+pub(super) async fn query_federation(client: &Client) -> Result<Option<FederationBody>, Error> {
+    match client.query(&federation::status()).await {
+        Ok(answer) => Ok(Some(answer.value)),
+        Err(Error::Refused { status: 404, .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn show(arguments: &FederationArguments) -> CommandResult {
+    const FAILURE: &str = "Error reading the federation";
+    let client = arguments.connection.build_client()?;
+    let body = block_on(async { query_federation(&client).await.map_err(|error| request_failed(FAILURE, &error)) })?;
+    let Some(body) = body else { anyhow::bail!("{FAILURE}: {SERVER_TOO_OLD}") };
+    if arguments.format == "json" {
+        return succeed_with(indent_json(&serde_json::to_string(&body)?));
+    }
+    if body.datacenters.iter().any(|datacenter| datacenter.details.is_none()) {
+        eprintln!("Some columns are hidden, because the token lacks operator:read.");
+    }
+    succeed_with(describe(&body, Timestamp::now()))
+}
+
+/// Renders the table, then the problems.
+fn describe(body: &FederationBody, now: Timestamp) -> String {
+    let mut rows = vec![row(table::HEADINGS)];
+    rows.extend(body.datacenters.iter().map(|datacenter| table::cells(datacenter, now)));
+    let problems = body.problems.iter().map(|it| format!("\n! {}\n", wrap_text(it, PROBLEM_COLUMNS).join("\n  ")));
+    std::iter::once(align_columns(&rows)).chain(problems).collect()
+}
+
+fn admit(arguments: &FederationAdmitArguments) -> CommandResult {
+    let FederationMemberArguments { name, connection } = &arguments.member;
+    let failure = format!("Failed to admit datacenter {name}");
+    connection.send(&failure, async |client| client.admit_to_federation(name, arguments.replace_acls).await)?;
+    let acls = match arguments.replace_acls {
+        true => "If it is the primary, its policies and global tokens replace those in this datacenter.",
+        false => "If it is the primary and this datacenter has tokens of its own, the primary's replace them.",
+    };
+    succeed_with(format!(
+        "Datacenter {name} is admitted: any ban is lifted, and for one hour a rebuilt cluster may take over the \
+         name.\n{acls}\n"
+    ))
+}
+
+fn promote(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to promote datacenter {name}");
+    connection.send(&failure, async |client| client.promote_to_primary(name).await)?;
+    succeed_with(format!(
+        "Datacenter {name} is now the primary. The others follow as soon as they hear of it; check with tribune \
+         federation.\nSet primary_datacenter = \"{name}\" in the configuration files when convenient.\n"
+    ))
+}
+
+fn remove(FederationMemberArguments { name, connection }: &FederationMemberArguments) -> CommandResult {
+    let failure = format!("Failed to remove datacenter {name}");
+    connection.send(&failure, async |client| client.remove_from_federation(name).await)?;
+    succeed_with(format!(
+        "Datacenter {name} is removed. Its certificates are rejected until you run: tribune federation admit {name}\n"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_table_is_followed_by_the_problems() {
+        let body = json!({"Problems": ["Datacenter edge is gone. Look for it."], "Datacenters": [
+            {"Name": "hub", "State": "direct", "Since": "2027-01-15T07:00:00Z", "Servers": 3, "ServersAlive": 2,
+             "RoundTrip": 0.018, "Reason": "", "Primary": "hub", "Version": "0.1.0", "ClusterID": "x",
+             "CertificateExpires": "2027-06-01T00:00:00Z", "CacheAge": 1.5},
+            {"Name": "edge", "State": "unreachable", "Since": "2027-01-15T07:59:50Z", "Servers": 1,
+             "Reason": "timed out", "Primary": "", "Version": "", "ClusterID": "y"},
+        ]});
+        let expected = "\
+Datacenter  State        Since  Servers  RTT    Primary  Version  TLS until   Cache age  Reason
+hub         direct       1 h    2 of 3   18 ms  hub      0.1.0    2027-06-01  1 s        -
+edge        unreachable  10 s   0 of 1   -      -        -        -           -          timed out
+
+! Datacenter edge is gone. Look for it.
+";
+        let now = "2027-01-15T08:00:00Z".parse().unwrap();
+        assert_eq!(describe(&serde_json::from_value(body).unwrap(), now), expected);
+    }
+}

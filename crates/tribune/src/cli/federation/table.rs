@@ -1,0 +1,31 @@
+//! The table of datacenters that `tribune federation` and `tribune status` print.
+
+use jiff::Timestamp;
+use tribune_client::federation::DatacenterBody;
+
+use crate::cli::status::{format_age, format_seconds};
+
+/// The column headings, most important first.
+pub(in crate::cli) const HEADINGS: [&str; 10] =
+    ["Datacenter", "State", "Since", "Servers", "RTT", "Primary", "Version", "TLS until", "Cache age", "Reason"];
+/// The content of a cell without a value.
+pub(in crate::cli) const NO_VALUE: &str = "-";
+
+/// Returns a datacenter's cells in the order of [`HEADINGS`].
+pub(in crate::cli) fn cells(datacenter: &DatacenterBody, now: Timestamp) -> Vec<String> {
+    let details = datacenter.details.clone().unwrap_or_default();
+    let certificate_end = details.certificate_expires.and_then(|end| end.parse::<Timestamp>().ok());
+    let cells = [
+        Some(datacenter.name.clone()),
+        Some(datacenter.state.clone()),
+        datacenter.since.parse().ok().map(|since| format_age(since, now)),
+        (datacenter.servers > 0).then(|| format!("{} of {}", datacenter.servers_alive, datacenter.servers)),
+        datacenter.round_trip.filter(|_| !datacenter.is_local()).map(|seconds| format!("{:.0} ms", seconds * 1000.0)),
+        Some(details.primary),
+        Some(details.version),
+        certificate_end.map(|end| end.strftime("%Y-%m-%d").to_string()),
+        details.cache_age.map(|seconds| format_seconds(seconds as i64)),
+        Some(details.reason),
+    ];
+    cells.map(|cell| cell.filter(|text| !text.is_empty()).unwrap_or_else(|| NO_VALUE.to_owned())).into()
+}

@@ -1,0 +1,271 @@
+//! A client of one agent's HTTP API, DNS server and CLI, with the checks that several tests share.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::rdata::SRV;
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::rr::{RData, RecordType};
+use serde_json::{Value, json};
+use tribune_integration::{DnsProbe, Program, Request, Response, TestCluster};
+
+/// The header that lists unreachable datacenters.
+pub(crate) const UNREACHABLE: &str = "x-tribune-unreachable";
+/// The error for a datacenter that is known but unreachable.
+pub(crate) const NO_SERVER: &str = "Remote DC has no server currently reachable";
+/// The rules of a token that can discover all services.
+pub(crate) const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
+
+/// The EDNS option and the codes of Extended DNS Errors (RFC 8914).
+const EXTENDED_ERROR: u16 = 15;
+const STALE_ANSWER: u16 = 3;
+const NO_REACHABLE_AUTHORITY: u16 = 22;
+/// The exit code of `tribune status` when it finds a problem.
+const NOT_WELL: i32 = 2;
+
+/// The addresses of an agent, which stay valid across restarts, and the token to send.
+#[derive(Debug, Clone)]
+pub(crate) struct Agent {
+    pub(crate) http: SocketAddr,
+    name: String,
+    dns: DnsProbe,
+    token: Option<String>,
+}
+
+/// A global token.
+pub(crate) struct Token {
+    pub(crate) secret: String,
+    /// The path at which it is read and deleted.
+    pub(crate) path: String,
+}
+
+impl Agent {
+    pub(crate) fn new(cluster: &TestCluster, number: usize) -> Self {
+        let dns = DnsProbe::new(cluster.node(number).dns());
+        Self { http: cluster.http(number), name: cluster.name(number), dns, token: None }
+    }
+
+    /// Returns a client that sends this token over HTTP instead of relying on the agent's default token.
+    pub(crate) fn using(&self, token: &Token) -> Self {
+        Self { token: Some(token.secret.clone()), ..self.clone() }
+    }
+
+    /// Sends a request with a JSON body, or with none for null.
+    pub(crate) fn send(&self, method: &str, target: &str, body: &Value) -> Result<Response> {
+        let mut request = Request::new(method, target);
+        if !body.is_null() {
+            request = request.body(body.to_string());
+        }
+        if let Some(token) = &self.token {
+            request = request.header("X-Consul-Token", token);
+        }
+        request.send(self.http).with_context(|| format!("{}: {method} {target}", self.name))
+    }
+
+    /// Sends a request that must return 200.
+    pub(crate) fn ok(&self, method: &str, target: &str, body: &Value) -> Result<Response> {
+        let response = self.send(method, target, body)?;
+        ensure!(response.status == 200, "{}: {method} {target}: {} {}", self.name, response.status, response.text());
+        Ok(response)
+    }
+
+    /// Sends a GET that must return 200.
+    pub(crate) fn get(&self, target: &str) -> Result<Response> {
+        self.ok("GET", target, &Value::Null)
+    }
+
+    /// Checks that a request without a body fails with this status and text.
+    pub(crate) fn fails(&self, method: &str, target: &str, status: u16, text: &str) -> Result<()> {
+        let response = self.send(method, target, &Value::Null)?;
+        let (found, body) = (response.status, response.text());
+        ensure!(found == status && body.contains(text), "{}: {method} {target}: {found} {body}", self.name);
+        Ok(())
+    }
+
+    /// Checks that a health read or a prepared query returns the nodes with these addresses, in this order.
+    pub(crate) fn finds(&self, target: &str, expected: &[&str]) -> Result<Response> {
+        let response = self.get(target)?;
+        let found = node_addresses(&response)?;
+        ensure!(found == expected, "{}: {target} returned {found:?} instead of {expected:?}", self.name);
+        Ok(response)
+    }
+
+    /// Checks that a plain `?dc=` read succeeds.
+    pub(crate) fn reaches(&self, datacenter: &str) -> Result<()> {
+        self.get(&format!("/v1/catalog/services?dc={datacenter}")).map(drop)
+    }
+
+    /// Checks that the agent knows exactly these datacenters, given in alphabetical order.
+    pub(crate) fn lists(&self, expected: &[&str]) -> Result<()> {
+        let mut names: Vec<String> = serde_json::from_value(self.get("/v1/catalog/datacenters")?.json()?)?;
+        names.sort();
+        ensure!(names == expected, "{} lists {names:?} instead of {expected:?}", self.name);
+        Ok(())
+    }
+
+    /// Returns a datacenter's row of the federation status.
+    pub(crate) fn row(&self, datacenter: &str) -> Result<Value> {
+        let status = self.get("/v1/tribune/datacenters")?.json()?;
+        let row = status["Datacenters"].as_array().into_iter().flatten().find(|row| row["Name"] == datacenter);
+        row.cloned().with_context(|| format!("{} has no row for {datacenter}: {status}", self.name))
+    }
+
+    /// Checks one field of a datacenter's row.
+    pub(crate) fn shows(&self, datacenter: &str, field: &str, expected: &str) -> Result<()> {
+        let row = self.row(datacenter)?;
+        ensure!(row[field] == expected, "{}: {field} is not {expected:?} in {row}", self.name);
+        Ok(())
+    }
+
+    /// Registers a passing instance on a node of its own.
+    pub(crate) fn register(&self, service: &str, address: &str) -> Result<()> {
+        self.set_health(service, address, "passing")
+    }
+
+    /// Registers an instance on a node of its own, with a check that has this status.
+    pub(crate) fn set_health(&self, service: &str, address: &str, status: &str) -> Result<()> {
+        let body = json!({
+            "Node": format!("{service}-{}", address.replace('.', "-")), "Address": address,
+            "Service": {"ID": service, "Service": service, "Port": 80},
+            "Check": {"CheckID": service, "Name": service, "ServiceID": service, "Status": status},
+        });
+        self.ok("PUT", "/v1/catalog/register", &body).map(drop)
+    }
+
+    /// Creates a prepared query for the service of the same name.
+    pub(crate) fn create_query(&self, service: &str, failover: &Value) -> Result<()> {
+        let query = json!({"Name": service, "Service": {"Service": service, "Failover": failover}});
+        self.ok("POST", "/v1/query", &query).map(drop)
+    }
+
+    /// Creates a policy and a global token that has it.
+    pub(crate) fn create_token(&self, policy: &str, rules: &str) -> Result<Token> {
+        self.ok("PUT", "/v1/acl/policy", &json!({"Name": policy, "Rules": rules}))?;
+        let token = self.ok("PUT", "/v1/acl/token", &json!({"Policies": [{"Name": policy}]}))?.json()?;
+        let field = |name: &str| token[name].as_str().with_context(|| format!("no {name} in {token}"));
+        Ok(Token { secret: field("SecretID")?.to_owned(), path: format!("/v1/acl/token/{}", field("AccessorID")?) })
+    }
+
+    /// Checks that a token is valid.
+    pub(crate) fn accepts(&self, token: &Token) -> Result<()> {
+        self.using(token).get("/v1/acl/token/self").map(drop)
+    }
+
+    /// Checks that a token is unknown.
+    pub(crate) fn rejects(&self, token: &Token) -> Result<()> {
+        self.using(token).fails("GET", "/v1/acl/token/self", 403, "ACL not found")
+    }
+
+    /// Checks that a name below `consul.` resolves to these sorted addresses, without a mark.
+    pub(crate) fn resolves(&self, name: &str, expected: &[&str]) -> Result<()> {
+        self.check_dns(name, ResponseCode::NoError, None, expected)
+    }
+
+    /// Like `resolves`, for an answer that is marked as stale.
+    pub(crate) fn resolves_stale(&self, name: &str, expected: &[&str]) -> Result<()> {
+        self.check_dns(name, ResponseCode::NoError, Some(STALE_ANSWER), expected)
+    }
+
+    /// Checks for SERVFAIL with the error that blames an unreachable datacenter.
+    pub(crate) fn cannot_resolve(&self, name: &str) -> Result<()> {
+        self.check_dns(name, ResponseCode::ServFail, Some(NO_REACHABLE_AUTHORITY), &[])
+    }
+
+    /// Checks for NXDOMAIN.
+    pub(crate) fn denies_name(&self, name: &str) -> Result<()> {
+        self.check_dns(name, ResponseCode::NXDomain, None, &[])
+    }
+
+    /// Returns the sorted addresses of a name, whatever the response code and marks.
+    pub(crate) fn addresses(&self, name: &str) -> Result<Vec<String>> {
+        Ok(a_records(&self.query(name, RecordType::A)?))
+    }
+
+    /// Returns the SRV records of a name.
+    pub(crate) fn srv_records(&self, name: &str) -> Result<Vec<SRV>> {
+        let records = self.query(name, RecordType::SRV)?.answers.into_iter();
+        Ok(records.filter_map(|record| if let RData::SRV(srv) = record.data { Some(srv) } else { None }).collect())
+    }
+
+    fn query(&self, name: &str, record_type: RecordType) -> Result<Message> {
+        self.dns.query(&format!("{name}.consul."), record_type).with_context(|| format!("{}: {name}", self.name))
+    }
+
+    fn check_dns(&self, name: &str, code: ResponseCode, error: Option<u16>, addresses: &[&str]) -> Result<()> {
+        let answer = self.query(name, RecordType::A)?;
+        let found = (answer.metadata.response_code, extended_error(&answer), a_records(&answer));
+        let expected = (code, error, addresses.iter().map(ToString::to_string).collect::<Vec<_>>());
+        ensure!(found == expected, "{}: {name} returned {found:?} instead of {expected:?}", self.name);
+        Ok(())
+    }
+
+    /// Runs the CLI with these space-separated arguments. Returns the exit code and the output without line breaks.
+    pub(crate) fn try_run(&self, arguments: &str) -> Result<(Option<i32>, String)> {
+        let mut command = Command::new(Program::Tribune.path()?);
+        let output = command.args(arguments.split(' ')).env("CONSUL_HTTP_ADDR", self.http.to_string()).output()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        Ok((output.status.code(), text.split_whitespace().collect::<Vec<_>>().join(" ")))
+    }
+
+    /// Runs a command that must succeed. `status` succeeds only if it finds no problem.
+    pub(crate) fn run(&self, arguments: &str) -> Result<String> {
+        let (code, text) = self.try_run(arguments)?;
+        ensure!(code == Some(0), "{}: `tribune {arguments}` exited with {code:?}: {text}", self.name);
+        Ok(text)
+    }
+
+    /// Checks that `tribune status` finds a problem and prints all these texts.
+    pub(crate) fn reports(&self, texts: &[&str]) -> Result<()> {
+        let (code, text) = self.try_run("status")?;
+        ensure!(code == Some(NOT_WELL), "{}: `tribune status` exited with {code:?}: {text}", self.name);
+        contains(&text, texts)
+    }
+}
+
+/// Checks that a text contains all these parts.
+pub(crate) fn contains(text: &str, parts: &[&str]) -> Result<()> {
+    for part in parts {
+        ensure!(text.contains(part), "{part:?} is missing from: {text}");
+    }
+    Ok(())
+}
+
+/// Checks a header's value. `None` requires that the header is absent.
+pub(crate) fn has_header(response: &Response, name: &str, expected: Option<&str>) -> Result<()> {
+    ensure!(response.header(name) == expected, "{name} is not {expected:?} in {:?}", response.headers);
+    Ok(())
+}
+
+/// Checks that a response is marked with its age.
+pub(crate) fn has_age(response: &Response) -> Result<()> {
+    ensure!(response.header("age").is_some(), "no Age in {:?}", response.headers);
+    Ok(())
+}
+
+/// Returns the index of a response.
+pub(crate) fn index_of(response: &Response) -> Result<u64> {
+    Ok(response.header("x-consul-index").context("response has no index")?.parse()?)
+}
+
+/// Returns the node addresses in the response to a health read or a prepared query.
+pub(crate) fn node_addresses(response: &Response) -> Result<Vec<String>> {
+    let body = response.json()?;
+    let entries = body.get("Nodes").unwrap_or(&body).as_array().into_iter().flatten();
+    entries.map(|entry| Ok(entry["Node"]["Address"].as_str().context("node has no address")?.to_owned())).collect()
+}
+
+fn a_records(answer: &Message) -> Vec<String> {
+    let records = answer.answers.iter().filter(|record| matches!(record.data, RData::A(_)));
+    let mut addresses: Vec<_> = records.map(|record| record.data.to_string()).collect();
+    addresses.sort();
+    addresses
+}
+
+fn extended_error(answer: &Message) -> Option<u16> {
+    match answer.edns.as_ref()?.option(EdnsCode::from(EXTENDED_ERROR))? {
+        EdnsOption::Unknown(_, data) => data.first_chunk().copied().map(u16::from_be_bytes),
+        _ => None,
+    }
+}

@@ -1,0 +1,52 @@
+//! The named steps of a test. A step that fails panics with its name and the last error.
+
+use std::fmt::Display;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+/// Time allowed for any condition: several times the slowest goal.
+pub(crate) const LIMIT: Duration = Duration::from_secs(90);
+/// The polling interval, which bounds the precision of the measured times.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs a step that must succeed at the first attempt.
+#[track_caller]
+pub(crate) fn step<T>(what: &str, action: impl FnOnce() -> Result<T>) -> T {
+    match action() {
+        Ok(value) => value,
+        Err(error) => panic!("step failed: {what}: {error:#}"),
+    }
+}
+
+/// Repeats a check until it succeeds, and returns the time that took.
+#[track_caller]
+pub(crate) fn wait(what: &str, mut check: impl FnMut() -> Result<()>) -> Duration {
+    let started = Instant::now();
+    while let Err(error) = check() {
+        assert!(started.elapsed() < LIMIT, "step timed out: {what}: {error:#}");
+        sleep(INTERVAL);
+    }
+    started.elapsed()
+}
+
+/// Repeats a check for some seconds. It must succeed every time.
+#[track_caller]
+pub(crate) fn hold(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) {
+    let started = Instant::now();
+    while started.elapsed().as_secs() < seconds {
+        step(what, &mut check);
+        sleep(4 * INTERVAL);
+    }
+}
+
+/// Prints a measurement next to its goal.
+pub(crate) fn figure(what: &str, measured: impl Display, goal: &str) {
+    println!("figure: {what} = {measured} (goal {goal})");
+}
+
+/// Prints a measured time next to its goal.
+pub(crate) fn timing(what: &str, measured: Duration, goal: &str) {
+    figure(what, format!("{:.2} s", measured.as_secs_f64()), goal);
+}
