@@ -11,6 +11,7 @@ mod register;
 mod renew;
 mod restart;
 mod wan;
+mod wan_idle;
 mod watch;
 
 use std::time::Duration;
@@ -23,6 +24,7 @@ pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
 pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
+pub(crate) use wan_idle::{IdleArguments, once as wan_idle};
 pub(crate) use watch::parked;
 
 use crate::record::Measure;
@@ -57,6 +59,8 @@ pub(crate) enum Figure {
     Renew,
     /// Two datacenters: plain and cached `?dc=` reads, remote DNS, remote watches, and a remote outage.
     Wan,
+    /// Many idle datacenters: WAN traffic, connections and CPU time per server. Needs root.
+    WanIdle,
 }
 
 /// Duration and load settings from the command line.
@@ -89,7 +93,7 @@ impl Figure {
             // These two depend on the server's life cycle and run between the rounds.
             Self::Memory | Self::Restart => Ok(Readings::new()),
             // These start their own servers.
-            Self::Parked | Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan => {
+            Self::Parked | Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan | Self::WanIdle => {
                 Ok(Readings::new())
             }
         }
@@ -100,7 +104,7 @@ impl Figure {
 
     /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        !matches!(self, Self::Parked | Self::Wan) && !Self::CLUSTERED.contains(&self)
+        !matches!(self, Self::Parked | Self::Wan | Self::WanIdle) && !Self::CLUSTERED.contains(&self)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

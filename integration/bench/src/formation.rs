@@ -1,4 +1,4 @@
-//! Runs the benchmarks that need their own servers: a fresh server, a three-server cluster, or two datacenters.
+//! Runs the benchmarks that need their own servers: a fresh server, a three-server cluster, or a federation.
 
 use anyhow::Result;
 use serde_json::json;
@@ -75,6 +75,20 @@ impl Bench {
             }
         }
         Ok(())
+    }
+
+    /// Measures idle federations of each size, one at a time. The size of a reading is the number of datacenters.
+    pub(crate) fn idle(&mut self, programs: &[Program]) {
+        if !self.arguments.only.contains(&Figure::WanIdle) {
+            return;
+        }
+        for size in self.arguments.idle.datacenters.clone().into_iter().map(usize::from) {
+            for program in programs {
+                self.progress.say(format!("{}: measuring {size} idle datacenters", program.label));
+                let readings = tokio::task::block_in_place(|| figure::wan_idle(program, size, &self.arguments.idle));
+                self.note(&format!("wan-idle, {size} datacenters"), size, &program.label, readings);
+            }
+        }
     }
 
     fn note(&mut self, what: &str, instances: usize, label: &str, readings: Result<Readings>) {

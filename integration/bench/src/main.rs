@@ -28,7 +28,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 
-use crate::figure::{Baseline, Figure, LoadOptions};
+use crate::figure::{Baseline, Figure, IdleArguments, LoadOptions};
 use crate::machine::MachineInfo;
 use crate::progress::Progress;
 use crate::record::Records;
@@ -50,8 +50,8 @@ struct Arguments {
     /// Compare Tribune with ACLs and 100 rules against Tribune without ACLs
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
-    /// Benchmarks to run; also available: parked (fresh server), cluster, renew, failover, install (three servers) and
-    /// wan (two datacenters)
+    /// Benchmarks to run; also available: parked (fresh server), cluster, renew, failover, install (three servers),
+    /// wan (two datacenters) and wan-idle (many datacenters)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -91,6 +91,8 @@ struct Arguments {
     /// Write all raw results to this file as JSON
     #[arg(long, global = true)]
     json: Option<PathBuf>,
+    #[command(flatten)]
+    idle: IdleArguments,
 }
 
 /// The sizes and benchmarks that `--scale` selects.
@@ -203,6 +205,7 @@ impl Bench {
         self.parked(programs).await;
         self.clustered(programs).await?;
         self.federated(programs).await?;
+        self.idle(programs);
         self.progress.end();
         Ok((self.records, self.failures))
     }
