@@ -45,7 +45,7 @@ pub use acl::{
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
-pub use service_summary::{InstanceCounts, NodeRecords, ServiceSummary, SummaryChanges};
+pub use service_summary::{InstanceCounts, NodeRecords, ServiceOutline, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
 pub use view::{CheckView, InstanceView, NodeView, ServiceView, View};

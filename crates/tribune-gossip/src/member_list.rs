@@ -47,7 +47,7 @@ impl MemberEntry {
 
 /// Two live members with the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NameConflict {
+pub(crate) struct MemberNameConflict {
     pub(crate) shown: GossipMember,
     pub(crate) hidden: GossipMember,
 }
@@ -57,7 +57,7 @@ pub(crate) struct NameConflict {
 pub(crate) struct VisibleMembers {
     /// Sorted by name.
     pub(crate) members: Vec<GossipMember>,
-    pub(crate) conflicts: Vec<NameConflict>,
+    pub(crate) conflicts: Vec<MemberNameConflict>,
     /// Live members that are hidden because they belong to another cluster.
     pub(crate) other_clusters: Vec<GossipMember>,
 }
@@ -202,7 +202,7 @@ impl MemberList {
             let (first, hidden) =
                 if self.precedes(&candidate, &holder) { (candidate, holder) } else { (holder, candidate) };
             if is_present(&hidden.1) && hidden.1.address != first.1.address {
-                shown.conflicts.push(NameConflict { shown: first.1.clone(), hidden: hidden.1 });
+                shown.conflicts.push(MemberNameConflict { shown: first.1.clone(), hidden: hidden.1 });
             }
             by_name.insert(name, first);
         }

@@ -65,7 +65,9 @@ fn relays_and_reverse_tunnels_need_no_configuration() {
         "a few seconds",
     );
     wait("the state says so", || a.shows("b", "State", "relayed via hub"));
-    wait("all members are alive", || all_are_alive(&agents, 3));
+    // A link that has worked before backs off gradually, over several minutes.
+    lab.restart(1, &defaults());
+    wait("all members are alive", || all_are_alive(&agents, 3).and_then(|()| a.shows("b", "State", "relayed via hub")));
     hold("they stay alive", 10, || all_are_alive(&agents, 3));
     let before = lab.dials(1, 2);
     hold("the relay keeps working", 20, || all_are_alive(&agents, 3).and_then(|()| a.reaches("b")));

@@ -40,7 +40,7 @@ impl InstanceCounts {
 
 /// A service without its instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceSummary {
+pub struct ServiceOutline {
     /// The name in its original case, for ACL checks.
     pub name: ServiceName,
     /// The index of its topic.
@@ -53,7 +53,7 @@ pub struct ServiceSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryChanges {
     /// Services whose instances changed in any way, as they are now.
-    pub changed: Vec<ServiceSummary>,
+    pub changed: Vec<ServiceOutline>,
     /// Services without any instance left.
     pub removed: Vec<FoldedName>,
 }
@@ -71,7 +71,7 @@ impl State {
         let changed = self.services.iter().filter(|(key, service)| service.index > after && is_visible(key));
         let changed = changed.filter_map(|(_, service)| {
             let (name, tags) = (service.name()?.clone(), service.tags().cloned().collect());
-            Some(ServiceSummary { name, index: service.index, tags })
+            Some(ServiceOutline { name, index: service.index, tags })
         });
         let removed = self.topics.service_tombstones.indexes.iter();
         let removed = removed.filter(|(key, index)| after > Index(0) && **index > after && is_visible(key));

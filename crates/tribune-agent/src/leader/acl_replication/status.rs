@@ -10,9 +10,9 @@ use crate::leader::current_timestamp;
 
 /// The replication status, shared between clones.
 #[derive(Clone)]
-pub(crate) struct SharedReplicationStatus(Arc<watch::Sender<ReplicationProgress>>);
+pub(crate) struct SharedReplicationStatus(Arc<watch::Sender<AclSyncProgress>>);
 
-struct ReplicationProgress {
+struct AclSyncProgress {
     status: AclReplicationStatus,
     /// The number of the latest request for a comparison.
     requested: u64,
@@ -24,7 +24,7 @@ impl SharedReplicationStatus {
     /// Creates the status of a replication that has not started.
     pub(crate) fn new(configured_primary: DatacenterName) -> Self {
         let status = AclReplicationStatus::new(configured_primary);
-        Self(Arc::new(watch::Sender::new(ReplicationProgress { status, requested: 0, served: 0 })))
+        Self(Arc::new(watch::Sender::new(AclSyncProgress { status, requested: 0, served: 0 })))
     }
 
     /// Returns the current status.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::state::ServiceSummary;
+use tribune_core::state::ServiceOutline;
 use tribune_core::{FoldedName, Index, State, Topic};
 
 use super::slice::{MirroredSlice, state_without_services};
@@ -34,7 +34,7 @@ pub(super) struct DatacenterMirror {
     /// Whether the source has no feed for this datacenter, so that it must be read with each caller's token.
     pub(super) is_per_token: bool,
     pub(super) default_policy: Option<DefaultPolicy>,
-    pub(super) services: BTreeMap<FoldedName, ServiceSummary>,
+    pub(super) services: BTreeMap<FoldedName, ServiceOutline>,
     pub(super) services_index: Index,
     pub(super) nodes_index: Index,
     /// The state that readers of a nonexistent service get.
@@ -190,7 +190,7 @@ impl DatacenterMirror {
         has_changed
     }
 
-    pub(super) fn insert_summary(&mut self, summary: ServiceSummary) {
+    pub(super) fn insert_summary(&mut self, summary: ServiceOutline) {
         self.summary_bytes += summary_bytes(&summary);
         self.summary_bytes -= self.services.insert(summary.name.folded(), summary).as_ref().map_or(0, summary_bytes);
     }
@@ -234,7 +234,7 @@ impl DatacenterMirror {
     }
 }
 
-fn summary_bytes(summary: &ServiceSummary) -> usize {
+fn summary_bytes(summary: &ServiceOutline) -> usize {
     let tags = summary.tags.iter().map(|tag| TAG_BYTES + tag.len());
     SUMMARY_BYTES + 2 * summary.name.as_str().len() + tags.sum::<usize>()
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use tribune_core::acl::DefaultPolicy;
-use tribune_core::state::ServiceSummary;
+use tribune_core::state::ServiceOutline;
 use tribune_core::{DatacenterName, Index, Topic};
 
 use super::datacenter::{CURRENT_MAX, CachedSlice, DatacenterMirror};
@@ -47,7 +47,7 @@ struct SavedMirror {
     last_use: Duration,
     cursor: FeedCursor,
     default_policy: Option<DefaultPolicy>,
-    services: Vec<ServiceSummary>,
+    services: Vec<ServiceOutline>,
     services_index: Index,
     nodes_index: Index,
     slices: Vec<SavedSlice>,
