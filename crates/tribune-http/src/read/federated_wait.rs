@@ -1,5 +1,5 @@
-//! Blocking queries that involve other datacenters. A read of one cached datacenter uses that datacenter's index, and a
-//! read that combines several uses a [content index](crate::read::content_index).
+//! Blocking queries that involve other datacenters. A read of one cached datacenter uses that datacenter's index if ACLs
+//! are disabled. Other reads use a [content index](crate::read::content_index).
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -164,8 +164,7 @@ where
         if answer.age.is_some_and(|age| !read.accepts_stale(age)) {
             return Err(ApiError::server_error(REMOTE_DC_UNREACHABLE).into());
         }
-        // Never 0, which clients interpret as a non-blocking query.
-        let index = index.max(Index(1));
+        let index = cached_index(read, &answer, index);
         if waiting.is_none() && index > known {
             return Ok(cached_response(read, answer, index).await);
         }
@@ -177,6 +176,20 @@ where
         drop(answer);
         let change = timeout_at(until, remote.wait_for_change(generation));
         caller = Box::pin(reauthorize_after(&*read.dc.authorizer, &caller, change)).await?.1;
+    }
+}
+
+/// Returns the index of a response whose data has the index `at_source` in its datacenter.
+fn cached_index(read: &DatacenterRead, answer: &FederatedAnswer, at_source: Index) -> Index {
+    if read.dc.authorizer.default_policy().is_none() {
+        // Never 0, which clients interpret as a non-blocking query.
+        return at_source.max(Index(1));
+    }
+    // A change of permissions changes the response, but not the index at the source.
+    let (known, hash) = (read.options.index, answer.content_hash());
+    match describes_content(known, hash) {
+        true => known,
+        false => next_content_index(known, read.dc.index_clock.tick_at(SystemTime::now()), hash),
     }
 }
 

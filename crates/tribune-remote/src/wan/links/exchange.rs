@@ -60,8 +60,8 @@ impl Links {
             Some(LinkResponse::UnknownCaller) => Err(CallError::Refused("the directory is full".to_owned()).into()),
             Some(LinkResponse::Rejected(mut rejection)) => {
                 let mut table = self.0.table.write();
-                let about_us = rejection.conflict.iter().filter(|it| Some(&it.claimant) == table.directory.identity());
-                if let Some(conflict) = about_us.last().cloned().filter(|it| it.to_string().len() <= REASON_BYTES_MAX) {
+                let about_us = rejection.conflict.take().filter(|it| Some(&it.claimant) == table.directory.identity());
+                if let Some(conflict) = about_us.filter(|it| it.to_string().len() <= REASON_BYTES_MAX) {
                     table.directory.note_conflict(&conflict, Instant::now());
                 }
                 rejection.reason.truncate(rejection.reason.floor_char_boundary(REASON_BYTES_MAX));

@@ -217,7 +217,7 @@ impl CatalogMirror {
                 MirrorLookup::Found(MirrorHit { value, age: Some(age), default_policy })
             }
         };
-        let cached = match self.edit(datacenter, &look_up) {
+        let cached = match self.edit(datacenter, look_up) {
             Some(hit @ MirrorLookup::Found(MirrorHit { age: None, .. })) => return hit,
             cached => cached,
         };
@@ -228,7 +228,7 @@ impl CatalogMirror {
             }
             (Ok(route), _) if route.exists() => {
                 self.add(datacenter);
-                self.edit(datacenter, &look_up).unwrap_or(MirrorLookup::Pending(None))
+                self.edit(datacenter, look_up).unwrap_or(MirrorLookup::Pending(None))
             }
             _ => MirrorLookup::Failed(ForwardError::Unreachable.into()),
         }
