@@ -172,7 +172,8 @@ impl Network {
 
     /// Aborts the connection that the first gateway has opened to the second.
     pub(crate) fn abort(&self, ends: Ends) {
-        if let Some(line) = self.0.wires.lock().lines.remove(&ends) {
+        let removed = self.0.wires.lock().lines.remove(&ends);
+        if let Some(line) = removed {
             line.asker.end();
             line.server.end();
         }
