@@ -361,8 +361,8 @@ mod tests {
         };
         let unknown = refused(Later::Vanish { everything: true });
         assert!(unknown.contains("Vanish"), "{unknown}");
-        let level = refused(Later::RaiseFeatureLevel(9));
-        assert!(level.contains("feature level 9 is in use, but this version supports only up to level 6"), "{level}");
+        let level = refused(Later::RaiseFeatureLevel(999));
+        assert!(level.contains("feature level 999 is in use, but this version supports only up to level"), "{level}");
     }
 
     #[test]
