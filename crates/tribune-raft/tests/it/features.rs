@@ -26,7 +26,11 @@ async fn nothing_new_is_written_before_all_servers_can_read_it() {
 
     tell(&cluster, CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] }).await;
     let refused = use_something_new(follower).await.unwrap_err().to_string();
-    let expected = "the change needs feature level 6, which these servers do not support yet: old; nothing was written, upgrade them first";
+    let expected = format!(
+        "the change needs feature level {}, which these servers do not support yet: old; nothing was written, upgrade \
+         them first",
+        FeatureLevel::CURRENT
+    );
     assert_eq!(refused, expected);
     propose(follower, register(1, "web")).await;
 
