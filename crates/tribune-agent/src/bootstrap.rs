@@ -175,7 +175,7 @@ impl Bootstrapper {
         if begun.elapsed() > VOTE_BINDING_TIME / 2 {
             return warn!("bootstrap vote took too long; retrying");
         }
-        match self.replica.admin().bootstrap(servers).await {
+        match self.replica.admin().bootstrap(servers, rand::random()).await {
             Ok(()) => info!(servers = servers.len(), "bootstrapped the datacenter"),
             Err(error) => warn!(%error, "failed to bootstrap the datacenter"),
         }

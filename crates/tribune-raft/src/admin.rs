@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use tribune_core::{CallError, Index};
 
 use crate::cluster::LogRecoveryStage;
-use crate::cluster_identity::cluster_id;
 use crate::config::ServerInfo;
 use crate::error::Error;
 use crate::replica::Replica;
@@ -108,9 +107,12 @@ pub struct ReplicationProgress {
 pub struct ClusterAdmin(pub(crate) Replica);
 
 impl ClusterAdmin {
-    /// Bootstraps the cluster with these servers as voters. Should be called on all of them with the same list, in any
-    /// order; any that are skipped are added by the others. Fails on a server that has a log.
-    pub async fn bootstrap(&self, servers: &[ServerInfo]) -> Result<(), ClusterAdminError> {
+    /// Bootstraps the cluster with these servers as voters. Fails on a server that has a log.
+    ///
+    /// One call is enough, because the other servers are added by the first. Calls on several of them must have the
+    /// same list and `nonce`. The nonce must be random, so that a cluster that is rebuilt with the same server ids gets
+    /// another cluster id.
+    pub async fn bootstrap(&self, servers: &[ServerInfo], nonce: u64) -> Result<(), ClusterAdminError> {
         let members: BTreeMap<u64, ServerNode> =
             servers.iter().map(|server| (consensus_id(&server.id), server.into())).collect();
         if members.len() != servers.len() {
@@ -124,11 +126,9 @@ impl ClusterAdmin {
         }
         let initialised = inner.raft.is_initialized().await.map_err(|_| self.0.stopped_error())?;
         let ids: Vec<String> = servers.iter().map(|server| server.id.clone()).collect();
-        let cluster = cluster_id(inner.config.datacenter.as_str(), &ids);
         let is_recovering = *self.0.watch_log_recovery().borrow() != LogRecoveryStage::Complete;
-        if initialised || is_recovering || !["", &*cluster].contains(&inner.identity.cluster()) {
-            return Err(ClusterAdminError::Initialised);
-        }
+        let cluster = inner.identity.id_to_bootstrap(&ids, nonce).filter(|_| !initialised && !is_recovering);
+        let cluster = cluster.ok_or(ClusterAdminError::Initialised)?;
         self.0.join_cluster(&cluster).await.map_err(|reason| ClusterAdminError::Stopped(reason.to_string()))?;
         match inner.raft.initialize(members).await {
             Ok(()) => Ok(()),

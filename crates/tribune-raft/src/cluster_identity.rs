@@ -1,7 +1,7 @@
 //! Cluster ids, which keep servers of different clusters apart.
 //!
-//! A cluster's id is derived from its datacenter and its initial servers, so servers that bootstrap together compute
-//! the same id. A server that bootstraps alone uses a random id.
+//! The first half of a cluster's id is derived from its datacenter and its initial servers, so that an interrupted
+//! bootstrap can be recognized and resumed. The second half is random. A server that bootstraps alone uses a random id.
 //!
 //! A server without a cluster adopts the id of the first cluster that sends it a log entry or requests its vote, and
 //! rejects all other clusters from then on.
@@ -77,6 +77,16 @@ impl ClusterIdentity {
         self.cluster.wait().await
     }
 
+    /// Returns the id of a new cluster of these servers, or `None` if this server belongs to a cluster of others.
+    pub(crate) fn id_to_bootstrap(&self, servers: &[String], nonce: u64) -> Option<String> {
+        let mut derived = cluster_id(&self.datacenter, servers);
+        derived.truncate(ID_BYTES);
+        match self.cluster() {
+            "" => Some(format!("{derived}{nonce:016x}")),
+            joined => joined.starts_with(&derived).then(|| joined.to_owned()),
+        }
+    }
+
     /// Durably records that this server belongs to `cluster` and has a log from now on. Blocks the thread.
     pub(crate) fn join_cluster(&self, cluster: &str) -> Result<(), std::io::Error> {
         self.store.write(cluster)?;
@@ -128,7 +138,7 @@ impl ClusterIdentity {
     }
 }
 
-/// Returns the id of the cluster that these servers bootstrap in a datacenter.
+/// Returns an id that is derived from a datacenter and its servers.
 pub(crate) fn cluster_id(datacenter: &str, servers: &[String]) -> String {
     let mut servers: Vec<_> = servers.iter().map(String::as_str).collect();
     servers.sort_unstable();
@@ -176,6 +186,16 @@ mod tests {
         refused(&identity("odd", Some("bb")), "two", &two, "server odd belongs to cluster bb, this one to aa");
         let far = ClusterIdentity { datacenter: "dc2".to_owned(), ..identity("far", Some("aa")) };
         refused(&far, "two", &two, "server far belongs to datacenter \"dc2\", this one to \"dc1\"");
+    }
+
+    #[test]
+    fn a_rebuilt_cluster_gets_a_new_id_and_an_interrupted_bootstrap_keeps_its_own() {
+        let servers = ["one", "two", "three"].map(str::to_owned);
+        let first = identity("one", None).id_to_bootstrap(&servers, 1).unwrap();
+        assert_ne!(identity("one", None).id_to_bootstrap(&servers, 2).unwrap(), first);
+        let interrupted = identity("one", Some(&first));
+        assert_eq!(interrupted.id_to_bootstrap(&servers, 2), Some(first));
+        assert_eq!(interrupted.id_to_bootstrap(&servers[..2], 1), None);
     }
 
     #[tokio::test]

@@ -87,7 +87,7 @@ async fn agent_stays(servers: u16) -> bool {
         pools.push(running);
         replicas.push(replica);
     }
-    replicas[0].admin().bootstrap(&infos).await.unwrap();
+    replicas[0].admin().bootstrap(&infos, 0).await.unwrap();
     let everything = Authority::unrestricted();
     let agent = Member { node: node("agent"), liveness: Liveness::Alive, server: None };
     let state = replicas[0].state();

@@ -51,7 +51,7 @@ impl Cluster {
             cluster.start(number).await;
         }
         for number in 1..=count {
-            let bootstrapped = cluster.get(number).admin().bootstrap(&servers).await;
+            let bootstrapped = cluster.get(number).admin().bootstrap(&servers, 0).await;
             assert!(
                 matches!(bootstrapped, Ok(()) | Err(tribune_raft::ClusterAdminError::Initialised)),
                 "{bootstrapped:?}"

@@ -99,7 +99,7 @@ impl Datacenter {
         }
         let servers: Vec<_> = (0..SERVERS).map(info).collect();
         for replica in &datacenter.replicas {
-            let bootstrapped = replica.admin().bootstrap(&servers).await;
+            let bootstrapped = replica.admin().bootstrap(&servers, 0).await;
             assert!(matches!(bootstrapped, Ok(()) | Err(ClusterAdminError::Initialised)), "{bootstrapped:?}");
         }
         datacenter.leader().await;

@@ -61,7 +61,7 @@ impl ElectionCluster {
             replicas.push(replica);
         }
         let (heartbeat, silence_max) = times;
-        replicas[0].admin().bootstrap(&(0..count).map(server).collect::<Vec<_>>()).await.unwrap();
+        replicas[0].admin().bootstrap(&(0..count).map(server).collect::<Vec<_>>(), 0).await.unwrap();
         let rng = StdRng::seed_from_u64(seed);
         Self { network, replicas, rng, heartbeat, silence_max, elections: 0, terms: 0 }
     }

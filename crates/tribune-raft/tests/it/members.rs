@@ -61,7 +61,7 @@ async fn a_server_is_taken_in_given_a_vote_and_let_go() {
     assert_eq!(admin.replication_progress().await.unwrap().len(), 3);
     assert_eq!(admin.remove_server(&new).await, Err(ClusterAdminError::NoSuchServer(new.clone())));
     assert_eq!(admin.promote_learner("nobody").await, Err(ClusterAdminError::NoSuchServer("nobody".into())));
-    let bootstrapped = cluster.get(1).admin().bootstrap(&[server(1)]).await;
+    let bootstrapped = cluster.get(1).admin().bootstrap(&[server(1)], 0).await;
     assert_eq!(bootstrapped, Err(ClusterAdminError::Initialised));
     cluster.end().await;
 }

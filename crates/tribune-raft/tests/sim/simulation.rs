@@ -94,7 +94,7 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     }
     let servers: Vec<_> = (1..=initial_servers).map(info).collect();
     for number in 1..=initial_servers {
-        let bootstrapped = simulation.server(number).unwrap().admin().bootstrap(&servers).await;
+        let bootstrapped = simulation.server(number).unwrap().admin().bootstrap(&servers, 0).await;
         assert!(matches!(bootstrapped, Ok(()) | Err(ClusterAdminError::Initialised)), "{bootstrapped:?}");
     }
     let mut watching = JoinSet::new();

@@ -71,7 +71,7 @@ impl SimulatedDatacenter {
             replicas.push(replica);
         }
         let servers: Vec<_> = (0..3).map(server_info).collect();
-        replicas[0].admin().bootstrap(&servers).await.unwrap();
+        replicas[0].admin().bootstrap(&servers, 0).await.unwrap();
         Self { fabric, replicas, tasks, stop }
     }
 
