@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
-use tribune_core::CallError;
+use tribune_core::{CallError, DatacenterName};
 
 use super::connection_pool::{ConnectionPool, connect_timed_out};
 use super::connector::{HttpVersion, NodeConnector, NodeTls};
@@ -203,6 +203,11 @@ impl NodeClient {
         let (stream, identity, _) =
             opened.unwrap_or_else(|_| Err(connect_timed_out())).map_err(|error| error.with_peer(to))?;
         Ok(ReverseTunnel { stream, identity, address: to.address.ip(), keep_alive: connector.keep_alive() })
+    }
+
+    /// Fails the requests that wait for a connection to a datacenter, as not sent.
+    pub(crate) fn cancel_attempts(&self, datacenter: &DatacenterName) {
+        self.0.http2.cancel_attempts(datacenter);
     }
 
     /// Returns whether the client uses TLS.

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tribune_core::CallError;
+use tribune_core::{CallError, DatacenterName};
 
 use super::connector::{HttpVersion, NodeConnector};
 use super::discovery::NodeEndpoint;
@@ -74,6 +74,13 @@ impl ConnectionPool {
         {
             pooled.abort();
         }
+    }
+
+    /// Aborts the connections to a datacenter that are not established yet.
+    pub(crate) fn cancel_attempts(&self, datacenter: &DatacenterName) {
+        let connections = self.connections.lock();
+        let attempts = connections.iter().filter(|(to, pooled)| to.datacenter == *datacenter && pooled.is_connecting());
+        attempts.for_each(|(_, pooled)| pooled.abort());
     }
 
     /// Returns the pooled connection to an endpoint, opening one if necessary.
@@ -246,8 +253,12 @@ impl PooledConnection {
         }
     }
 
+    fn is_connecting(&self) -> bool {
+        matches!(&*self.state.borrow(), ConnectionState::Connecting)
+    }
+
     fn is_recent_attempt(&self) -> bool {
-        matches!(&*self.state.borrow(), ConnectionState::Connecting) && self.created_at.elapsed() < WAN_SILENCE_MAX
+        self.is_connecting() && self.created_at.elapsed() < WAN_SILENCE_MAX
     }
 
     fn is_busy(&self) -> bool {

@@ -120,20 +120,22 @@ impl TwoWayTransport {
         same.or(connections.last()).cloned()
     }
 
-    /// Registers an incoming tunnel.
+    /// Registers an incoming tunnel, and moves the requests that wait for a direct connection to it.
     pub(crate) fn register_connection(&self, connection: ReverseConnection) {
         let identity = &connection.identity;
         if identity.role != PeerRole::Server {
             tracing::warn!(datacenter = %identity.datacenter, "rejected reverse tunnel from a client agent");
             return;
         }
-        let mut opened = self.reverse_connections.lock();
-        let connections = opened.entry(identity.datacenter.clone()).or_default();
+        let (datacenter, mut opened) = (identity.datacenter.clone(), self.reverse_connections.lock());
+        let connections = opened.entry(datacenter.clone()).or_default();
         connections.retain(ReverseConnection::is_open);
         if connections.len() == REVERSE_CONNECTIONS_MAX {
             connections.remove(0);
         }
         connections.push(connection);
+        drop(opened);
+        self.client.cancel_attempts(&datacenter);
     }
 }
 
@@ -151,7 +153,13 @@ impl NodeTransport for TwoWayTransport {
                 answered => return answered,
             }
         }
-        self.client.send(to, request, deadline).await
+        match self.client.send(to, request.clone(), deadline).await {
+            Err(error) if error.is_unprocessed() => match self.reverse_connection(to) {
+                Some(connection) => connection.send(request, deadline).await,
+                None => Err(error),
+            },
+            answered => answered,
+        }
     }
 
     fn last_heard(&self, to: &NodeEndpoint) -> Option<Instant> {

@@ -65,6 +65,28 @@ async fn a_node_behind_nat_is_asked_over_the_connection_it_opened() {
 }
 
 #[tokio::test]
+async fn a_request_that_waits_for_a_connection_moves_to_a_new_tunnel() {
+    let ca = ca();
+    let patient = tribune_net::NodeClientConfig { connect_timeout: 2 * PATIENCE, ..Default::default() };
+    let transport = TwoWayTransport::new(NodeClient::tls(pki::server(&ca, "dc1"), true).with_config(patient));
+    let gateway = Node::with_reverse(&pki::server(&ca, "dc1"), &transport).await;
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let edge = NodeEndpoint { address: silent.local_addr().unwrap(), datacenter: dc("dc2") };
+    let dialer = NodeClient::tls(pki::server(&ca, "dc2"), true);
+    let open_tunnel = async {
+        let _attempt = silent.accept().await.unwrap();
+        let tunnel = dialer.open_reverse(&gateway.endpoint("dc1")).await.unwrap();
+        tunnel.serve(tower::service_fn(answer), std::future::pending()).await
+    };
+    tokio::select! {
+        body = async { text(transport.send(&edge, request("/who"), Instant::now() + PATIENCE).await.unwrap()).await } => {
+            assert_eq!(body, "server dc1");
+        }
+        ended = open_tunnel => panic!("the tunnel ended: {ended:?}"),
+    }
+}
+
+#[tokio::test]
 async fn a_gateway_that_takes_no_such_connections_refuses_them() {
     let ca = ca();
     let gateway = Node::tls(&pki::server(&ca, "dc1"), ClientAuth::Server(None)).await;

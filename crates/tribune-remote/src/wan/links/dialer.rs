@@ -172,7 +172,10 @@ impl Links {
                     // Older versions do not say whether they can connect.
                     link.owes_tunnel |= *peer == PeerQuality::Older;
                 }
-                Err(failure) if has_called && !failure.is_rejected && link.needs_tunnel != Some(true) => {
+                // The peer may have called during this probe.
+                Err(failure)
+                    if (has_called || link.has_called) && !failure.is_rejected && link.needs_tunnel != Some(true) =>
+                {
                     (link.needs_tunnel, link.reported) = (Some(true), table.directory.next_sequence());
                 }
                 Err(_) => {}
