@@ -135,3 +135,23 @@ impl StateChange<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_keeps_only_the_bans_of_other_datacenters_from_the_snapshot() {
+        let name = |text: &str| DatacenterName::new(text).unwrap();
+        let identity = DatacenterIdentity { datacenter: name("own"), cluster: ClusterId("one".into()) };
+        let mut running = FederationTable { identity: Some(identity), ..FederationTable::default() };
+        running.edit_entry(&name("removed-later"), DatacenterEntry::remove);
+        let mut restored = FederationTable::default();
+        restored.edit_entry(&name("removed-earlier"), DatacenterEntry::remove);
+        restored.edit_entry(&name("own"), DatacenterEntry::remove);
+        restored.edit_entry(&name("member"), |entry| entry.cluster = Some(ClusterId("two".into())));
+        restored.take_over_from(&running, Index(9));
+        let entries: Vec<_> = restored.datacenters().map(|entry| (entry.name.as_str(), entry.is_removed)).collect();
+        assert_eq!(entries, [("removed-earlier", true), ("removed-later", true)]);
+    }
+}

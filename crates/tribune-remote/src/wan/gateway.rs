@@ -186,6 +186,10 @@ impl Gateway {
         metrics::counter!("tribune.wan.answered", "datacenter" => from.to_string()).increment(1);
         accept_origin(&mut request);
         let client: Option<ClientAddress> = request.extensions().get().copied();
+        if call.is_none() && self.forwarder.topology().is_restricted(from) {
+            // It may only read, so it must not make this server buffer a body.
+            *request.body_mut() = Body::empty();
+        }
         let mut forwarded = request::collect_request(target, request).await?;
         if let Some(call) = call {
             forwarded.kind = call_kind(call, &forwarded.body);

@@ -211,9 +211,8 @@ async fn a_gateway_that_does_not_know_us_yet_is_passed_over() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn one_datacenter_cannot_take_all_places() {
-    let world = World::default();
+/// Returns a dc2 gateway that is federated with dc1 and dc3, and takes a minute to serve `/v1/kv/slow`.
+fn slow_gateway(world: &World) -> Router {
     world.put_echo("dc1", "a", Duration::ZERO);
     world.put_echo("dc3", "c", Duration::ZERO);
     let forwarder = world.forwarder("dc2");
@@ -229,15 +228,21 @@ async fn one_datacenter_cannot_take_all_places() {
         }
         api("dc2", request).await
     });
-    let gateway = Gateway::router(dc("dc2"), inner, rpc, forwarder);
-    let ask = |from: &'static str, uri: &'static str| {
-        let mut request = get(uri);
-        request.headers_mut().insert("x-tribune-via", from.parse().unwrap());
-        let (role, datacenter) = (PeerRole::Server, dc(from));
-        request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
-        let gateway = gateway.clone();
-        async move { gateway.oneshot(request).await.unwrap().status().as_u16() }
-    };
+    Gateway::router(dc("dc2"), inner, rpc, forwarder)
+}
+
+/// Sends a request from a server of the last datacenter in `via`, and returns the status.
+async fn status_of(gateway: Router, via: &'static str, mut request: Request<Body>) -> u16 {
+    request.headers_mut().insert("x-tribune-via", via.parse().unwrap());
+    let (role, datacenter) = (PeerRole::Server, dc(via.rsplit(',').next().unwrap()));
+    request.extensions_mut().insert(PeerIdentity { role, datacenter, expires: UNIX_EPOCH });
+    gateway.oneshot(request).await.unwrap().status().as_u16()
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_datacenter_cannot_take_all_places() {
+    let gateway = slow_gateway(&World::default());
+    let ask = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
     let waiting: Vec<_> = (0..5000).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow?index=1"))).collect();
     let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(ask("dc1", "/v1/kv/slow"))).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -248,4 +253,28 @@ async fn one_datacenter_cannot_take_all_places() {
         assert_eq!(status.unwrap(), 200);
     }
     assert_eq!(ask("dc1", "/v1/kv/a").await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn relayed_requests_count_against_the_limits_of_their_origin() {
+    let gateway = slow_gateway(&World::default());
+    let ask = |via: &'static str, uri: &'static str| status_of(gateway.clone(), via, get(uri).map(Body::new));
+    let slow: Vec<_> = (0..4096).map(|_| tokio::spawn(ask("dc3,dc1", "/v1/kv/slow"))).collect();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!((ask("dc3", "/v1/kv/a").await, ask("dc1", "/v1/kv/a").await), (429, 200));
+    for status in futures::future::join_all(slow).await {
+        assert_eq!(status.unwrap(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_of_a_restricted_datacenter_is_denied_without_reading_its_body() {
+    let world = World::default();
+    let gateway = slow_gateway(&world);
+    world.topology("dc2").restrict("dc1");
+    for uri in ["/v1/snapshot", "/v1/kv/a", "/v1/kv/a?dc=dc3"] {
+        let endless = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+        let status = status_of(gateway.clone(), "dc1", Request::put(uri).body(endless).unwrap());
+        assert_eq!(tokio::time::timeout(Duration::from_secs(1), status).await, Ok(403), "{uri}");
+    }
 }

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tribune_core::federation::RemoteCatalogs;
-use tribune_core::{Authority, CallError, DatacenterName, FoldedName, NoAccessControl};
+use tribune_core::{Authority, CallError, DatacenterName, FoldedName, FoundRecords, NoAccessControl};
 use tribune_remote::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStore};
 
 use crate::restriction::export;
 use crate::topology::direct_route;
-use crate::world::{Link, Shelf, World, dc, get};
+use crate::world::{Link, Shelf, World, dc, get, no_leader};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -156,6 +156,23 @@ async fn a_silent_link_is_suspected_by_a_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failover_does_not_wait_for_a_leaderless_member_without_the_service() {
+    let ((world, hub), office) = (world(), Arc::new(Shelf::default()));
+    office.register("api", "n1");
+    world.put_server("office", "office", office, Router::new());
+    let shop = start(&world, config());
+    assert_eq!(shop.count("api").await, Ok((0, None)));
+    *hub.refuses.lock().unwrap() = Some(no_leader());
+    sleep(5 * SECOND).await;
+    let local = FoundRecords::new(dc("shop-1"), Arc::default(), Authority::anonymous());
+    let (order, service) = ([dc("hub"), dc("office")], FoldedName::new("api"));
+    let has_instances = |found: &FoundRecords| found.state.view(&found.authority).instances("api").next().is_some();
+    let records = timeout(SECOND, shop.mirror.first_match(&local, &order, &service, &has_instances)).await.unwrap();
+    assert_eq!(records.parts[0].datacenter, dc("office"));
+    assert_eq!(records.unreachable, [dc("hub")]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn replicated_services_survive_a_restart_unless_the_store_is_corrupt() {
     let (world, _) = world();
     let store = Arc::new(MemoryMirrorStore::default());
@@ -171,6 +188,26 @@ async fn replicated_services_survive_a_restart_unless_the_store_is_corrupt() {
         bytes[middle] ^= 1;
     }
     assert!(is_unknown(start(&world, config()).count("db").await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_during_a_partition_keeps_a_service_cached_after_a_crash() {
+    let (world, _) = world();
+    let store = Arc::new(MemoryMirrorStore::default());
+    let config = || MirrorConfig { max_stale: 600 * SECOND, store: Some(store.clone()), ..config() };
+    let shop = start(&world, config());
+    assert_eq!(shop.count("web").await, Ok((1, None)));
+    sleep(500 * SECOND).await;
+    // This confirms the cache without using `web`, which is due to be forgotten in 100 s.
+    assert_eq!(shop.count("db").await, Ok((1, None)));
+    partition(&world);
+    sleep(60 * SECOND).await;
+    assert!(matches!(shop.count("web").await, Ok((1, Some(_)))));
+    sleep(10 * SECOND).await;
+    drop(shop);
+    let restarted = start(&world, config());
+    sleep(200 * SECOND).await;
+    assert!(matches!(restarted.count("web").await, Ok((1, Some(_)))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -131,6 +131,25 @@ async fn blocking_queries_follow_the_exports_and_not_hidden_services() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn revoking_an_export_increases_the_index_of_a_blocking_query() {
+    let (world, hub) = world();
+    world.topology("hub").restrict("shop-1");
+    let shop = world.forwarder("shop-1");
+    let index_after = async |seen: u64| {
+        let (_, headers, _) = ask(&shop, "hub", &format!("/v1/health/service/billing?index={seen}&wait=60s")).await;
+        headers["x-consul-index"].to_str().unwrap().parse::<u64>().unwrap()
+    };
+    let revoke = async {
+        sleep(SECOND).await;
+        export(&hub, &["secret"]);
+    };
+    let before = index_after(0).await;
+    let (after, ()) = tokio::join!(index_after(before), revoke);
+    assert!(after > before, "{before} {after}");
+    assert_eq!(Index(after), hub.newest().index_of(&Topic::Config));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reload_applies_to_a_waiting_query() {
     let (world, hub) = world();
     let (shop, restrict) = (world.forwarder("shop-1"), async {

@@ -212,6 +212,23 @@ async fn a_datacenter_that_is_not_admitted_gets_no_feed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restricted_datacenter_that_denies_its_feed_gets_no_token() {
+    for is_restricted in [false, true] {
+        let (world, far) = (World::default(), Arc::new(Shelf::default()));
+        world.put_echo("dc1", "home", Duration::ZERO);
+        world.put_guarded_server(("dc2", "far"), far.clone(), Router::new(), Arc::new(Guard("dc2", far.clone())));
+        far.register("web", "f1");
+        put_reader(&far, 1, "global", &[], false);
+        if is_restricted {
+            world.topology("dc1").restrict("dc2");
+        }
+        let (running, caller) = (start_mirror(&world, &Arc::default()), Authority::Bearer(TokenSecret::new("global")));
+        assert_eq!(running.count_as("dc2", "web", &caller).await, Ok((usize::from(!is_restricted), None)));
+        assert_eq!(world.sent().iter().any(|sent| sent.headers.contains_key("x-consul-token")), !is_restricted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_datacenter_that_is_not_admitted_sees_no_token_as_target_or_as_relay() {
     let (world, home) = (World::default(), Arc::new(Shelf::default()));
     world.put_echo("edge", "e", Duration::ZERO);

@@ -353,3 +353,27 @@ impl LinkTable {
 fn lists(entry: &DatacenterEntry, other: &DatacenterName) -> bool {
     entry.current_servers().any(|(_, server)| server.via.contains(other))
 }
+
+#[cfg(test)]
+mod tests {
+    use tribune_core::federation::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn reports_are_limited_in_number_and_in_the_length_of_the_cluster_id() {
+        let name = |text: &str| DatacenterName::new(text).unwrap();
+        for (count, id_bytes, expected) in
+            [(DATACENTERS_MAX + 1, 1, DATACENTERS_MAX), (1, NAME_BYTES_MAX, 1), (1, NAME_BYTES_MAX + 1, 0)]
+        {
+            let (mut table, now) = (LinkTable::new(name("edge"), None), Instant::now());
+            table.links.insert(name("hub"), DatacenterLink::new(now));
+            let report = LinkReport { cluster: Some(ClusterId("x".repeat(id_bytes).into())), round_trip: None };
+            let reports = (0..count).map(|number| (name(&format!("dc{number}")), Some(report.clone()))).collect();
+            let from = NodeEndpoint { address: ([10, 0, 0, 1], 8302).into(), datacenter: name("hub") };
+            table.apply_reports(&from, None, &LinkUpdate { reports, ..LinkUpdate::default() }, now);
+            let link = &table.links[&from.datacenter];
+            assert_eq!((link.reports.len(), link.reported_names.len()), (expected, expected), "{count} {id_bytes}");
+        }
+    }
+}

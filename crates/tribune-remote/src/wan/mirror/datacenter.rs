@@ -52,7 +52,7 @@ pub(super) struct DatacenterMirror {
     pub(super) last_use: Instant,
     /// The memory for the summaries, in bytes.
     pub(super) summary_bytes: usize,
-    /// The confirmation time in the saved copy. `None` if more than that has changed since.
+    /// The last activity in the saved copy. `None` if more than that has changed since.
     pub(super) saved: Option<Instant>,
     pub(super) signals: Arc<FollowerSignals>,
 }
@@ -112,6 +112,11 @@ impl DatacenterMirror {
             Topic::Service(name) => self.services.get(name).map(|summary| summary.index),
             _ => Some(self.nodes_index).filter(|_| *topic == Topic::Nodes),
         }
+    }
+
+    /// Returns the time of the last confirmation or read.
+    pub(super) fn last_activity(&self) -> Instant {
+        self.confirmed_at.max(self.last_use)
     }
 
     /// Adds a topic to the next call.

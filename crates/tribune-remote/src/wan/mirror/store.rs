@@ -21,8 +21,8 @@ use crate::rpc::FeedCursor;
 /// Interval at which changes are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An unchanged copy is saved again for its confirmation time after this share of `max_stale`, or after
-/// [`RESAVE_INTERVAL_MAX`]. After a crash, data seems older by up to that time.
+/// An unchanged copy is saved again for its times of confirmation and use after this share of `max_stale`, or
+/// after [`RESAVE_INTERVAL_MAX`]. After a crash, data seems older by up to that time.
 const RESAVES_PER_MAX_STALE: u32 = 16;
 const RESAVE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
@@ -76,15 +76,15 @@ impl CatalogMirror {
         }
     }
 
-    /// Saves the datacenters that have changed, or whose saved confirmation time lags by more than `lag_max`.
+    /// Saves the datacenters that have changed, or whose saved times lag by more than `lag_max`.
     async fn save_older_than(&self, lag_max: Duration) {
         let Some(store) = self.0.config.store.clone().filter(|_| !self.0.config.max_stale.is_zero()) else { return };
         let mut stored = self.0.stored.lock().await;
         let (mut current, mut changed) = (Vec::new(), Vec::new());
         for (name, mirror) in self.0.datacenters.lock().iter_mut().filter(|(_, mirror)| mirror.cursor.is_some()) {
             current.push(name.clone());
-            if mirror.saved.is_none_or(|saved| mirror.confirmed_at - saved > lag_max) {
-                mirror.saved = Some(mirror.confirmed_at);
+            if mirror.saved.is_none_or(|saved| mirror.last_activity() - saved > lag_max) {
+                mirror.saved = Some(mirror.last_activity());
                 changed.extend(SavedMirror::new(name, mirror));
             }
         }
@@ -171,7 +171,7 @@ impl SavedMirror {
         (mirror.cursor, mirror.default_policy, mirror.is_lost) = (Some(self.cursor), self.default_policy, true);
         (mirror.services_index, mirror.nodes_index) = (self.services_index, self.nodes_index);
         (mirror.empty, mirror.last_use) = (state_without_services(self.services_index), instant(self.last_use)?);
-        mirror.saved = Some(mirror.confirmed_at);
+        mirror.saved = Some(mirror.last_activity());
         self.services.into_iter().for_each(|summary| mirror.insert_summary(summary));
         for SavedSlice { topic, content, is_base, outdated, last_use } in self.slices {
             let content = match content {
