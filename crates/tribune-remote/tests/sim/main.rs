@@ -41,7 +41,7 @@ use random_run::CHAOS;
 use world::Outcome;
 
 /// Seeds of a usual test run.
-const SEEDS: u64 = 2;
+const SEEDS: u64 = 4;
 /// Duration of the fault injection when only traces are compared.
 const SHORT: Duration = Duration::from_secs(15);
 

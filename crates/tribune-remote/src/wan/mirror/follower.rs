@@ -11,7 +11,7 @@ use tribune_core::federation::ClusterId;
 use tribune_core::{Authority, DatacenterName, Index, Topic};
 
 use super::CatalogMirror;
-use super::datacenter::{DatacenterMirror, FollowerSignals};
+use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror, FollowerSignals};
 use super::slice::{EncodedSlice, MirroredSlice};
 use crate::forward::error::ForwardError;
 use crate::forward::target::NodeCall;
@@ -119,6 +119,8 @@ impl CatalogMirror {
         loop {
             let _ = timeout(WAITING_INTERVAL, signals.wake.notified()).await;
             let heard = self.0.forwarder.topology().route(datacenter).ok().and_then(|route| route.confirmed_at);
+            // A heartbeat does not prove that this call is not stalled, so it must never make the data current.
+            let heard = heard.and_then(|at| at.checked_sub(CURRENT_MAX + CONFIRM_AFTER));
             let is_asked = self.edit(datacenter, |mirror| {
                 mirror.confirmed_at = mirror.confirmed_at.max(heard.unwrap_or(mirror.confirmed_at));
                 mirror.asked_at.is_some()
