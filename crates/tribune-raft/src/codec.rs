@@ -362,7 +362,9 @@ mod tests {
         let unknown = refused(Later::Vanish { everything: true });
         assert!(unknown.contains("Vanish"), "{unknown}");
         let level = refused(Later::RaiseFeatureLevel(999));
-        assert!(level.contains("feature level 999 is in use, but this version supports only up to level"), "{level}");
+        let current = tribune_core::FeatureLevel::CURRENT;
+        let expected = format!("feature level 999 is in use, but this version supports only up to level {current}");
+        assert!(level.contains(&expected), "{level}");
     }
 
     #[test]
