@@ -133,7 +133,8 @@ impl Client {
         // Whoever is on the way to help may be cut off too, and is waited for.
         let is_calm = self.world.network.changed_at() <= sent;
         let since = [there, here].into_iter().flatten().min().filter(|_| target != self.home && is_calm);
-        let alone_for = since.map(|since| sent - since);
+        // A gateway cannot have noticed a partition before it started.
+        let alone_for = since.map(|since| sent - since.max(gateway.started));
         let body = match body {
             Ok(body) => String::from_utf8(body.to_bytes().to_vec()).unwrap(),
             Err(error) => format!("{BROKE_OFF}: {error}"),

@@ -43,6 +43,7 @@ pub(crate) struct Alive {
     pub(crate) mirror: CatalogMirror,
     pub(crate) fate: Arc<Fate>,
     pub(crate) has_restarted: bool,
+    pub(crate) started: Instant,
     layer: DcLayer,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -102,7 +103,8 @@ impl Plan {
         if site.newest().federation().datacenters().next().is_none() {
             tasks.spawn(join(links.clone(), self.others.clone()));
         }
-        Alive { site, links, mirror, fate, has_restarted: life > 1, layer, tasks: Mutex::new(tasks) }
+        let (has_restarted, started) = (life > 1, Instant::now());
+        Alive { site, links, mirror, fate, has_restarted, started, layer, tasks: Mutex::new(tasks) }
     }
 
     fn description(&self) -> WanServer {
