@@ -79,8 +79,9 @@ impl ConnectionPool {
     /// Aborts the connections to a datacenter that are not established yet.
     pub(crate) fn cancel_attempts(&self, datacenter: &DatacenterName) {
         let connections = self.connections.lock();
-        let attempts = connections.iter().filter(|(to, pooled)| to.datacenter == *datacenter && pooled.is_connecting());
-        attempts.for_each(|(_, pooled)| pooled.abort());
+        for (_, pooled) in connections.iter().filter(|(to, _)| to.datacenter == *datacenter) {
+            pooled.cancel_attempt();
+        }
     }
 
     /// Returns the pooled connection to an endpoint, opening one if necessary.
@@ -285,15 +286,25 @@ impl PooledConnection {
 
     /// Closes the connection immediately. In-flight requests fail, and so do those that wait for it to be established.
     pub(crate) fn abort(&self) {
-        self.state.send_modify(|state| {
-            *state = match state {
-                ConnectionState::Connecting => {
-                    ConnectionState::Failed { why: connect_timed_out(), since: Instant::now() }
-                }
-                _ => ConnectionState::Closed,
-            };
+        if !self.cancel_attempt() {
+            self.state.send_replace(ConnectionState::Closed);
+            self.aborted.cancel();
+        }
+    }
+
+    /// Fails the connection if it is not established yet, and returns whether it did.
+    fn cancel_attempt(&self) -> bool {
+        let was_connecting = self.state.send_if_modified(|state| {
+            let is_connecting = matches!(state, ConnectionState::Connecting);
+            if is_connecting {
+                *state = ConnectionState::Failed { why: connect_timed_out(), since: Instant::now() };
+            }
+            is_connecting
         });
-        self.aborted.cancel();
+        if was_connecting {
+            self.aborted.cancel();
+        }
+        was_connecting
     }
 
     /// Stops accepting requests. In-flight requests complete.
