@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{Either, join_all, ready, select};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
@@ -188,15 +188,14 @@ impl DatacenterTransport for FederationTransport {
             let relayed = Box::pin(self.send_by_relay(datacenter, route.relays, &request)).await;
             return relayed.inspect_err(|_| self.topology.suspect(datacenter));
         }
-        let is_rejected = match self.send_directly(datacenter, &request).await {
-            Ok(response) => return self.check_response(datacenter, response),
-            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_call(error, request.kind)),
-            Err(error) => matches!(error, CallError::Refused(_)),
-        };
-        match Box::pin(self.send_by_relay(datacenter, self.neighbors(), &request)).await {
-            Err(ForwardError::Unreachable) if is_rejected => Err(self.not_federated(datacenter)),
-            relayed => relayed,
+        let mut direct = pin!(self.send_directly(datacenter, &request));
+        if request.kind == RequestKind::Read {
+            return match timeout(SUSPECT_AFTER, &mut direct).await {
+                Ok(sent) => self.finish_or_relay(datacenter, sent, &request).await,
+                Err(_) => Box::pin(self.hedge_by_relay(datacenter, direct, &request)).await,
+            };
         }
+        self.finish_or_relay(datacenter, direct.await, &request).await
     }
 
     fn last_contact(&self, datacenter: &DatacenterName) -> Option<Instant> {
@@ -244,6 +243,49 @@ impl FederationTransport {
             RequestKind::Wait(_) | RequestKind::Watch(_) | RequestKind::Write => sending.await,
         };
         sent.inspect_err(|_| self.topology.suspect(datacenter))
+    }
+
+    /// Returns the result of a direct attempt, or relays the request if it was not processed.
+    async fn finish_or_relay(
+        &self,
+        datacenter: &DatacenterName,
+        sent: Result<Response<RemoteBody>, CallError>,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let is_rejected = match sent {
+            Ok(response) => return self.check_response(datacenter, response),
+            Err(error @ CallError::Unknown(_)) => return Err(ForwardError::from_call(error, request.kind)),
+            Err(error) => matches!(error, CallError::Refused(_)),
+        };
+        match Box::pin(self.send_by_relay(datacenter, self.neighbors(), request)).await {
+            Err(ForwardError::Unreachable) if is_rejected => Err(self.not_federated(datacenter)),
+            relayed => relayed,
+        }
+    }
+
+    /// Completes a slow read. If the datacenter has sent nothing since, the read is also relayed, so that the direct
+    /// link and those of the relays are found silent at the same time. The relayed result counts only if the direct
+    /// attempt fails, because a relay may reject or restrict what the target allows.
+    async fn hedge_by_relay(
+        &self,
+        datacenter: &DatacenterName,
+        direct: impl Future<Output = Result<Response<RemoteBody>, CallError>> + Unpin,
+        request: &BalancedRequest,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let heard =
+            self.topology.gateways(datacenter).iter().filter_map(|to| self.nodes.last_heard(&to.endpoint)).max();
+        if heard.is_some_and(|heard| heard > request.begun) {
+            return self.finish_or_relay(datacenter, direct.await, request).await;
+        }
+        let relayed = pin!(self.send_by_relay(datacenter, self.neighbors(), request));
+        let (sent, relayed) = match select(direct, relayed).await {
+            Either::Left((sent, relayed)) => (sent, Either::Left(relayed)),
+            Either::Right((relayed, direct)) => (direct.await, Either::Right(ready(relayed))),
+        };
+        match sent {
+            Ok(response) => self.check_response(datacenter, response),
+            Err(_) => relayed.await,
+        }
     }
 
     /// Sends a feed or ACL replication call to the server that the link is connected to.

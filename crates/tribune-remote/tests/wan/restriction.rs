@@ -14,7 +14,7 @@ use tribune_core::{Authority, Catalog, Command, FoldedName, Index, ReadConsisten
 use tribune_remote::WanRoute;
 
 use crate::topology::direct_route;
-use crate::world::{Shelf, World, ask, dc, get, read};
+use crate::world::{Link, Shelf, World, ask, dc, get, read};
 
 const SECOND: Duration = Duration::from_secs(1);
 const WAIT: Duration = Duration::from_secs(60);
@@ -175,4 +175,13 @@ async fn slices_contain_only_exported_services() {
     export(&hub, &["secret"]);
     sleep(2 * SECOND).await;
     assert_eq!((count("billing").await, count("secret").await), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_that_restricts_the_caller_does_not_answer_for_a_slow_link() {
+    let (world, _) = world();
+    world.topology("office").restrict("shop-1");
+    world.link_between("shop-1", "hub", Link::Up(SECOND * 3 / 2));
+    let (status, _, body) = ask(&world.forwarder("shop-1"), "hub", "/v1/health/service/secret").await;
+    assert_eq!((status, body.as_str()), (200, "1"));
 }
