@@ -45,4 +45,4 @@ pub use wan::links::{
 };
 pub use wan::mirror::{CatalogMirror, MirrorConfig, MirrorStore};
 pub use wan::query_failover::PreparedQueryExecutor;
-pub use wan::topology::{WanRoute, WanTopology};
+pub use wan::topology::{FeedHeartbeat, WanRoute, WanTopology};

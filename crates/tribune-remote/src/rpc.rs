@@ -19,9 +19,9 @@ use std::time::Duration;
 pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::call_kind;
-pub(crate) use client::{call_server, send_call, wait_ms};
+pub(crate) use client::{answered_at, call_server, send_call, wait_ms};
 pub(crate) use feed::{
-    FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX,
+    FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX, last_feed_change,
 };
 pub(crate) use lookup::{LookupRequest, LookupResponse, LookupSubject};
 pub(crate) use messages::{

@@ -5,6 +5,7 @@ use std::time::Duration;
 use http::StatusCode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 use tribune_core::{Authority, DatacenterName};
 use tribune_net::{CollectError, collect_body};
 
@@ -18,6 +19,12 @@ use crate::forward::target::NodeCall;
 /// Converts a wait duration to its wire form in milliseconds.
 pub(crate) fn wait_ms(wait: Duration) -> u64 {
     u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the earliest time at which a peer can have answered a call that was sent at `sent` and that it held for
+/// `held_ms`. The arrival of the response says nothing about its age, because a partition may have delayed it.
+pub(crate) fn answered_at(sent: Instant, held_ms: u64) -> Instant {
+    sent + Duration::from_millis(held_ms).min(sent.elapsed())
 }
 
 /// Calls a server of a datacenter with the caller's authority. Returns the decoded response and its length in bytes.

@@ -19,7 +19,7 @@ use tribune_core::state::{NodeRecords, SummaryChanges};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
 
 use super::server::bounded_response;
-use super::{RpcService, decode_message, encode_message};
+use super::{RpcService, decode_message, encode_message, wait_ms};
 use crate::forward::error::ForwardError;
 use crate::forward::request::RequestKind;
 use crate::forward::response_body::RemoteBody;
@@ -76,6 +76,9 @@ pub(crate) enum FeedResponse {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FeedChanges {
     pub(crate) cursor: FeedCursor,
+    /// The time from the arrival of the call until its state was read, in milliseconds.
+    #[serde(default)]
+    pub(crate) held_ms: u64,
     /// Whether the summaries are complete, and the caller's slices are no base for further changes.
     pub(crate) is_full: bool,
     pub(crate) is_leaderless: bool,
@@ -103,6 +106,11 @@ struct FeedView {
     default_policy: Option<DefaultPolicy>,
 }
 
+/// Returns the index of the last change that can affect a feed.
+pub(crate) fn last_feed_change(state: &State) -> Index {
+    state.index_of(&Topic::Catalog).max(state.index_of(&Topic::Config)).max(state.restored().at)
+}
+
 impl FeedRequest {
     fn wait(&self) -> Duration {
         Duration::from_millis(self.wait_ms).min(FEED_WAIT_MAX)
@@ -121,12 +129,13 @@ impl RpcService {
         caller: &RemoteCaller,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let request: FeedRequest = decode_message(body)?;
-        let until = Instant::now() + request.wait();
+        let received = Instant::now();
         loop {
-            let wait = until.saturating_duration_since(Instant::now()).min(RECHECK_INTERVAL);
+            let held = received.elapsed();
+            let wait = request.wait().saturating_sub(held).min(RECHECK_INTERVAL);
             let seen = match self.feed_view(&request, caller) {
                 Ok(view) if wait.is_zero() || view.has_news(request.cursor.as_ref()) => {
-                    return bounded_response(view.encode(request).await?);
+                    return bounded_response(view.encode(request, held).await?);
                 }
                 Ok(view) => view.state.index(),
                 Err(FeedResponse::Denied) if request.was_denied && !wait.is_zero() => Index(u64::MAX),
@@ -202,16 +211,16 @@ impl FeedView {
             || self.nodes_index(known.index, &summaries).is_some()
     }
 
-    async fn encode(self, request: FeedRequest) -> Result<Bytes, ForwardError> {
+    async fn encode(self, request: FeedRequest, held: Duration) -> Result<Bytes, ForwardError> {
         let is_small = request.wanted.is_empty() && request.cursor.is_some();
-        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request)?)));
+        let encode = move || encode_message(&FeedResponse::Changes(Box::new(self.into_changes(&request, held)?)));
         match is_small {
             true => encode(),
             false => tokio::task::spawn_blocking(encode).await.unwrap_or(Err(ForwardError::Unreachable)),
         }
     }
 
-    fn into_changes(self, request: &FeedRequest) -> Result<FeedChanges, ForwardError> {
+    fn into_changes(self, request: &FeedRequest, held: Duration) -> Result<FeedChanges, ForwardError> {
         let changes = self.summaries_after(request.cursor.as_ref());
         let (is_full, known) = (changes.is_none(), request.cursor.as_ref().map_or(Index(0), |known| known.index));
         let all = || self.state.summaries_after(Index(0), |service| self.is_visible(service));
@@ -229,6 +238,7 @@ impl FeedView {
             }
         }
         Ok(FeedChanges {
+            held_ms: wait_ms(held),
             is_full,
             is_leaderless: self.is_leaderless,
             default_policy: self.default_policy,

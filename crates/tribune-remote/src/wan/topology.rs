@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::Instant;
-use tribune_core::DatacenterName;
 use tribune_core::federation::ClusterId;
+use tribune_core::{DatacenterName, Index};
 use tribune_net::{EndpointDiscovery, NodeEndpoint};
 
 use crate::forward::error::ForwardError;
@@ -68,6 +68,17 @@ pub struct WanRoute {
     pub has_older_servers: bool,
     /// When its direct link last showed that it has a leader.
     pub confirmed_at: Option<Instant>,
+    /// The last heartbeat of its direct link.
+    pub heartbeat: Option<FeedHeartbeat>,
+}
+
+/// A statement by a datacenter with a leader about its latest change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FeedHeartbeat {
+    /// A time at or before the statement.
+    pub at: Instant,
+    /// The index of the last change that its feed reports.
+    pub index: Index,
 }
 
 impl WanRoute {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tribune_core::Timestamp;
 use tribune_core::federation::{FederationChange, LinkState};
 
@@ -230,6 +230,48 @@ fn a_stall_or_a_longer_round_trip_fails_no_request() {
         let gateways = world.gateways(&[1, 2]);
         let requests = gateways.iter().flat_map(|gateway| (0..160).map(|delay| request(gateway, delay)));
         tokio::join!(faults, join_all(requests));
+    });
+}
+
+#[test]
+fn the_direct_link_and_the_relay_are_found_silent_together() {
+    let build = |world: &mut World| add_all(world, &[1, 1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1, 2]).await;
+        world.recover(&[0, 1, 2]).await;
+        let (gateway, name) = (&world.gateways(&[1])[0], &world.sites[0].name);
+        isolate(world, 0);
+        let isolated = Instant::now();
+        assert_eq!(world.ask(gateway, 0).await, (500, UNREACHABLE.to_owned()));
+        assert!(isolated.elapsed() < 5 * SECOND, "{:?}", isolated.elapsed());
+        sleep_until(isolated + 12 * SECOND).await;
+        let lost_for = gateway.links.lost_for(name).unwrap();
+        assert!((10 * SECOND..=12 * SECOND).contains(&lost_for), "{lost_for:?}");
+    });
+}
+
+#[test]
+fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
+    let build = |world: &mut World| add_all(world, &[1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        world.recover(&[0, 1]).await;
+        let (gateway, source) = (&world.gateways(&[1])[0], &world.sites[0]);
+        sleep(MINUTE).await;
+        let age = || gateway.mirror.cache_age(&source.name).unwrap();
+        assert!(age() < 8 * SECOND, "heartbeats confirm an idle cache: {:?}", age());
+        world.within(MINUTE, "a heartbeat", async || age() < 2 * SECOND).await;
+        // The response with the first change arrives three seconds late, and the next call does not get through.
+        let (sources, readers) = (world.addresses(0), world.addresses(1));
+        cut_all(world, &sources, &readers, true);
+        source.change();
+        sleep(SECOND / 10).await;
+        source.change();
+        sleep(3 * SECOND).await;
+        mend_all(world);
+        cut_all(world, &readers, &sources, true);
+        sleep(SECOND).await;
+        assert!(age() >= 4 * SECOND, "{:?}", age());
     });
 }
 

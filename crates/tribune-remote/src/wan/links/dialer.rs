@@ -150,6 +150,7 @@ impl Links {
         let take_call =
             |table: &mut LinkTable| table.links.get_mut(datacenter).map(|it| std::mem::take(&mut it.has_called));
         let has_called = take_call(&mut self.0.table.write()).unwrap_or_default();
+        let started = Instant::now();
         let result = tokio::select! {
             biased;
             result = self.try_servers(datacenter) => result,
@@ -166,6 +167,7 @@ impl Links {
         self.update(|table| {
             table.set_health(datacenter, health);
             let Some(link) = table.links.get_mut(datacenter) else { return };
+            link.failing_since = result.is_err().then(|| link.failing_since.unwrap_or(started));
             match &result {
                 Ok((_, peer)) => {
                     link.last_contact = Some(Instant::now());
@@ -241,7 +243,11 @@ impl Links {
                 return;
             }
             match started.elapsed().checked_sub(wait) {
-                Some(round_trip) => self.record_round_trip(datacenter, round_trip),
+                Some(beyond_wait) => {
+                    // A change may have ended the call just before its wait was over.
+                    let heartbeat = self.read_link(datacenter, |link| link.heartbeat);
+                    self.record_round_trip(datacenter, heartbeat.map_or(beyond_wait, |it| it.at.elapsed()));
+                }
                 // Bounds the rate of a peer that never blocks.
                 None => sleep_until(started + PROBE_INTERVAL_MIN).await,
             }
@@ -252,10 +258,13 @@ impl Links {
         self.update(|table| {
             let Some(link) = table.links.get_mut(datacenter) else { return };
             let old = link.distance.stable;
-            // Peers need the distance only roughly, and each report wakes all of them.
-            let is_far_off = |new: Duration| old.is_none_or(|old| old.abs_diff(new) > REPORTED_CHANGE_MIN);
-            if link.distance.record(sample, Instant::now()) && link.distance.stable.is_some_and(is_far_off) {
-                link.reported = table.directory.next_sequence();
+            link.distance.record(sample, Instant::now());
+            match old.zip(link.distance.stable) {
+                None => link.reported = table.directory.next_sequence(),
+                Some((old, new)) if old.abs_diff(new) > REPORTED_CHANGE_MIN => {
+                    link.reported = table.directory.next_deferred_sequence();
+                }
+                Some(_) => {}
             }
         });
     }

@@ -44,6 +44,8 @@ pub(super) struct DatacenterDirectory {
     pub(super) own: DatacenterName,
     /// Increases with each change that peers have to learn.
     pub(super) sequence: u64,
+    /// The sequence number of the last change that cannot wait for the next heartbeat.
+    pub(super) urgent_sequence: u64,
     entries: BTreeMap<DatacenterName, (DatacenterEntry, u64)>,
     digest: DirectoryDigest,
     /// This server's name and description, which overrule what others say about it.
@@ -58,6 +60,7 @@ impl DatacenterDirectory {
             own,
             address_filter,
             sequence: 0,
+            urgent_sequence: 0,
             entries: BTreeMap::new(),
             digest: DirectoryDigest::new(),
             own_server: None,
@@ -96,6 +99,12 @@ impl DatacenterDirectory {
     }
 
     pub(super) fn next_sequence(&mut self) -> u64 {
+        self.urgent_sequence = self.next_deferred_sequence();
+        self.sequence
+    }
+
+    /// Returns the sequence number for a change that peers learn with their next heartbeat.
+    pub(super) fn next_deferred_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
     }

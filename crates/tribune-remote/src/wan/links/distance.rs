@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The weight of a new measurement in the smoothed round-trip time.
+/// The weight of a measurement that exceeds the smoothed round-trip time. A lower one replaces it, because queues and
+/// busy servers only ever add time.
 const SMOOTHING: f64 = 0.3;
 /// The relative change of the round-trip time below which the distance stays as it is.
 const CHANGE_MIN: f64 = 0.2;
@@ -21,19 +22,19 @@ pub(super) struct LinkDistance {
 }
 
 impl LinkDistance {
-    /// Records a measurement, and returns whether the stable distance has changed.
-    pub(super) fn record(&mut self, sample: Duration, now: Instant) -> bool {
+    /// Records a measurement.
+    pub(super) fn record(&mut self, sample: Duration, now: Instant) {
         let smoothed = self.round_trip.map_or(sample, |old| old.mul_f64(1.0 - SMOOTHING) + sample.mul_f64(SMOOTHING));
+        let smoothed = smoothed.min(sample);
         self.round_trip = Some(smoothed);
         if let Some(stable) = self.stable {
             let differs = |time: Duration| time.abs_diff(stable) > stable.mul_f64(CHANGE_MIN);
             self.differs_since = (differs(sample) && differs(smoothed)).then(|| self.differs_since.unwrap_or(now));
             if self.differs_since.is_none_or(|since| now - since < CHANGE_TIME_MIN) {
-                return false;
+                return;
             }
         }
         (self.stable, self.differs_since) = (Some(smoothed), None);
-        true
     }
 }
 
@@ -46,12 +47,22 @@ mod tests {
         let (mut distance, start) = (LinkDistance::default(), Instant::now());
         let mut record = |millis, seconds: std::ops::Range<u64>| {
             let at = |second| start + Duration::from_secs(second);
-            seconds.filter(|second| distance.record(Duration::from_millis(millis), at(*second))).count()
+            seconds.for_each(|second| distance.record(Duration::from_millis(millis), at(second)));
+            distance.stable.unwrap().as_secs_f64().mul_add(1000.0, 0.5) as u64
         };
-        assert_eq!(record(100, 0..10), 1);
-        assert_eq!(record(115, 10..200), 0);
-        assert_eq!(record(500, 200..250), 0);
-        assert_eq!(record(100, 250..300), 0);
-        assert_eq!(record(130, 300..400), 1);
+        assert_eq!(record(100, 0..10), 100);
+        assert_eq!(record(115, 10..200), 100);
+        assert_eq!(record(500, 200..250), 100);
+        assert_eq!(record(100, 250..300), 100);
+        assert_eq!(record(130, 300..400), 130);
+    }
+
+    #[test]
+    fn a_slow_first_measurement_is_forgotten_after_two_heartbeats() {
+        let (mut distance, start) = (LinkDistance::default(), Instant::now());
+        for (minute, millis) in [900, 5, 5].into_iter().enumerate() {
+            distance.record(Duration::from_millis(millis), start + CHANGE_TIME_MIN * minute as u32);
+        }
+        assert!(distance.stable.is_some_and(|stable| stable <= Duration::from_millis(5)), "{distance:?}");
     }
 }

@@ -15,9 +15,9 @@ use super::table::PeerQuality;
 use super::{Links, no_state_error};
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::target::NodeCall;
-use crate::rpc::{ANSWER_BYTES_MAX, COLLECT_MAX, decode_message, encode_message, wait_ms};
+use crate::rpc::{ANSWER_BYTES_MAX, COLLECT_MAX, answered_at, decode_message, encode_message, wait_ms};
 use crate::wan::gateway::NOT_AVAILABLE;
-use crate::wan::topology::WanTopology;
+use crate::wan::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
 const ANNOUNCED_SERVERS_MAX: usize = 8;
@@ -50,13 +50,14 @@ impl Links {
         introduces: bool,
     ) -> Result<PeerQuality, LinkFailure> {
         let cursor = self.0.table.read().links.get(&to.datacenter).and_then(|link| link.cursor);
+        let sent = Instant::now();
         let mut response = self.call(transport, to, cursor, wait, introduces).await?;
         if matches!(response, Some(LinkResponse::UnknownCaller)) {
             response = self.call(transport, to, cursor, Duration::ZERO, true).await?;
         }
         match response {
             None => Ok(PeerQuality::Older),
-            Some(LinkResponse::Update(update)) => self.apply_update(to, cursor, &update),
+            Some(LinkResponse::Update(update)) => self.apply_update(to, cursor, &update, sent),
             Some(LinkResponse::UnknownCaller) => Err(CallError::Refused("the directory is full".to_owned()).into()),
             Some(LinkResponse::Rejected(mut rejection)) => {
                 let mut table = self.0.table.write();
@@ -119,6 +120,7 @@ impl Links {
         from: &NodeEndpoint,
         asked: Option<LinkCursor>,
         update: &LinkUpdate,
+        sent: Instant,
     ) -> Result<PeerQuality, LinkFailure> {
         let (peer, now) = (&from.datacenter, Instant::now());
         let entries = || update.entries.iter().filter(|entry| entry.is_within_limits());
@@ -142,6 +144,10 @@ impl Links {
                 table.directory.forget_own_rejection();
             }
             table.apply_reports(from, asked, update, now);
+            if let Some(link) = table.links.get_mut(peer).filter(|link| link.endpoint() == Some(from)) {
+                link.heartbeat =
+                    update.feed.map(|(held_ms, index)| FeedHeartbeat { at: answered_at(sent, held_ms), index });
+            }
         });
         Ok(if update.is_leaderless { PeerQuality::Leaderless } else { PeerQuality::Current })
     }

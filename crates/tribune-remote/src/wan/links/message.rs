@@ -1,8 +1,8 @@
 //! The messages of a link: a long poll for changes to the peer's directory and to what the peer can reach.
 
 use serde::{Deserialize, Serialize};
-use tribune_core::DatacenterName;
 use tribune_core::federation::{ClusterId, DatacenterEntry, NameConflict, Promotion};
+use tribune_core::{DatacenterName, Index};
 
 use super::digest::DirectoryDigest;
 
@@ -41,6 +41,10 @@ pub(super) struct LinkUpdate {
     pub(super) cursor: Option<LinkCursor>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_leaderless: bool,
+    /// For how long the responder held the call, in milliseconds, and the index of the last change that its feed
+    /// reports. `None` without a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) feed: Option<(u64, Index)>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) entries: Vec<DatacenterEntry>,
     /// The responder's direct links. `None` means that it has none to that datacenter.

@@ -11,7 +11,7 @@ use tribune_core::{Authority, DatacenterName, Topic};
 use super::message::{LinkCursor, LinkRequest, LinkResponse, LinkUpdate};
 use super::{HEARTBEAT_MAX, Links, no_state_error};
 use crate::forward::error::ForwardError;
-use crate::rpc::{decode_message, encode_message};
+use crate::rpc::{decode_message, encode_message, last_feed_change, wait_ms};
 use crate::wan::topology::WanTopology;
 
 /// Time for which changes are collected before a waiting call returns. Changes come in bursts when a datacenter joins.
@@ -19,7 +19,7 @@ const BATCH_TIME: Duration = Duration::from_millis(100);
 
 impl Links {
     pub(super) async fn respond(&self, from: &DatacenterName, request: &[u8]) -> Result<Bytes, ForwardError> {
-        let request: LinkRequest = decode_message(request)?;
+        let (request, received): (LinkRequest, _) = (decode_message(request)?, Instant::now());
         if self.identity().is_none() {
             return Err(ForwardError::refused(StatusCode::SERVICE_UNAVAILABLE, no_state_error().reason()));
         }
@@ -46,7 +46,7 @@ impl Links {
         let known = request.cursor.filter(|cursor| cursor.0 == process).map_or(0, |cursor| cursor.1);
         let wait = Duration::from_millis(request.wait_ms).min(HEARTBEAT_MAX);
         if !wait.is_zero() {
-            let changed = self.wait_for(|table| (table.directory.sequence > known).then_some(()));
+            let changed = self.wait_for(|table| (table.directory.urgent_sequence > known).then_some(()));
             if timeout(wait, changed).await.is_ok() {
                 sleep(BATCH_TIME).await;
             }
@@ -55,10 +55,12 @@ impl Links {
             return encode_message(&LinkResponse::UnknownCaller);
         }
         let is_leaderless = !self.0.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted);
+        let held_ms = wait_ms(received.elapsed());
+        let feed = self.state().filter(|_| !is_leaderless).map(|state| (held_ms, last_feed_change(&state)));
         let update = {
             let table = self.0.table.read();
             let cursor = Some(LinkCursor(process, table.directory.sequence));
-            LinkUpdate { cursor, is_leaderless, ..table.update_after(known, from, request.digest.as_ref()) }
+            LinkUpdate { cursor, is_leaderless, feed, ..table.update_after(known, from, request.digest.as_ref()) }
         };
         encode_message(&LinkResponse::Update(update))
     }

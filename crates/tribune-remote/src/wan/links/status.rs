@@ -13,6 +13,8 @@ use super::{Links, VERDICT_TIMEOUT};
 
 /// Interval at which [`Links::check`] looks at the results of its probes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum time from a first failed probe until the relays have failed too. After that, a relay did work.
+const DETECTION_MAX: Duration = VERDICT_TIMEOUT.saturating_mul(2);
 
 impl Links {
     /// Probes the links that have been quiet for a few seconds, and waits for the results.
@@ -41,11 +43,13 @@ impl Links {
         }
     }
 
-    /// Returns for how long a datacenter has been unreachable or rejected, or `None` if it is not known to be.
+    /// Returns for how long a datacenter has been unreachable or rejected, including the time that it took to detect
+    /// that, or `None` if it is not known to be.
     pub fn lost_for(&self, datacenter: &DatacenterName) -> Option<Duration> {
         let table = self.0.table.read();
-        let (state, since) = &table.links.get(datacenter)?.state;
-        state.as_ref().filter(|state| !state.is_reachable()).map(|_| since.elapsed())
+        let DatacenterLink { state: (state, since), failing_since, .. } = table.links.get(datacenter)?;
+        let began = failing_since.filter(|failing| *since - *failing <= DETECTION_MAX).unwrap_or(*since).min(*since);
+        state.as_ref().filter(|state| !state.is_reachable()).map(|_| began.elapsed())
     }
 
     /// Returns the time of the last response on the direct link to a datacenter.

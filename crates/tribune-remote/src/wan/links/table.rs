@@ -23,7 +23,7 @@ use super::directory::{DatacenterDirectory, PeerTrust};
 use super::distance::LinkDistance;
 use super::message::{LinkCursor, LinkReport, LinkUpdate};
 use crate::forward::error::ForwardError;
-use crate::wan::topology::WanRoute;
+use crate::wan::topology::{FeedHeartbeat, WanRoute};
 
 /// The directory and one link for each other member of the federation.
 #[derive(Debug)]
@@ -50,6 +50,9 @@ pub(super) struct DatacenterLink {
     pub(super) was_up: bool,
     pub(super) distance: LinkDistance,
     pub(super) last_contact: Option<Instant>,
+    pub(super) heartbeat: Option<FeedHeartbeat>,
+    /// The start of the first probe that failed since the link was last up.
+    pub(super) failing_since: Option<Instant>,
     /// The peer's working links to third datacenters.
     reports: BTreeMap<DatacenterName, LinkReport>,
     /// The datacenters to which the peer has reported a link, working or not.
@@ -96,6 +99,8 @@ impl DatacenterLink {
             was_up: false,
             distance: LinkDistance::default(),
             last_contact: None,
+            heartbeat: None,
+            failing_since: None,
             reports: BTreeMap::new(),
             reported_names: BTreeSet::new(),
             cursor: None,
@@ -198,7 +203,7 @@ impl LinkTable {
             LinkHealth::Up { is_tunnel, .. } => (link.was_up, link.needs_tunnel) = (true, Some(*is_tunnel)),
             LinkHealth::Connecting | LinkHealth::Down { .. } => link.needs_tunnel = link.needs_tunnel.filter(|it| *it),
         }
-        (link.health, self.has_local_change) = (health, true);
+        (link.health, link.heartbeat, self.has_local_change) = (health, None, true);
         if visible(link) != before {
             link.reported = self.directory.next_sequence();
         }
@@ -306,6 +311,7 @@ impl LinkTable {
             cluster: entry.cluster.clone(),
             has_older_servers: entry.needs_gossip(),
             confirmed_at: link.last_contact.filter(|_| link.has_quality(PeerQuality::Current)),
+            heartbeat: link.heartbeat,
         })
     }
 

@@ -12,12 +12,17 @@ use tribune_core::{FoldedName, Index, State, Topic};
 
 use super::slice::{MirroredSlice, state_without_services};
 use crate::rpc::{FeedChanges, FeedCursor, WANTED_SLICES_MAX};
+use crate::wan::topology::FeedHeartbeat;
 
 /// Age at which a read requests a confirmation, so that a steady reader never has to wait for one.
 pub(super) const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
 /// Age up to which data counts as current. A link is unreachable after the same time.
 pub(super) const CURRENT_MAX: Duration = Duration::from_secs(3);
+
+/// Time after which an idle feed is called again if heartbeats show changes that it has not delivered. They are usually
+/// changes that this datacenter may not see.
+const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of requested names that are not known to exist.
 const UNKNOWN_NAMES_MAX: usize = 1024;
@@ -154,13 +159,23 @@ impl DatacenterMirror {
         topics.take(WANTED_SLICES_MAX).map(with_base).collect()
     }
 
-    /// Applies the summaries of a response, and returns whether readers may see a difference.
-    pub(super) fn apply_summaries(&mut self, changes: FeedChanges, now: Instant) -> bool {
+    /// Applies a heartbeat of the link, which confirms the cache if the feed has delivered the source's last change.
+    /// Returns `false` if only another call can confirm it, and one is due.
+    pub(super) fn confirm(&mut self, heartbeat: FeedHeartbeat) -> bool {
+        if self.cursor.as_ref().is_none_or(|cursor| cursor.index >= heartbeat.index) {
+            self.confirmed_at = self.confirmed_at.max(heartbeat.at);
+        }
+        heartbeat.at < self.confirmed_at + UNCONFIRMED_MAX
+    }
+
+    /// Applies the summaries of a response that was current at `as_of`, and returns whether readers may see a
+    /// difference.
+    pub(super) fn apply_summaries(&mut self, changes: FeedChanges, as_of: Instant) -> bool {
         let FeedChanges { cursor, is_full, is_leaderless, default_policy, summaries, nodes_index, .. } = changes;
         let has_changed = is_full
             || !(summaries.changed.is_empty() && summaries.removed.is_empty() && nodes_index.is_none())
             || (self.is_lost, self.default_policy) != (is_leaderless, default_policy);
-        // A stall may have delayed the response, so the change can be as old as the last confirmation.
+        // The change can be as old as the last confirmation.
         let was_current_at = self.confirmed_at;
         let mut changed: Vec<Topic> = nodes_index.map(|_| Topic::Nodes).into_iter().collect();
         if is_full {
@@ -190,7 +205,7 @@ impl DatacenterMirror {
         self.nodes_index = nodes_index.unwrap_or(self.nodes_index);
         (self.cursor, self.default_policy) = (Some(cursor), default_policy);
         (self.is_per_token, self.is_lost) = (false, is_leaderless);
-        self.confirmed_at = if is_leaderless { self.confirmed_at } else { now };
+        self.confirmed_at = if is_leaderless { self.confirmed_at } else { as_of };
         self.saved.take_if(|_| has_changed);
         has_changed
     }

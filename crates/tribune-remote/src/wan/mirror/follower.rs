@@ -11,7 +11,7 @@ use tribune_core::federation::ClusterId;
 use tribune_core::{Authority, DatacenterName, Index, Topic};
 
 use super::CatalogMirror;
-use super::datacenter::{CONFIRM_AFTER, CURRENT_MAX, DatacenterMirror, FollowerSignals};
+use super::datacenter::{DatacenterMirror, FollowerSignals};
 use super::slice::{EncodedSlice, MirroredSlice};
 use crate::forward::error::ForwardError;
 use crate::forward::target::NodeCall;
@@ -59,7 +59,7 @@ impl CatalogMirror {
                 }
             };
             let is_fetching_more = matches!(&response, Ok(FeedResponse::Changes(it)) if it.is_full || it.slices.len() < request.wanted.len());
-            let next = self.apply_response(&datacenter, response, bases, blocks).await;
+            let next = self.apply_response(&datacenter, response, bases, started, blocks).await;
             self.edit(&datacenter, |mirror| (mirror.asked_at, mirror.has_been_called) = (None, true));
             signals.rounds.send_replace(());
             may_block = matches!(next, NextCall::Poll);
@@ -118,14 +118,10 @@ impl CatalogMirror {
     async fn while_waiting(&self, datacenter: &DatacenterName, request: &FeedRequest, signals: &FollowerSignals) {
         loop {
             let _ = timeout(WAITING_INTERVAL, signals.wake.notified()).await;
-            let heard = self.0.forwarder.topology().route(datacenter).ok().and_then(|route| route.confirmed_at);
-            // A heartbeat does not prove that this call is not stalled, so it must never make the data current.
-            let heard = heard.and_then(|at| at.checked_sub(CURRENT_MAX + CONFIRM_AFTER));
-            let is_asked = self.edit(datacenter, |mirror| {
-                mirror.confirmed_at = mirror.confirmed_at.max(heard.unwrap_or(mirror.confirmed_at));
-                mirror.asked_at.is_some()
-            });
-            if is_asked != Some(false) || self.acl_origin() != request.acl_origin {
+            let heartbeat = self.0.forwarder.topology().route(datacenter).ok().and_then(|route| route.heartbeat);
+            let may_wait = self
+                .edit(datacenter, |mirror| heartbeat.is_none_or(|it| mirror.confirm(it)) && mirror.asked_at.is_none());
+            if may_wait != Some(true) || self.acl_origin() != request.acl_origin {
                 return;
             }
         }
@@ -136,10 +132,11 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         response: Result<FeedResponse, ForwardError>,
         bases: SliceBases,
+        sent: Instant,
         was_blocking: bool,
     ) -> NextCall {
         match response {
-            Ok(FeedResponse::Changes(changes)) => return self.apply_changes(datacenter, *changes, bases).await,
+            Ok(FeedResponse::Changes(changes)) => return self.apply_changes(datacenter, *changes, bases, sent).await,
             Ok(FeedResponse::Denied) => {
                 self.switch_to_per_token(datacenter);
                 return NextCall::Poll;
@@ -170,12 +167,14 @@ impl CatalogMirror {
         datacenter: &DatacenterName,
         mut changes: FeedChanges,
         bases: SliceBases,
+        sent: Instant,
     ) -> NextCall {
+        let answered_at = rpc::answered_at(sent, changes.held_ms);
         let (slices, as_of) = (std::mem::take(&mut changes.slices), changes.cursor.index);
         let (is_leaderless, summary_bytes_max) =
             (changes.is_leaderless, self.0.config.bytes_max / SUMMARY_SHARE_DIVISOR);
         let applied = self.edit(datacenter, |mirror| {
-            let has_changed = mirror.apply_summaries(changes, Instant::now());
+            let has_changed = mirror.apply_summaries(changes, answered_at);
             let indexed = |(topic, slice)| (mirror.index_of(&topic).unwrap_or_default(), topic, slice);
             (
                 has_changed,
