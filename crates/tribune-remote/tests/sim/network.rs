@@ -65,6 +65,8 @@ struct Wires {
     hosts: BTreeMap<SocketAddr, Serve>,
     /// Hosts that drop all packets without refusing connections.
     silent: BTreeSet<SocketAddr>,
+    /// Hosts whose firewall drops new inbound connections.
+    outbound_only: BTreeSet<SocketAddr>,
     /// Nothing goes from the first to the second.
     cuts: BTreeSet<Ends>,
     lines: BTreeMap<Ends, Arc<Line>>,
@@ -111,6 +113,7 @@ impl Network {
             places: BTreeMap::new(),
             hosts: BTreeMap::new(),
             silent: BTreeSet::new(),
+            outbound_only: BTreeSet::new(),
             cuts: BTreeSet::new(),
             lines: BTreeMap::new(),
             heard: BTreeMap::new(),
@@ -151,6 +154,11 @@ impl Network {
         if is_silent {
             wires.silent.insert(at);
         }
+    }
+
+    /// Drops all new connections to a gateway.
+    pub(crate) fn close_inbound(&self, at: SocketAddr) {
+        self.0.wires.lock().outbound_only.insert(at);
     }
 
     /// Modifies the set of cut links.
@@ -282,7 +290,7 @@ impl Network {
                 let wires = self.0.wires.lock();
                 (wires.hosts.contains_key(&ends.1), wires.silent.contains(&ends.1))
             };
-            if !is_there && is_silent {
+            if (!is_there && is_silent) || self.0.wires.lock().outbound_only.contains(&ends.1) {
                 return futures::future::pending().await;
             }
             self.travel((ends.1, ends.0)).await;

@@ -276,6 +276,20 @@ fn a_response_that_a_partition_delayed_does_not_confirm_the_cache() {
 }
 
 #[test]
+fn an_edge_that_calls_during_the_first_failed_probe_is_asked_for_a_tunnel() {
+    let build = |world: &mut World| add_all(world, &[1, 1]);
+    check(build, async |world| {
+        world.federate(&[0, 1]).await;
+        sleep(MINUTE).await;
+        world.network.close_inbound(world.addresses(1)[0]);
+        world.kill_site(1);
+        world.start_sites(&[1]);
+        let edge = &world.gateways(&[1])[0];
+        world.within(4 * SECOND, "tunnel", async || !edge.links.tunnel_targets().is_empty()).await;
+    });
+}
+
+#[test]
 fn spokes_with_via_are_stable() {
     check_star(true);
 }

@@ -21,7 +21,7 @@ use tribune_core::{CallError, DatacenterName};
 use tribune_net::{NodeEndpoint, WAN_SILENCE_MAX};
 
 use super::exchange::LinkFailure;
-use super::table::{DatacenterLink, LinkHealth, LinkTable, PeerQuality};
+use super::table::{DatacenterLink, LinkHealth, PeerQuality};
 use super::{Links, endpoints_of, no_state_error};
 use crate::forward::request;
 use crate::wan::forwarder::answering_datacenter;
@@ -147,9 +147,6 @@ impl Links {
 
     /// Finds the best server that responds, and records the result.
     async fn probe(&self, datacenter: &DatacenterName) -> Option<(NodeEndpoint, PeerQuality)> {
-        let take_call =
-            |table: &mut LinkTable| table.links.get_mut(datacenter).map(|it| std::mem::take(&mut it.has_called));
-        let has_called = take_call(&mut self.0.table.write()).unwrap_or_default();
         let started = Instant::now();
         let result = tokio::select! {
             biased;
@@ -168,16 +165,15 @@ impl Links {
             table.set_health(datacenter, health);
             let Some(link) = table.links.get_mut(datacenter) else { return };
             link.failing_since = result.is_err().then(|| link.failing_since.unwrap_or(started));
+            // The call may have caused this probe, or have arrived during it.
+            let has_called = link.called_at.is_some_and(|called| called + 2 * PROBE_INTERVAL_MIN >= started);
             match &result {
                 Ok((_, peer)) => {
                     link.last_contact = Some(Instant::now());
                     // Older versions do not say whether they can connect.
                     link.owes_tunnel |= *peer == PeerQuality::Older;
                 }
-                // The peer may have called during this probe.
-                Err(failure)
-                    if (has_called || link.has_called) && !failure.is_rejected && link.needs_tunnel != Some(true) =>
-                {
+                Err(failure) if has_called && !failure.is_rejected && link.needs_tunnel != Some(true) => {
                     (link.needs_tunnel, link.reported) = (Some(true), table.directory.next_sequence());
                 }
                 Err(_) => {}

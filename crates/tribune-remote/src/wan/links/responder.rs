@@ -68,11 +68,10 @@ impl Links {
     /// Probes a datacenter that calls while the link to it is not up. If that fails, it needs a reverse tunnel.
     fn note_call(&self, from: &DatacenterName, is_announcement: bool) {
         let mut table = self.0.table.write();
-        if let Some(link) = table.links.get_mut(from).filter(|link| link.endpoint().is_none()) {
-            link.has_called = true;
-            if is_announcement || link.needs_tunnel != Some(true) {
-                link.wake.notify_one();
-            }
+        let Some(link) = table.links.get_mut(from) else { return };
+        link.called_at = Some(Instant::now());
+        if link.endpoint().is_none() && (is_announcement || link.needs_tunnel != Some(true)) {
+            link.wake.notify_one();
         }
     }
 }

@@ -59,8 +59,8 @@ pub(super) struct DatacenterLink {
     reported_names: BTreeSet<DatacenterName>,
     /// The position in the peer's changes.
     pub(super) cursor: Option<LinkCursor>,
-    /// Whether the peer has called since the last probe, while the link was not up.
-    pub(super) has_called: bool,
+    /// When the peer last called.
+    pub(super) called_at: Option<Instant>,
     /// Whether this server needs a reverse tunnel from the peer, if known.
     pub(super) needs_tunnel: Option<bool>,
     /// Whether the peer needs a reverse tunnel from this server.
@@ -104,7 +104,7 @@ impl DatacenterLink {
             reports: BTreeMap::new(),
             reported_names: BTreeSet::new(),
             cursor: None,
-            has_called: false,
+            called_at: None,
             needs_tunnel: None,
             owes_tunnel: false,
             state: (None, now),
