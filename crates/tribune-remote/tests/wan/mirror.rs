@@ -14,7 +14,7 @@ use tribune_remote::{CatalogMirror, DcLayer, Forwarder, MirrorConfig, MirrorStor
 
 use crate::restriction::export;
 use crate::topology::direct_route;
-use crate::world::{Link, Shelf, World, dc, get, no_leader};
+use crate::world::{Link, Shelf, World, ask, dc, get, no_leader};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -250,4 +250,16 @@ async fn only_cached_reads_of_known_datacenters_stay_local() {
     for uri in ["/v1/health/service/web?dc=hub", "/v1/health/service/web?cached&dc=dc9", "/v1/kv/a?cached&dc=hub"] {
         assert!(is_remote(layer(), uri), "{uri}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_that_arrives_too_late_to_be_current_is_returned_with_its_age() {
+    let (world, _) = world();
+    // A long round trip extends the time after which the link is silent.
+    world.link("hub", Link::Up(SECOND * 4 / 5));
+    let forwarder = world.forwarder("shop-1");
+    ask(&forwarder, "hub", "/v1/status/leader").await;
+    world.link("hub", Link::Up(SECOND * 16 / 5));
+    let shop = RunningMirror::start(config(), Arc::default(), forwarder);
+    assert!(matches!(shop.count("web").await, Ok((1, Some(_)))));
 }

@@ -50,8 +50,10 @@ pub(super) struct RemoteAuthorities {
 enum MirrorLookup<T> {
     Found(MirrorHit<T>),
     Failed(CallError),
-    /// The source has been asked. The reader waits for its response, if necessary until this time.
-    Pending(Option<Instant>),
+    /// The source has been asked, and the reader waits for its response.
+    Pending,
+    /// The source has been asked to confirm cached data, which is returned with its age after this time.
+    Unconfirmed(MirrorHit<T>, Instant),
     PerToken,
 }
 
@@ -75,7 +77,7 @@ impl CatalogMirror {
         match self.look_up_slice(datacenter, topic) {
             MirrorLookup::Found(hit) => Some(self.to_records(datacenter, topic, hit, caller)),
             MirrorLookup::Failed(error) => Some(Err(error)),
-            MirrorLookup::Pending(_) => None,
+            MirrorLookup::Pending | MirrorLookup::Unconfirmed(..) => None,
             MirrorLookup::PerToken => self.0.per_token.peek(&self.slice_key(datacenter, topic, caller)).map(Ok),
         }
     }
@@ -130,14 +132,15 @@ impl CatalogMirror {
         let (deadline, mut rounds) = (Instant::now() + FETCH_WAIT, 0);
         loop {
             let receiver = self.edit(datacenter, |mirror| mirror.signals.rounds.subscribe());
+            let is_over = rounds >= ROUNDS_MAX || Instant::now() >= deadline;
             let until = match look_up() {
                 MirrorLookup::Found(hit) => return Ok(Some(hit)),
                 MirrorLookup::Failed(error) => return Err(error),
                 MirrorLookup::PerToken => return Ok(None),
-                MirrorLookup::Pending(_) if rounds >= ROUNDS_MAX || Instant::now() >= deadline => {
-                    return Err(ForwardError::Unreachable.into());
-                }
-                MirrorLookup::Pending(until) => until.unwrap_or(deadline).min(deadline),
+                MirrorLookup::Unconfirmed(hit, _) if is_over => return Ok(Some(hit)),
+                MirrorLookup::Unconfirmed(_, until) => until.min(deadline),
+                MirrorLookup::Pending if is_over => return Err(ForwardError::Unreachable.into()),
+                MirrorLookup::Pending => deadline,
             };
             // The first lookup has added the datacenter if there is no receiver.
             if let Some(mut receiver) = receiver
@@ -175,7 +178,7 @@ impl CatalogMirror {
         });
         match lookup {
             // Only a source with a leader can confirm that a name is absent, so waiting would only delay a failover.
-            MirrorLookup::Pending(_) if is_unanswerable.get() => MirrorLookup::Failed(ForwardError::Unreachable.into()),
+            MirrorLookup::Pending if is_unanswerable.get() => MirrorLookup::Failed(ForwardError::Unreachable.into()),
             lookup => lookup,
         }
     }
@@ -202,16 +205,16 @@ impl CatalogMirror {
             }
             let Some((value, outdated_at)) = select(mirror) else {
                 mirror.ask(now);
-                return MirrorLookup::Pending(None);
+                return MirrorLookup::Pending;
             };
             let (age, default_policy) = (now - outdated_at.unwrap_or(mirror.confirmed_at), mirror.default_policy);
             let until = if age > CONFIRM_AFTER { mirror.ask(now) + CONFIRMATION_WAIT } else { now };
             if age <= CURRENT_MAX && !mirror.is_lost {
                 MirrorLookup::Found(MirrorHit { value, age: None, default_policy })
             } else if age >= self.0.config.max_stale {
-                MirrorLookup::Pending(None)
+                MirrorLookup::Pending
             } else if now < until && !mirror.is_lost {
-                MirrorLookup::Pending(Some(until))
+                MirrorLookup::Unconfirmed(MirrorHit { value, age: Some(age), default_policy }, until)
             } else {
                 metrics::counter!("tribune.wan.stale_slices").increment(1);
                 MirrorLookup::Found(MirrorHit { value, age: Some(age), default_policy })
@@ -223,12 +226,12 @@ impl CatalogMirror {
         };
         match (self.0.forwarder.topology().route(datacenter), cached) {
             (Err(error @ ForwardError::UnknownDatacenter), _) => MirrorLookup::Failed(error.into()),
-            (_, Some(cached @ (MirrorLookup::Found(_) | MirrorLookup::PerToken | MirrorLookup::Pending(Some(_))))) => {
+            (_, Some(cached @ (MirrorLookup::Found(_) | MirrorLookup::PerToken | MirrorLookup::Unconfirmed(..)))) => {
                 cached
             }
             (Ok(route), _) if route.exists() => {
                 self.add(datacenter);
-                self.edit(datacenter, look_up).unwrap_or(MirrorLookup::Pending(None))
+                self.edit(datacenter, look_up).unwrap_or(MirrorLookup::Pending)
             }
             _ => MirrorLookup::Failed(ForwardError::Unreachable.into()),
         }
