@@ -6,10 +6,12 @@
 //!    ╰─────────────────────────────┴─────╯
 //! ```
 
+use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::quality::FixedState;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -31,6 +33,9 @@ use crate::wan::topology::WanTopology;
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time between the probes of a link.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The largest fraction by which a link shortens its heartbeat interval. A change restarts all polls at once, and the
+/// bursts that would follow distort the round-trip times, which then have to be reported.
+const HEARTBEAT_JITTER: f64 = 0.25;
 /// Time after which a heartbeat is late, in addition to a round trip.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a link looks for a better server than one without a leader or of an older version.
@@ -228,8 +233,10 @@ impl Links {
     /// Polls a server for changes until the link has to be probed.
     async fn poll(&self, endpoint: &NodeEndpoint, peer: PeerQuality) {
         let (datacenter, transport) = (&endpoint.datacenter, &*self.0.transports.requests);
+        let jitter = FixedState::with_seed(self.0.config.seed).hash_one(datacenter) as f64 / u64::MAX as f64;
         loop {
-            let wait = if peer == PeerQuality::Current { self.heartbeat_interval() } else { RECHECK_INTERVAL };
+            let heartbeat = self.heartbeat_interval().mul_f64(1.0 - HEARTBEAT_JITTER * jitter);
+            let wait = if peer == PeerQuality::Current { heartbeat } else { RECHECK_INTERVAL };
             if peer == PeerQuality::Older {
                 return sleep(wait).await;
             }
