@@ -137,7 +137,10 @@ impl CatalogMirror {
                 MirrorLookup::Found(hit) => return Ok(Some(hit)),
                 MirrorLookup::Failed(error) => return Err(error),
                 MirrorLookup::PerToken => return Ok(None),
-                MirrorLookup::Unconfirmed(hit, _) if is_over => return Ok(Some(hit)),
+                MirrorLookup::Unconfirmed(hit, _) if is_over => {
+                    metrics::counter!("tribune.wan.stale_slices").increment(1);
+                    return Ok(Some(hit));
+                }
                 MirrorLookup::Unconfirmed(_, until) => until.min(deadline),
                 MirrorLookup::Pending if is_over => return Err(ForwardError::Unreachable.into()),
                 MirrorLookup::Pending => deadline,
