@@ -33,8 +33,8 @@ use crate::wan::topology::WanTopology;
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time between the probes of a link.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// The largest fraction by which a link shortens its heartbeat interval. A change restarts all polls at once, and the
-/// bursts that would follow distort the round-trip times, which then have to be reported.
+/// Maximum fraction by which a link shortens its heartbeat interval. A change restarts all polls at once, so without
+/// jitter their heartbeats would stay synchronized.
 const HEARTBEAT_JITTER: f64 = 0.25;
 /// Time after which a heartbeat is late, in addition to a round trip.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(1);
