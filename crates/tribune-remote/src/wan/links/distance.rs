@@ -47,14 +47,19 @@ mod tests {
         let (mut distance, start) = (LinkDistance::default(), Instant::now());
         let mut record = |millis, seconds: std::ops::Range<u64>| {
             let at = |second| start + Duration::from_secs(second);
-            seconds.for_each(|second| distance.record(Duration::from_millis(millis), at(second)));
-            distance.stable.unwrap().as_secs_f64().mul_add(1000.0, 0.5) as u64
+            let changes_distance = |second: &u64| {
+                let before = distance.stable;
+                distance.record(Duration::from_millis(millis), at(*second));
+                distance.stable != before
+            };
+            let changes = seconds.filter(changes_distance).count();
+            (changes, (distance.stable.unwrap().as_secs_f64() * 1000.0).round() as u64)
         };
-        assert_eq!(record(100, 0..10), 100);
-        assert_eq!(record(115, 10..200), 100);
-        assert_eq!(record(500, 200..250), 100);
-        assert_eq!(record(100, 250..300), 100);
-        assert_eq!(record(130, 300..400), 130);
+        assert_eq!(record(100, 0..10), (1, 100));
+        assert_eq!(record(115, 10..200), (0, 100));
+        assert_eq!(record(500, 200..250), (0, 100));
+        assert_eq!(record(100, 250..300), (0, 100));
+        assert_eq!(record(130, 300..400), (1, 130));
     }
 
     #[test]
