@@ -160,6 +160,12 @@ impl Federation {
         self.links[number].iter().try_for_each(|link| link.set(condition))
     }
 
+    /// Sets the condition of the link to one server of a datacenter.
+    pub fn set_server(&self, number: usize, server: usize, condition: LinkCondition) -> Result<()> {
+        ensure!(!self.links[number].is_empty(), "this federation was started without links");
+        self.links[number][server].set(condition)
+    }
+
     /// Sets the condition of every link.
     pub fn set_all(&self, condition: LinkCondition) -> Result<()> {
         (0..self.links.len()).try_for_each(|number| self.set(number, condition))
@@ -219,24 +225,32 @@ impl Federation {
 
     /// Waits until every running agent can list the nodes of every datacenter with `?dc=`.
     pub fn wait_joined(&self) -> Result<()> {
-        let joined = eventually("every datacenter reaches every other", JOIN_LIMIT, || Ok(self.is_joined()));
+        let mut unreachable = String::new();
+        let joined = eventually("every datacenter reaches every other", JOIN_LIMIT, || {
+            Ok(self.check_joined().inspect_err(|error| unreachable = format!("{error:#}")).is_ok())
+        });
         joined.map_err(|error| {
             let logs: String = self.clusters.iter().map(TestCluster::log_tails).collect();
-            error.context(logs)
+            error.context(logs).context(unreachable)
         })
     }
 
-    fn is_joined(&self) -> bool {
-        self.clusters.iter().all(|from| {
-            let running = from.servers().chain(from.clients()).filter(|number| from.node(*number).running());
-            running.into_iter().all(|number| self.clusters.iter().all(|to| reaches(from, number, to)))
-        })
+    fn check_joined(&self) -> Result<()> {
+        for from in &self.clusters {
+            for number in from.servers().chain(from.clients()).filter(|number| from.node(*number).running()) {
+                self.clusters.iter().try_for_each(|to| check_reaches(from, number, to))?;
+            }
+        }
+        Ok(())
     }
 }
 
-fn reaches(from: &TestCluster, number: usize, to: &TestCluster) -> bool {
-    let answer = from.get(number, &format!("/v1/catalog/nodes?dc={}", to.datacenter()));
-    answer.is_ok_and(|answer| answer.status == 200 && answer.text().contains(&to.name(0)))
+fn check_reaches(from: &TestCluster, number: usize, to: &TestCluster) -> Result<()> {
+    let (node, datacenter) = (from.name(number), to.datacenter());
+    let answer = from.get(number, &format!("/v1/catalog/nodes?dc={datacenter}"))?;
+    let (status, text) = (answer.status, answer.text());
+    ensure!(status == 200 && text.contains(&to.name(0)), "{node} does not reach {datacenter}: {status} {text}");
+    Ok(())
 }
 
 impl FederationSettings {

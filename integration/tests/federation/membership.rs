@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use tribune_integration::Member;
+use tribune_integration::{LinkCondition, Member, long_election_timeout};
 
-use crate::agent::{NO_SERVER, UNREACHABLE, contains, has_header};
+use crate::agent::{Agent, NO_SERVER, UNREACHABLE, contains, has_header};
 use crate::lab::{Lab, defaults, single};
 use crate::step::{hold, step, timing, wait};
 
@@ -95,4 +95,15 @@ fn a_removed_datacenter_is_banned_and_one_that_left_is_not() {
     }
     wait("both names are free without an admission", || both_list(ALL));
     step("all reach each other", || lab.wait_joined());
+}
+
+#[test]
+#[ignore = "slow; run .ci/federation"]
+fn a_first_join_at_a_follower_reaches_a_leader_that_nobody_calls() {
+    let lab = Lab::launch([Member::new("hub", 3, 0), single("edge").joining(&[])], &long_election_timeout());
+    let (leader, followers) = step("find the leader", || lab.dc(0).roles());
+    step("block calls to it", || lab.set_server(0, leader, LinkCondition::Refused));
+    let join = format!("join -wan {}", lab.join_address(1));
+    wait("a follower joins", || Agent::new(lab.dc(0), followers[0]).run(&join).map(drop));
+    wait("every server knows the edge", || lab.agents(0).iter().try_for_each(|it| it.lists(&["edge", "hub"])));
 }

@@ -102,7 +102,8 @@ impl Federation {
             seed: rand::random(),
             address_filter: Some(Arc::new(WanNetworks(settings.network.wan_networks.clone()))),
         };
-        let links = Links::new(config, catalog.clone(), Arc::new(ReplicaFederationLog(replica.clone())), transports);
+        let log = Arc::new(ReplicaFederationLog { replica: replica.clone(), lan: lan.clone() });
+        let links = Links::new(config, catalog.clone(), log, transports);
         links.set_restricted(settings.federation.restricted.clone());
         let describer = Arc::new(ServerDescriber::new(context, links.clone(), lan.clone(), replica.clone()));
         describer.describe_self();
