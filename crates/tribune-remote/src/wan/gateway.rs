@@ -29,7 +29,9 @@ use crate::wan::request_limits::{GatewayLimits, GatewayRequestClass};
 use crate::wan::restriction::{ExportFilter, RESTRICTED_HEADER, RemoteCaller, RestrictedAccess};
 
 /// The end of the error for a path that is not served. Newer servers recognize older ones by it.
-pub(crate) const NOT_AVAILABLE: &str = "is not available to other datacenters";
+const NOT_AVAILABLE: &str = "is not available to other datacenters";
+/// The same in the earliest versions.
+const NOT_ANSWERED: &str = "is not answered for other datacenters";
 /// Prefix of agent-local endpoints.
 const AGENT_PREFIX: &str = "/v1/agent/";
 
@@ -346,6 +348,11 @@ fn is_open(target: &RequestTarget) -> bool {
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
+}
+
+/// Returns whether the text of a 403 response means that the server's version does not know the call.
+pub(crate) fn is_unsupported_call(text: &str) -> bool {
+    text.ends_with(NOT_AVAILABLE) || text.ends_with(NOT_ANSWERED)
 }
 
 fn forbidden(text: String) -> ForwardError {

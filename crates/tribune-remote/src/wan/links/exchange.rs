@@ -16,7 +16,7 @@ use super::{Links, no_state_error};
 use crate::forward::request::{ForwardedRequest, RequestKind};
 use crate::forward::target::NodeCall;
 use crate::rpc::{ANSWER_BYTES_MAX, COLLECT_MAX, answered_at, decode_message, encode_message, wait_ms};
-use crate::wan::gateway::NOT_AVAILABLE;
+use crate::wan::gateway::is_unsupported_call;
 use crate::wan::topology::{FeedHeartbeat, WanTopology};
 
 /// Maximum number of servers that a rejected datacenter contacts in addition to the join address.
@@ -109,7 +109,7 @@ impl Links {
         let text = || String::from_utf8_lossy(&body[..body.len().min(REASON_BYTES_MAX)]).into_owned();
         match status {
             StatusCode::OK => Ok(Some(decode_message(&body)?)),
-            StatusCode::FORBIDDEN if text().ends_with(NOT_AVAILABLE) => Ok(None),
+            StatusCode::FORBIDDEN if is_unsupported_call(&text()) => Ok(None),
             StatusCode::FORBIDDEN => Err(CallError::Refused(text())),
             _ => Err(CallError::NotSent(text())),
         }

@@ -16,7 +16,7 @@ use super::slice::{EncodedSlice, MirroredSlice};
 use crate::forward::error::ForwardError;
 use crate::forward::target::NodeCall;
 use crate::rpc::{self, FEED_WAIT_MAX, FeedChanges, FeedRequest, FeedResponse};
-use crate::wan::gateway::NOT_AVAILABLE;
+use crate::wan::gateway::is_unsupported_call;
 
 /// Minimum interval between blocking calls, which batches the changes of a busy datacenter.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -141,7 +141,7 @@ impl CatalogMirror {
                 self.switch_to_per_token(datacenter);
                 return NextCall::Poll;
             }
-            Err(ForwardError::Refused(StatusCode::FORBIDDEN, text)) if text.ends_with(NOT_AVAILABLE) => {
+            Err(ForwardError::Refused(StatusCode::FORBIDDEN, text)) if is_unsupported_call(&text) => {
                 self.switch_to_per_token(datacenter);
                 return NextCall::After(UNSUPPORTED_PAUSE);
             }
