@@ -18,7 +18,7 @@ impl LeaderContact {
         Self { since: Instant::now(), micros: AtomicU64::new(0) }
     }
 
-    /// Records a message from the leader.
+    /// Records a message from a leader that has a quorum.
     pub(crate) fn record_contact(&self) {
         let micros = u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX - 1);
         self.micros.fetch_max(micros + 1, Ordering::Relaxed);

@@ -27,7 +27,7 @@ use crate::cluster_identity::ClusterIdentity;
 use crate::codec::{self, CodecError, EntryRecord};
 use crate::config::{Config, ServerInfo};
 use crate::lost_logs::LostLogs;
-use crate::quorum_check::QuorumCheck;
+use crate::quorum_check::{AppendPermit, QuorumCheck};
 use crate::snapshot::outgoing::OutgoingSnapshot;
 use crate::snapshot::{SnapshotLocation, SnapshotStore};
 use crate::telemetry::raft_calls::ReplicationMetrics;
@@ -382,7 +382,8 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        if !self.factory.quorum_check.may_append() {
+        let permit = self.factory.quorum_check.permit_append();
+        if permit == AppendPermit::Paused {
             return Err(unreachable_error(
                 "no response from a quorum; pausing so that the other servers can elect a leader".to_owned(),
             ));
@@ -399,6 +400,7 @@ impl RaftNetworkV2<TypeConfig> for NetworkClient {
             commit: rpc.leader_commit.as_ref().map(Into::into),
             to_voter: self.factory.quorum_check.is_voter(self.target),
             was_acknowledged: self.had_confirmed(previous),
+            lacks_quorum: permit == AppendPermit::WithoutQuorum,
             refill: None,
         };
         let begun = Instant::now();

@@ -24,6 +24,16 @@ pub(crate) struct QuorumCheck {
     asked: Mutex<Option<UnansweredAppends>>,
 }
 
+/// Whether a leader may send entries and heartbeats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AppendPermit {
+    /// A quorum has responded within the lease.
+    WithQuorum,
+    /// The leader tries to reach a quorum again. Followers must not take it for a working leader.
+    WithoutQuorum,
+    Paused,
+}
+
 /// The period for which a leader has sent entries or heartbeats without a response from a quorum.
 struct UnansweredAppends {
     term: u64,
@@ -54,14 +64,14 @@ impl QuorumCheck {
         })
     }
 
-    /// Whether entries and heartbeats may be sent now.
-    pub(crate) fn may_append(&self) -> bool {
-        let Some(metrics) = self.metrics.get() else { return true };
+    /// Returns whether entries and heartbeats may be sent now.
+    pub(crate) fn permit_append(&self) -> AppendPermit {
+        let Some(metrics) = self.metrics.get() else { return AppendPermit::WithQuorum };
         let (term, answered) = {
             let metrics = metrics.borrow_watched();
             let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
             if metrics.state != ServerState::Leader || is_alone {
-                return true;
+                return AppendPermit::WithQuorum;
             }
             (metrics.current_term, metrics.last_quorum_acked.as_deref().copied())
         };
@@ -74,21 +84,22 @@ impl QuorumCheck {
         match asked.as_mut().filter(goes_on) {
             Some(asked) => {
                 asked.last = now;
-                is_append_allowed(now.duration_since(asked.since), self.lease, self.phase)
+                permit_after(now.duration_since(asked.since), self.lease, self.phase)
             }
             None => {
                 *asked = Some(UnansweredAppends { term, answered, since: now, last: now });
-                true
+                AppendPermit::WithQuorum
             }
         }
     }
 }
 
 /// Alternates between pausing and sending once the lease has expired, starting with a pause.
-fn is_append_allowed(unanswered: Duration, lease: Duration, phase: Duration) -> bool {
+fn permit_after(unanswered: Duration, lease: Duration, phase: Duration) -> AppendPermit {
     match unanswered.checked_sub(lease) {
-        None => true,
-        Some(beyond) => (beyond.as_millis() / phase.as_millis().max(1)) % 2 == 1,
+        None => AppendPermit::WithQuorum,
+        Some(beyond) if (beyond.as_millis() / phase.as_millis().max(1)) % 2 == 1 => AppendPermit::WithoutQuorum,
+        Some(_) => AppendPermit::Paused,
     }
 }
 
@@ -104,11 +115,10 @@ mod tests {
     #[test]
     fn silence_and_trying_take_turns() {
         let (lease, phase) = (Duration::from_millis(400), Duration::from_millis(900));
-        let at = |millis| is_append_allowed(Duration::from_millis(millis), lease, phase);
-        assert!(at(0) && at(399));
-        assert!(!at(400) && !at(1299));
-        assert!(at(1300) && at(2199));
-        assert!(!at(2200));
+        let at = |millis| permit_after(Duration::from_millis(millis), lease, phase);
+        assert_eq!([0, 399].map(at), [AppendPermit::WithQuorum; 2]);
+        assert_eq!([400, 1299, 2200].map(at), [AppendPermit::Paused; 3]);
+        assert_eq!([1300, 2199].map(at), [AppendPermit::WithoutQuorum; 2]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,11 +135,11 @@ mod tests {
         let beats = (config.election_timeout_max.as_millis() / heartbeat.as_millis()) as u32;
         for _ in 0..2 {
             for _ in 0..beats {
-                assert!(quorum.may_append());
+                assert_eq!(quorum.permit_append(), AppendPermit::WithQuorum);
                 advance(heartbeat).await;
             }
             advance(heartbeat).await;
-            assert!(!quorum.may_append(), "it has asked in vain for a whole lease");
+            assert_eq!(quorum.permit_append(), AppendPermit::Paused, "it has asked in vain for a whole lease");
             advance(config.election_timeout_max).await;
         }
     }

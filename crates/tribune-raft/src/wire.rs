@@ -43,6 +43,9 @@ pub(crate) struct AppendEntriesCall {
     /// Whether the receiver has acknowledged `previous` before.
     #[serde(default)]
     pub(crate) was_acknowledged: bool,
+    /// Whether the leader has lost its quorum, so that it cannot commit anything.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_quorum: bool,
     /// Set if the request is part of a refill, whose responses do not count toward a quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) refill: Option<RefillMark>,
@@ -52,7 +55,16 @@ impl AppendEntriesCall {
     /// Returns a request to a voter that appends nothing and matches any log.
     pub(crate) fn probe(vote: Vote) -> Self {
         let (vote, entries) = ((&vote).into(), Vec::new());
-        Self { vote, previous: None, entries, commit: None, to_voter: true, was_acknowledged: false, refill: None }
+        Self {
+            vote,
+            previous: None,
+            entries,
+            commit: None,
+            to_voter: true,
+            was_acknowledged: false,
+            lacks_quorum: false,
+            refill: None,
+        }
     }
 }
 

@@ -139,7 +139,7 @@ impl Replica {
 
     async fn serve_append(&self, body: &[u8]) -> Result<AppendEntriesReply, ServeError> {
         let call = self.open_from_leader::<AppendEntriesCall>(body).await?.payload;
-        let AppendEntriesCall { vote, to_voter, was_acknowledged, refill, .. } = call;
+        let AppendEntriesCall { vote, to_voter, was_acknowledged, lacks_quorum, refill, .. } = call;
         if let Some(request) = self.request_refill(to_voter).filter(|_| refill.is_none()) {
             return Ok(self.vote_superseding(vote.into()).map_or(request, AppendEntriesReply::HigherVote));
         }
@@ -154,7 +154,7 @@ impl Replica {
         };
         let last = request.entries.last().map(|entry: &Entry| (&entry.log_id).into()).or(call.previous);
         let response = self.0.raft.append_entries(request).await.map_err(|error| self.stopped_serve_error(&error))?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !lacks_quorum && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.0.leader_contact.record_contact();
         }
         Ok(match response {
