@@ -1,8 +1,8 @@
 //! Moves blocking queries away from a server that has lost its leader or stopped responding.
 //!
-//! Such a server learns of no more changes, so its blocking queries stay silent. One task per server pings it while it
-//! holds queries. They move only when another server has a leader, so they stay where they are if none has. Between
-//! datacenters, they always leave a silent server, because no keep-alive ping would end them.
+//! Such a server misses changes. One task per server pings it while it holds queries. They move to a server that has a
+//! leader, or from a silent server to any that responds, which may have a provisional catalog. Between datacenters,
+//! they always leave a silent server, because no keep-alive ping would end them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ async fn monitor_server(transport: Arc<TrackedTransport>, servers: Arc<Monitored
         if should_move {
             // A silent server is ranked last too, so that the queries do not return to it.
             transport.health.lock().note_leader(&endpoint, false, Instant::now());
-            tracing::info!(%endpoint, "moving blocking queries to a server that has a leader");
+            tracing::info!(%endpoint, "moving blocking queries to another server");
         }
         let mut servers = servers.lock();
         if should_move || servers.get(&endpoint).is_none_or(|server| server.waits.is_closed()) {
@@ -90,14 +90,29 @@ async fn monitor_server(transport: Arc<TrackedTransport>, servers: Arc<Monitored
 }
 
 async fn should_move(transport: &TrackedTransport, endpoint: &NodeEndpoint, alternatives: &[NodeEndpoint]) -> bool {
-    if alternatives.is_empty() || has_leader(transport, endpoint).await {
+    if alternatives.is_empty() {
         return false;
     }
-    let pings: FuturesUnordered<_> = alternatives.iter().map(|other| has_leader(transport, other)).collect();
-    pings.any(std::future::ready).await
+    let own = ping(transport, endpoint).await;
+    if own == PingResult::HasLeader {
+        return false;
+    }
+    let pings: FuturesUnordered<_> = alternatives.iter().map(|other| ping(transport, other)).collect();
+    pings.any(|other| std::future::ready(other > own)).await
 }
 
-async fn has_leader(transport: &TrackedTransport, endpoint: &NodeEndpoint) -> bool {
-    let pinged = transport.ping(endpoint, transport.ping_deadline(endpoint)).await;
-    pinged.is_ok() && !transport.health.lock().is_leaderless(endpoint)
+/// The result of a ping, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PingResult {
+    Silent,
+    Leaderless,
+    HasLeader,
+}
+
+async fn ping(transport: &TrackedTransport, endpoint: &NodeEndpoint) -> PingResult {
+    match transport.ping(endpoint, transport.ping_deadline(endpoint)).await {
+        Err(_) => PingResult::Silent,
+        Ok(()) if transport.health.lock().is_leaderless(endpoint) => PingResult::Leaderless,
+        Ok(()) => PingResult::HasLeader,
+    }
 }
