@@ -170,6 +170,7 @@ impl Daemon {
         self.start_server_verification();
         self.start_metrics();
         self.follow_events();
+        self.follow_provisional_catalogs();
         self.follow_recursors();
         self.start_coordinate_updates();
         self.start_watches();
@@ -299,6 +300,7 @@ impl Daemon {
             });
         }
         let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
+            .with_discovery(Arc::new(server.replica.discovery()))
             .with_primary(settings.primary_datacenter.clone())
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
         if let Some(federation) = &federation {
@@ -439,6 +441,14 @@ impl Daemon {
             stop.run_until_cancelled(node.follow_events()).await;
             stop.cancelled().await;
             "the user event task"
+        });
+    }
+
+    fn follow_provisional_catalogs(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(node.follow_provisional_catalogs()).await;
+            "the provisional catalog task"
         });
     }
 

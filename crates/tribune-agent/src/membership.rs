@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
 use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration};
+use tribune_core::state::ProvisionalStatus;
 use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap};
 use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
 use tribune_net::PeerRole;
@@ -144,6 +145,11 @@ pub(crate) fn release(member: &Gossiped) -> &str {
 /// Returns a server's feature level, which determines the commands it can apply.
 pub(crate) fn feature_level(member: &Gossiped) -> FeatureLevel {
     FeatureLevel::announced(member.tags.get(FEATURE_LEVEL).map(String::as_str))
+}
+
+/// Returns the status of a server's provisional catalog, if it announces one.
+pub(crate) fn provisional_status(member: &Gossiped) -> Option<ProvisionalStatus> {
+    member.tags.get(ProvisionalStatus::TAG)?.parse().ok()
 }
 
 /// Returns a server's RPC address.

@@ -19,6 +19,7 @@ mod http_frontend;
 mod keyring_servers;
 mod listener_context;
 mod operator;
+mod provisional;
 mod raft_transport;
 mod recursors;
 mod reload;
@@ -274,6 +275,7 @@ impl RunningNode {
         if let Some(status) = self.acl_replication().filter(|status| status.is_running) {
             record_replication_gauges(&status);
         }
+        provisional::record_gauges(server.replica.provisional_status());
         let state = server.replica.state();
         let everything = tribune_core::Authority::unrestricted();
         let view = state.view(&everything);

@@ -103,6 +103,8 @@ pub struct Settings {
     pub restored_node_timeout: Duration,
     /// How long the mass-failure guard keeps a failed node in service; zero disables the guard.
     pub mass_failure_timeout: Duration,
+    /// Whether this server keeps a provisional catalog while it has no leader.
+    pub provisional_catalog: bool,
     /// Initial configuration of Autopilot.
     pub autopilot: autopilot::Config,
     /// Configuration entries that a new leader creates unless they exist.
@@ -200,6 +202,7 @@ impl Settings {
             raft: raft::resolve_raft(config),
             restored_node_timeout: raft::resolve_restored_node_timeout(config),
             mass_failure_timeout: cluster::resolve_mass_failure_timeout(config),
+            provisional_catalog: cluster::resolve_provisional_catalog(config),
             autopilot: raft::resolve_autopilot(config),
             config_entries: config_entries::resolve_config_entries(config),
             telemetry: logging::resolve_telemetry(config, &identity),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tribune_core::state::ProvisionalStatus;
 
 pub use definition::{AgentCheckDefinition, DefinitionOrigin, ServiceDefinition};
 
@@ -72,6 +73,26 @@ pub struct MemberBody {
     pub delegate_max: u8,
     /// Membership protocol in use.
     pub delegate_cur: u8,
+}
+
+/// A server's provisional catalog, as operators see it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ProvisionalSummary {
+    /// When it started.
+    pub since: jiff::Timestamp,
+    /// The number of nodes that agents have changed in it and that differ from the server's log.
+    pub differing_nodes: usize,
+}
+
+impl MemberBody {
+    /// Returns the provisional catalog that this member announces, if the member is alive.
+    pub fn provisional_catalog(&self) -> Option<ProvisionalSummary> {
+        let status: ProvisionalStatus =
+            self.tags.get(ProvisionalStatus::TAG).filter(|_| self.status == 1)?.parse().ok()?;
+        let since = jiff::Timestamp::from_second(status.since.try_into().ok()?).ok()?;
+        Some(ProvisionalSummary { since, differing_nodes: status.differing_nodes })
+    }
 }
 
 /// Body of `/v1/agent/self`.

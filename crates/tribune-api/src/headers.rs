@@ -29,6 +29,8 @@ pub const CACHE: &str = "x-cache";
 pub const AGE: &str = "age";
 /// The datacenters that could have changed a response but were unreachable, separated by commas.
 pub const UNREACHABLE: &str = "x-tribune-unreachable";
+/// `true` if the response comes from the provisional catalog of a server without a leader.
+pub const PROVISIONAL: &str = "x-tribune-provisional";
 /// The datacenters that a change of the gossip keyring did not cover, separated by commas.
 pub const SKIPPED_DATACENTERS: &str = "x-tribune-skipped-datacenters";
 /// The default ACL policy: `allow` or `deny`.

@@ -14,7 +14,7 @@ use crate::call_error::CallError;
 use crate::command::CommandOutcome;
 use crate::dns::DnsSubject;
 use crate::federation::{FederatedRecords, ServiceSearch};
-use crate::ids::{DatacenterName, Index};
+use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::prepared_query::{PreparedQueryDefinition, QueryOrigin};
 use crate::state::{State, Topic};
 
@@ -70,6 +70,27 @@ pub trait Catalog: Send + Sync + 'static {
 
     /// Proposes a command. The error indicates whether the command may still be applied.
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
+}
+
+/// A catalog as an agent syncs its node with it: the log's, or the provisional catalog of one server.
+#[async_trait]
+pub trait SyncTarget: Send + Sync {
+    /// Returns the catalog's current state, which covers at least this node.
+    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError>;
+
+    /// Applies a command. The error indicates whether the command may still be applied.
+    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError>;
+}
+
+#[async_trait]
+impl SyncTarget for Arc<dyn Catalog> {
+    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
+        self.read(&Topic::Node(node.clone()), ReadConsistency::Default, authority).await
+    }
+
+    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
+        self.propose(command, authority).await
+    }
 }
 
 /// Resolves tokens to their permissions.

@@ -66,6 +66,8 @@ pub enum Command {
     Federation(Box<FederationChange>),
     /// Changes configuration entries.
     Config(Box<ConfigChange>),
+    /// Advances the index to this one, past the indexes of a provisional catalog. Does nothing if it has been reached.
+    ShiftIndex(Index),
 }
 
 impl Command {

@@ -48,8 +48,12 @@ impl FeatureLevel {
 
     /// Adds the directory of datacenters, promotions, configuration entries, and sameness groups in prepared queries.
     pub const FEDERATION: Self = Self(7);
+
+    /// Adds [`Command::ShiftIndex`].
+    pub const INDEX_SHIFT: Self = Self(8);
+
     /// The level of this build. Level 2 adds [`Command::RaiseFeatureLevel`]; the constants above describe the others.
-    pub const CURRENT: Self = Self(7);
+    pub const CURRENT: Self = Self(8);
 
     /// Parses the level that a server advertises, capped at [`FeatureLevel::CURRENT`]. A server that advertises none
     /// predates feature levels.
@@ -121,6 +125,7 @@ impl Command {
             | Self::PutQuery { .. }
             | Self::DeleteQuery(_) => FeatureLevel::FIRST,
             Self::Federation(_) | Self::Config(_) => FeatureLevel::FEDERATION,
+            Self::ShiftIndex(_) => FeatureLevel::INDEX_SHIFT,
             Self::Degrade(_) => FeatureLevel::DEGRADATIONS,
             Self::Acl(change) => change.feature_level(),
             Self::SetDatacenterLink { .. } => FeatureLevel::DATACENTER_LINKS,
@@ -218,6 +223,6 @@ mod tests {
     #[test]
     fn a_newer_level_is_refused_with_a_reason() {
         let error = FeatureLevel::try_from(9).unwrap_err().to_string();
-        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 7");
+        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 8");
     }
 }

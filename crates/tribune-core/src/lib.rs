@@ -60,7 +60,9 @@ pub mod dns;
 mod access;
 mod watch;
 
-pub use access::{AuthorizeError, Authorizer, Catalog, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup};
+pub use access::{
+    AuthorizeError, Authorizer, Catalog, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup, SyncTarget,
+};
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use call_error::CallError;
@@ -92,7 +94,7 @@ pub use txn::{
     TxnResult,
 };
 pub use wan_address::WanAddressUse;
-pub use watch::{Watch, WatchOutcome, WatchedTopics, reauthorize_after};
+pub use watch::{UNKNOWN_INDEX_WAIT_MAX, Watch, WatchOutcome, WatchedTopics, reauthorize_after};
 
 #[cfg(test)]
 mod fuzzer;

@@ -6,6 +6,7 @@
 
 mod mass_failure;
 mod ownership;
+pub(crate) mod reachability;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ pub use mass_failure::{KEPT_OUTPUT, MassFailure};
 pub use ownership::AGENT_META_KEY;
 pub(crate) use ownership::is_agent_record;
 use ownership::{has_liveness_check, is_node_of_agent};
+pub use reachability::REACHABLE_PREFIX;
 
 /// The human-readable name of the liveness check.
 pub const LIVENESS_NAME: &str = "Serf Health Status";

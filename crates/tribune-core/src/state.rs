@@ -16,9 +16,11 @@ mod coordinate;
 mod degradation;
 mod departed_nodes;
 mod federation;
+mod index_shift;
 mod kv;
 mod prepared_query;
 mod preview;
+mod provisional;
 mod service_summary;
 mod session;
 mod size_estimate;
@@ -45,6 +47,7 @@ pub use acl::{
 pub use catalog::LIVENESS_CHECK;
 pub use departed_nodes::DepartedNode;
 pub use federation::FederationTable;
+pub use provisional::{InvalidProvisionalStatus, ProvisionalCatalog, ProvisionalRange, ProvisionalStatus};
 pub use service_summary::{InstanceCounts, NodeRecords, ServiceOutline, SummaryChanges};
 pub use snapshot::{RestoreMark, SnapshotError, SnapshotRecord};
 pub use topic::Topic;
@@ -80,6 +83,8 @@ pub struct State {
     cut_links: imbl::OrdSet<DatacenterName>,
     federation: FederationTable,
     config: config_entries::ConfigTable,
+    /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated.
+    provisional: Option<provisional::ProvisionalOrigin>,
 }
 
 /// The effect of one command: its outcome, the affected topics and the change events.
@@ -136,6 +141,7 @@ impl State {
             }
             Command::Config(config) => change.change_config(config).err().map(crate::command::CommandRefusal::Config),
             Command::RaiseFeatureLevel(level) => return self.raise_feature_level(*level),
+            Command::ShiftIndex(target) => return self.shift_index(*target),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
         let (touched, changes) = change.finish();
@@ -190,7 +196,7 @@ impl State {
     }
 
     /// The index that the entry at this position of the log has: the position itself, until a state from a longer log
-    /// is restored.
+    /// is restored or the index is shifted.
     pub fn index_at(&self, position: u64) -> Index {
         Index(position.saturating_add(self.restored.index_shift))
     }

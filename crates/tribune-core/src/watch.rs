@@ -18,6 +18,10 @@ use crate::authority::Authority;
 use crate::ids::{FoldedName, Index};
 use crate::state::{State, Topic, View};
 
+/// How long a server waits for an index that it has not reached before it assumes that the index comes from elsewhere.
+/// A client may have obtained it from a server that is slightly ahead.
+pub const UNKNOWN_INDEX_WAIT_MAX: Duration = Duration::from_millis(500);
+
 /// Stands in for a service that the caller cannot see. No service has this name, so it never changes.
 static NO_SERVICE: LazyLock<Topic> = LazyLock::new(|| Topic::Service(FoldedName::new("")));
 /// Stands in for keys that the caller cannot see.

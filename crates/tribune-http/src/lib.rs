@@ -43,6 +43,7 @@ pub use forwarded_call::ForwardedCall;
 pub use http_service::HttpService;
 pub use limits::{CONFIGURED_BYTES_MAX, RENDERED_BYTES_MAX, REQUEST_BODY_TIMEOUT, REQUEST_BYTES_MAX};
 pub use middleware::metrics::ForwardedRequestMetrics;
+pub use read::blocking::BehindResponse;
 pub use read::blocking::DatacenterApiConfig;
 pub use routes::agent::AgentApiConfig;
 pub use routes::ca_roots::AGENT_CA_PENDING;

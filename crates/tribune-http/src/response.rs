@@ -81,13 +81,14 @@ pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Response headers that describe one connection or the responding server, and are not forwarded.
-const OMITTED_HEADERS: [&str; 8] = [
+const OMITTED_HEADERS: [&str; 9] = [
     "connection",
     "content-length",
     "date",
     "keep-alive",
     "transfer-encoding",
     "vary",
+    "x-tribune-behind",
     "x-tribune-leaderless",
     "x-tribune-no-leader-hint",
 ];

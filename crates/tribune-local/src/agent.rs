@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,7 @@ use crate::probe::Prober;
 use crate::registry::{ExistingChecks, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredService, Registrar, RegistrationOrigin};
 use crate::store::{RegistrationStore, StoreWriter};
+use crate::sync::ProvisionalTargets;
 use crate::sync_authorizer::{OwnAuthority, SyncAuthorizer};
 use crate::{check_runner, sync};
 
@@ -78,6 +80,14 @@ impl LocalAgent {
         state.restore_registrations(list, definitions).await?;
         let running = LocalAgentTasks::start(state.clone(), prober, alert_sender, writer);
         Ok((Self { state, registrar: Registrar::client(None) }, running))
+    }
+
+    /// Sets the provisional catalogs that this agent syncs its node with, in addition to the log.
+    pub fn set_provisional_targets(&self, targets: ProvisionalTargets) {
+        if !self.state.provisional_targets.borrow().keys().eq(targets.keys()) {
+            self.state.provisional_targets.send_replace(targets);
+            self.state.sync_wanted.notify_one();
+        }
     }
 
     /// Returns a handle whose registrations are written to the catalog with `token`.
@@ -304,6 +314,8 @@ impl LocalAgentTasks {
         tasks.spawn(check_runner::run_checks(state.clone(), prober, stop.clone()));
         let (synced, stopping) = (state.clone(), stop.clone());
         tasks.spawn(async move { sync::run_sync(&synced, stopping).await });
+        let provisional = stop.clone().run_until_cancelled_owned(sync::run_provisional_sync(state.clone()));
+        tasks.spawn(provisional.map(drop));
         if let Some(alert_sender) = alert_sender {
             tasks.spawn(alert_sender.run(stop.clone()));
         }

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
 use tribune_core::acl::TokenSecret;
 use tribune_core::{
     Catalog, CheckKind, CheckSpec, FoldedName, HealthStatus, InstanceId, Node, ServiceInstance, Timestamp,
@@ -21,10 +23,14 @@ use crate::jitter::NodeJitter;
 use crate::registry::{ExistingChecks, LocalRegistry, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredCheck, Registrar, RegistrationOrigin};
 use crate::store::{PendingWrite, RegistrationStore, SavedRegistrations, StoreOperation, StorePermit};
+use crate::sync::ProvisionalTargets;
 use crate::sync_authorizer::SyncAuthorizer;
 
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
 const UNSAVED_MAX: usize = 16_384;
+
+/// How long an API call waits for the log while a server has a provisional catalog. The sync sends the change later.
+const LEADERLESS_WAIT: Duration = Duration::from_millis(500);
 
 /// Returns the number of nodes in the datacenter.
 type NodeCount = Box<dyn Fn() -> usize + Send + Sync>;
@@ -51,6 +57,9 @@ pub(crate) struct AgentState {
     /// Checks from configuration files that were skipped because their service does not exist, with the reason.
     pub(crate) orphaned_checks: ArcSwap<BTreeMap<String, String>>,
     pub(crate) services_changed: watch::Sender<u64>,
+    /// Signals each new snapshot.
+    pub(crate) snapshot_changed: watch::Sender<()>,
+    pub(crate) provisional_targets: watch::Sender<ProvisionalTargets>,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
@@ -107,6 +116,8 @@ impl AgentState {
             denied: DeniedRegistrations::default(),
             orphaned_checks: ArcSwap::default(),
             services_changed: watch::Sender::new(0),
+            snapshot_changed: watch::Sender::default(),
+            provisional_targets: watch::Sender::default(),
             alerts,
             registry: Mutex::new(registry),
             published: ArcSwap::default(),
@@ -132,6 +143,10 @@ impl AgentState {
             self.published.store(Arc::new(registry.view().clone()));
         }
         drop(registry);
+        if effects.publish {
+            // Fails unless a provisional catalog is being synced.
+            let _ = self.snapshot_changed.send(());
+        }
         if effects.services {
             self.services_changed.send_modify(|changes| *changes += 1);
         }
@@ -307,8 +322,12 @@ impl AgentState {
     ) -> Result<(), Error> {
         let told = async {
             let keys = if changed { BTreeSet::from([key.clone()]) } else { BTreeSet::new() };
-            if let Err(error) = self.push_changes(keys).await {
-                tracing::warn!(%error, "failed to sync remote state");
+            tokio::select! {
+                biased;
+                pushed = self.push_changes(keys) => if let Err(error) = pushed {
+                    tracing::warn!(%error, "failed to sync remote state");
+                },
+                () = self.wait_for_outage(Instant::now() + LEADERLESS_WAIT) => {}
             }
         };
         let (saved, ()) = tokio::join!(saving.wait(), told);
@@ -316,6 +335,13 @@ impl AgentState {
             self.update_registry(|registry, _| registry.unsaved.insert(key));
         }
         saved
+    }
+
+    /// Returns once a server has a provisional catalog, but not before `earliest`.
+    async fn wait_for_outage(&self, earliest: Instant) {
+        // `self` owns the sender, so the channel cannot close.
+        drop(self.provisional_targets.subscribe().wait_for(|targets| !targets.is_empty()).await);
+        sleep_until(earliest).await;
     }
 
     /// Retries failed disk writes.

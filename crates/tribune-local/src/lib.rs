@@ -50,4 +50,5 @@ pub use error::Error;
 pub use probe::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 pub use program::run_program;
 pub use snapshot::{AgentSnapshot, RegisteredCheck, RegisteredService, RegistrationOrigin};
+pub use sync::ProvisionalTargets;
 pub use sync_authorizer::{OwnAuthority, SyncAuthorizer, SyncToken};

@@ -24,7 +24,7 @@ use crate::sync_authorizer::SyncToken;
 
 pub(crate) use timers::DueAction;
 
-use timers::STALE_ENTRIES_MAX;
+pub(crate) use timers::STALE_ENTRIES_MAX;
 
 /// Identifies a registration for syncing and persistence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -257,12 +257,12 @@ impl LocalRegistry {
 
     /// Returns the token for writing a registration, or for deregistering a removed one.
     pub(crate) fn sync_token(&self, key: &RegistryKey) -> SyncToken {
-        let registrar = match key {
-            RegistryKey::Service(key) => self.view.services.get(key).map(|service| &service.registrar),
-            RegistryKey::Check(key) => self.view.checks.get(key).map(|check| &check.registrar),
-        };
-        let departed = || self.departed.get(key).cloned().unwrap_or(SyncToken::Agent);
-        registrar.map_or_else(departed, Registrar::sync_token)
+        self.view.sync_token(key).or_else(|| self.departed.get(key).cloned()).unwrap_or(SyncToken::Agent)
+    }
+
+    /// Returns the removed entries that the catalog may still have.
+    pub(crate) fn departed_keys(&self) -> Vec<RegistryKey> {
+        self.departed.keys().cloned().collect()
     }
 
     /// Drops the tokens of entries that the catalog has removed.

@@ -7,6 +7,7 @@ use smol_str::SmolStr;
 use tribune_core::acl::TokenSecret;
 use tribune_core::{Check, CheckKind, CheckSpec, FoldedName, HealthStatus, ServiceInstance};
 
+use crate::registry::RegistryKey;
 use crate::sync_authorizer::SyncToken;
 
 /// The owner ID of node checks. No service has an empty ID.
@@ -92,6 +93,14 @@ impl RegisteredService {
 }
 
 impl AgentSnapshot {
+    /// Returns the token for writing an entry to the catalog, or `None` if there is no such entry.
+    pub(crate) fn sync_token(&self, key: &RegistryKey) -> Option<SyncToken> {
+        match key {
+            RegistryKey::Service(key) => self.services.get(key).map(|service| service.registrar.sync_token()),
+            RegistryKey::Check(key) => self.checks.get(key).map(|check| check.registrar.sync_token()),
+        }
+    }
+
     /// Returns all services, ordered by case-folded ID.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<RegisteredService>> {
         self.services.values()

@@ -7,6 +7,7 @@
 //! does not matter.
 
 mod failing_checks;
+mod provisional;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +20,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use tribune_core::reconcile::{self, CHECKS_PER_COMMAND, DesiredCheck, DesiredNode};
 use tribune_core::{
-    AgentCommand, AgentDeregistrationTarget, CallError, Check, CheckId, CommandOutcome, CommandRefusal, FoldedName,
-    InstanceId, Node, ReadConsistency, Topic,
+    AgentCommand, AgentDeregistrationTarget, Authority, CallError, Check, CheckId, CommandOutcome, CommandRefusal,
+    FoldedName, InstanceId, Node, State, SyncTarget,
 };
 
 use crate::agent_state::AgentState;
 use crate::registry::RegistryKey;
 use crate::snapshot::AgentSnapshot;
 use crate::sync_authorizer::SyncToken;
+
+pub use provisional::ProvisionalTargets;
+pub(crate) use provisional::run_provisional_sync;
 
 /// Maximum number of commands in flight: enough to fill the log's group commit, but no more than a server can handle
 /// from each of a thousand agents.
@@ -71,14 +75,11 @@ impl AgentState {
             return Ok(());
         }
         let node = self.node.load_full();
-        let mut failed = None;
-        // A check with a different token than its service is written after the service.
-        let commands = self.build_commands(&node, &unsynced.keys);
-        let (checks, others): (Vec<_>, Vec<_>) = commands.into_iter().partition(|sync| sync.has_only_checks());
-        for commands in [others, checks] {
+        let (mut failed, reader) = (None, &self.authorizer.reader());
+        for commands in in_write_order(self.build_commands(&node, &unsynced.keys)) {
             let mut answers = stream::iter(commands)
                 .map(|sync| async move {
-                    let answer = self.propose_with_token(&sync).await;
+                    let answer = self.propose_with_token(&self.catalog, reader, &sync).await;
                     (sync.command, answer)
                 })
                 .buffer_unordered(PROPOSALS_MAX);
@@ -118,16 +119,21 @@ impl AgentState {
 
     /// Proposes a command with the token that registered it. If that is denied, the agent's own token still removes
     /// registrations and reports failing checks.
-    async fn propose_with_token(&self, sync: &SyncCommand) -> Result<CommandOutcome, CallError> {
-        let denied = match self.propose(&sync.command, &sync.token).await {
+    async fn propose_with_token(
+        &self,
+        target: &dyn SyncTarget,
+        reader: &Authority,
+        sync: &SyncCommand,
+    ) -> Result<CommandOutcome, CallError> {
+        let denied = match self.propose(target, &sync.command, &sync.token).await {
             Err(error) if error.is_denied() => error,
             answer => return answer,
         };
         match &sync.command {
             AgentCommand::Deregister { .. } if sync.token != SyncToken::Agent => {
-                self.propose(&sync.command, &SyncToken::Agent).await
+                self.propose(target, &sync.command, &SyncToken::Agent).await
             }
-            AgentCommand::Register(registration) => match Box::pin(self.report_failing_checks(registration)).await {
+            AgentCommand::Register(put) => match Box::pin(self.report_failing_checks(target, reader, put)).await {
                 Err(error) if !error.is_denied() => Err(error),
                 _ => Err(denied),
             },
@@ -135,9 +141,27 @@ impl AgentState {
         }
     }
 
-    async fn propose(&self, command: &AgentCommand, token: &SyncToken) -> Result<CommandOutcome, CallError> {
+    async fn propose(
+        &self,
+        target: &dyn SyncTarget,
+        command: &AgentCommand,
+        token: &SyncToken,
+    ) -> Result<CommandOutcome, CallError> {
         let authority = self.authorizer.writer(token).await.map_err(CallError::from)?;
-        self.catalog.propose(command.clone(), &authority).await
+        target.write(command.clone(), &authority).await
+    }
+
+    /// Reads this node for a full sync.
+    async fn read_own_node(&self, target: &dyn SyncTarget, reader: &Authority) -> Result<Arc<State>, CallError> {
+        let name = self.node.load().name.folded();
+        match target.read_node(&name, reader).await {
+            // Continue, because services have their own tokens, which may be valid.
+            Err(error) if error.is_denied() => {
+                warn!(error = error.reason(), "failed to read the catalog for full sync: agent token not accepted");
+                Ok(Arc::default())
+            }
+            read => read,
+        }
     }
 
     /// Handles a command's outcome. `keys` identifies the registrations that it changed.
@@ -190,16 +214,8 @@ impl AgentState {
         let comparison = self.denied.begin_comparison();
         // Read the catalog before the snapshot. Anything registered in between is then in the snapshot and is never
         // removed as stale.
-        let topic = Topic::Node(self.node.load().name.folded());
         let reader = self.authorizer.reader();
-        let state = match self.catalog.read(&topic, ReadConsistency::Default, &reader).await {
-            // Continue, because services have their own tokens, which may be valid.
-            Err(error) if error.is_denied() => {
-                warn!(error = error.reason(), "failed to read the catalog for full sync: agent token not accepted");
-                Arc::default()
-            }
-            read => read?,
-        };
+        let state = self.read_own_node(&self.catalog, &reader).await?;
         let node = self.node.load_full();
         let snapshot = self.snapshot();
         let plan = {
@@ -214,16 +230,12 @@ impl AgentState {
         });
         let mut keys = BTreeSet::new();
         for command in plan.commands {
-            let node_record = matches!(
-                &command,
-                AgentCommand::Register(put) if put.service.is_none() && put.checks.is_empty()
-            );
-            if !node_record {
+            if !is_node_record(&command) {
                 keys.extend(keys_of(&command));
                 keys.extend(self.checks_with_other_tokens(&snapshot, &command));
                 continue;
             }
-            match self.propose(&command, &SyncToken::Agent).await {
+            match self.propose(&self.catalog, &command, &SyncToken::Agent).await {
                 Ok(CommandOutcome::Refused(refusal)) => {
                     warn!(?refusal, "catalog rejected this node's record");
                     // The leader releases the name once it knows that the previous holder is gone.
@@ -283,7 +295,13 @@ impl AgentState {
 pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
     let mut full_at = Instant::now();
     let mut retry = RETRY_MIN;
+    // After a failure, when to retry if a server has a provisional catalog. It counts from the start of the failed
+    // round, which that server held while it waited for a leader. A new leader therefore finds a round waiting.
+    let mut early_retry_at = None;
     loop {
+        if !state.provisional_targets.borrow().is_empty() {
+            full_at = early_retry_at.map_or(full_at, |at| full_at.min(at));
+        }
         let next = if state.is_paused() { Instant::now() + RETRY_MIN } else { next_round(state, full_at) };
         tokio::select! {
             () = stop.cancelled() => return,
@@ -294,17 +312,20 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             // A catalog write just failed. Schedule a full sync after a backoff.
             full_at = full_at.min(Instant::now() + add_jitter(state, retry));
             retry = (retry * 2).min(state.scale_interval(RETRY_MAX));
+            early_retry_at.get_or_insert_with(|| Instant::now() + state.scale_interval(RETRY_MIN));
             continue;
         }
         if state.is_paused() {
             continue;
         }
         let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
-        let round = run_round(state, is_wanted || full_at <= Instant::now());
+        let begun = Instant::now();
+        let round = run_round(state, is_wanted || full_at <= begun);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
         match synced {
             Ok(false) => {}
             Ok(true) => {
+                early_retry_at = None;
                 if !state.sync_failed.load(Ordering::Acquire) {
                     retry = RETRY_MIN;
                 }
@@ -313,6 +334,7 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
             Err(error) => {
                 warn!(error = error.reason(), "failed to sync remote state");
                 full_at = Instant::now() + add_jitter(state, retry);
+                early_retry_at = Some(begun + state.scale_interval(RETRY_MIN));
             }
         }
     }
@@ -352,10 +374,16 @@ struct SyncCommand {
     token: SyncToken,
 }
 
-impl SyncCommand {
-    fn has_only_checks(&self) -> bool {
-        matches!(&self.command, AgentCommand::Register(put) if put.service.is_none())
-    }
+/// Splits commands into two batches, because a check with a different token than its service is written after it.
+fn in_write_order(commands: Vec<SyncCommand>) -> [Vec<SyncCommand>; 2] {
+    let has_only_checks =
+        |it: &SyncCommand| matches!(&it.command, AgentCommand::Register(put) if put.service.is_none());
+    let (checks, others) = commands.into_iter().partition(has_only_checks);
+    [others, checks]
+}
+
+fn is_node_record(command: &AgentCommand) -> bool {
+    matches!(command, AgentCommand::Register(put) if put.service.is_none() && put.checks.is_empty())
 }
 
 /// Builds the commands that sync these keys to the catalog, each with its token.

@@ -58,6 +58,9 @@ pub struct Config {
     pub rpc_hold_timeout: Duration,
     /// Number of log entries between state hash comparisons. Increased for large states.
     pub hash_interval: u64,
+    /// Whether this server keeps a provisional catalog without a leader. If set,
+    /// [`Replica::maintain_provisional`](crate::Replica::maintain_provisional) must be running, or one never ends.
+    pub provisional_catalog: bool,
     /// Retention of the change history. Its directory is derived from the storage.
     pub history: HistoryConfig,
 }
@@ -120,6 +123,7 @@ impl Config {
             log_budget: LOG_BUDGET,
             rpc_hold_timeout: settings.rpc_hold_timeout,
             hash_interval: 4096,
+            provisional_catalog: false,
             history: HistoryConfig {
                 directory: None,
                 age_max: settings.history_age_max,

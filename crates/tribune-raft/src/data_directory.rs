@@ -17,6 +17,8 @@ use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::thread;
 
+use tribune_core::Index;
+
 use crate::error::ReplicaStartError;
 use crate::log::{JOURNAL_FILE, LogDatabase, LogDatabaseError, LogOptions, LogTail, tail};
 use crate::snapshot::file::{self, SnapshotReadError};
@@ -51,6 +53,8 @@ struct DirectoryIdentity {
     used: bool,
     /// The cluster id. Absent in the first format of this file.
     cluster: Option<String>,
+    /// The ceiling of the last provisional catalog that issued an index, or zero. Earlier versions ignore it.
+    provisional_ceiling: Index,
 }
 
 /// Reads the cluster id from a data directory without starting a replica. Returns `None` if there is none or it is
@@ -109,8 +113,24 @@ impl RaftDataDirectory {
 
     /// Records that the log contains data of this cluster from now on. Blocks the thread.
     pub(crate) fn mark_used(&mut self, cluster: &str) -> Result<(), ReplicaStartError> {
-        let identity =
-            DirectoryIdentity { used: true, cluster: Some(cluster.to_owned()), server: self.identity.server.clone() };
+        self.update_identity(DirectoryIdentity {
+            used: true,
+            cluster: Some(cluster.to_owned()),
+            ..self.identity.clone()
+        })
+    }
+
+    /// Returns the index below which provisional catalogs of this server have issued indexes.
+    pub(crate) fn provisional_ceiling(&self) -> Index {
+        self.identity.provisional_ceiling
+    }
+
+    /// Records that index. Blocks the thread.
+    pub(crate) fn set_provisional_ceiling(&mut self, ceiling: Index) -> Result<(), ReplicaStartError> {
+        self.update_identity(DirectoryIdentity { provisional_ceiling: ceiling, ..self.identity.clone() })
+    }
+
+    fn update_identity(&mut self, identity: DirectoryIdentity) -> Result<(), ReplicaStartError> {
         if identity != self.identity {
             identity.write(&self.path).map_err(|error| io_error("write", &self.path, error))?;
             self.identity = identity;
@@ -206,7 +226,8 @@ fn create_identity(path: &Path, server: &str, is_log_unused: bool) -> Result<Dir
     if !is_log_unused || !files.is_empty() {
         return Err(missing_error(path, IDENTITY, "a log or snapshots exist, but the identity file does not"));
     }
-    let identity = DirectoryIdentity { server: server.to_owned(), used: false, cluster: None };
+    let identity =
+        DirectoryIdentity { server: server.to_owned(), used: false, cluster: None, provisional_ceiling: Index(0) };
     identity.write(path).map_err(|error| io_error("write", &path.join(IDENTITY), error))?;
     Ok(identity)
 }
@@ -237,7 +258,10 @@ impl DirectoryIdentity {
     fn to_text(&self) -> String {
         let used = if self.used { "yes" } else { "no" };
         let cluster = self.cluster.as_ref().map(|cluster| format!("cluster {cluster}\n")).unwrap_or_default();
-        let text = format!("{TITLE}\nform {FORM}\nserver {}\nused {used}\n{cluster}", self.server);
+        let mut text = format!("{TITLE}\nform {FORM}\nserver {}\nused {used}\n{cluster}", self.server);
+        if self.provisional_ceiling > Index(0) {
+            text += &format!("provisional {}\n", self.provisional_ceiling);
+        }
         format!("{text}checksum {:08x}\n", crc32fast::hash(text.as_bytes()))
     }
 
@@ -263,7 +287,8 @@ impl DirectoryIdentity {
         let server = value("server").ok_or_else(damaged)?;
         let used = value("used").ok_or_else(damaged)? == "yes";
         let cluster = value("cluster");
-        Ok(Self { server, used, cluster })
+        let ceiling = value("provisional").map_or(Ok(0), |ceiling| ceiling.parse()).map_err(|_| damaged())?;
+        Ok(Self { server, used, cluster, provisional_ceiling: Index(ceiling) })
     }
 
     fn write(&self, directory: &Path) -> Result<(), io::Error> {
@@ -303,9 +328,11 @@ mod tests {
     fn an_identity_is_read_back_and_damage_to_it_is_seen() {
         let parse = |text: &str| DirectoryIdentity::parse(Path::new(IDENTITY), text);
         let is_damaged = |text: &str| matches!(parse(text), Err(ReplicaStartError::Damaged { .. }));
-        let identity = DirectoryIdentity { server: "6f4b".into(), used: true, cluster: None };
+        let identity =
+            DirectoryIdentity { server: "6f4b".into(), used: true, cluster: None, provisional_ceiling: Index(0) };
         assert_eq!(parse(&identity.to_text()).unwrap(), identity);
-        let identity = DirectoryIdentity { cluster: Some("77aa".into()), ..identity };
+        let identity =
+            DirectoryIdentity { cluster: Some("77aa".into()), provisional_ceiling: Index(1 << 40), ..identity };
         let text = identity.to_text();
         assert_eq!(parse(&text).unwrap(), identity);
         for at in 0..text.len() {

@@ -53,7 +53,7 @@ pub use data_directory::read_cluster_id;
 pub use error::{Error, ReplicaStartError};
 pub use leadership::LeadershipWatch;
 pub use quorum_recovery::{RecoveryReport, recover_membership};
-pub use replica::{LeaderService, Replica, ServeError};
+pub use replica::{DiscoveryCatalog, GossipView, LeaderService, Replica, ServeError};
 pub use thread_priority::lower_thread_priority;
 pub use transport::{BODY_BYTES_MAX, RaftMethod, RaftTransport};
 

@@ -2,11 +2,13 @@
 
 mod background_tasks;
 mod catalog;
+mod discovery;
 mod features;
 mod leader_confirmation;
 mod leader_rpc;
 mod log_recovery;
 mod propose;
+mod provisional;
 mod read;
 mod refill;
 mod secret_erasure;
@@ -26,7 +28,7 @@ use openraft::errors::Fatal;
 use openraft::{Instant as _, RaftMetrics, RaftState, ServerState};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
-use tribune_core::{Index, State, Topic};
+use tribune_core::{Index, State, Topic, UNKNOWN_INDEX_WAIT_MAX};
 use tribune_history::History;
 
 use crate::admin::ClusterAdmin;
@@ -54,16 +56,15 @@ use crate::watches::TopicWatches;
 use background_tasks::RaftBackgroundTasks;
 use features::CommonFeatures;
 use log_recovery::LogRecovery;
+use provisional::ProvisionalSlot;
 use read::ReadIndexOutcome;
 
 pub(crate) use propose::unknown_outcome_reason;
 
+pub use discovery::DiscoveryCatalog;
 pub use leader_rpc::LeaderService;
+pub use provisional::GossipView;
 pub use serve::ServeError;
-
-/// How long an index may be ahead of this server's state before it is assumed to come from another datacenter. A client
-/// may have obtained it from a server that is slightly ahead.
-const UNKNOWN_INDEX_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// One server's copy of its datacenter's state, replicated by Raft. Cheap to clone; all clones refer to the same
 /// replica.
@@ -81,6 +82,7 @@ pub(crate) struct ReplicaInner {
     metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     log: LogStore,
     published: Arc<ArcSwap<State>>,
+    provisional: ProvisionalSlot,
     watches: Arc<TopicWatches>,
     applied_term: watch::Receiver<u64>,
     /// The last entry in the published state.
@@ -141,7 +143,18 @@ impl Replica {
     ///
     /// The state may be stale. Blocking queries pass this future to [`Replica::read_after_wait`].
     pub async fn changed(&self, topic: &Topic, after: Index, until: Instant) -> Arc<State> {
-        let state = self.state();
+        self.changed_in(|| self.state(), topic, after, until).await
+    }
+
+    /// Implements [`Replica::changed`] for the states that `latest` returns.
+    async fn changed_in(
+        &self,
+        latest: impl Fn() -> Arc<State>,
+        topic: &Topic,
+        after: Index,
+        until: Instant,
+    ) -> Arc<State> {
+        let state = latest();
         if state.index_of(topic) > after {
             return state;
         }
@@ -149,16 +162,16 @@ impl Replica {
         let mut subscription = self.0.watches.subscribe(topic);
         let known_until = until.min(Instant::now() + UNKNOWN_INDEX_WAIT_MAX);
         loop {
-            let state = self.state();
+            let state = latest();
             if state.index_of(topic) > after || self.0.watches.is_closed() {
                 return state;
             }
-            let is_known = state.index() >= after;
+            let is_known = state.has_reached(after);
             drop(state);
             let wait_until = if is_known { until } else { known_until };
             if tokio::time::timeout_at(wait_until, subscription.notified()).await.is_err() {
-                let state = self.state();
-                if wait_until == until || state.index() < after {
+                let state = latest();
+                if wait_until == until || !state.has_reached(after) {
                     return state;
                 }
             }

@@ -96,6 +96,8 @@ impl StateMachine {
                 let effect = self.state.apply(index, &command);
                 self.metrics.record_command(&command, begun.elapsed());
                 batch.topics.extend(effect.touched);
+                // An index shift also changes the index of every absent record.
+                batch.all_topics |= self.state.index() != index;
                 batch.add_changes(index, effect.changes);
                 ApplyResult::Outcome(effect.outcome)
             }
@@ -192,7 +194,7 @@ impl StateMachine {
 struct BatchEffects {
     /// The touched topics, including duplicates.
     topics: Vec<Topic>,
-    /// The whole state was replaced.
+    /// The whole state was replaced, or its index was shifted.
     all_topics: bool,
     /// Changes for the history, by entry.
     changes: Vec<(Index, Vec<Change>)>,

@@ -22,6 +22,8 @@ mod incidents;
 mod lock;
 #[path = "sim/oracle.rs"]
 mod oracle;
+#[path = "sim/provisional.rs"]
+mod provisional;
 #[path = "sim/simulation.rs"]
 mod simulation;
 #[path = "sim/undo.rs"]

@@ -12,13 +12,14 @@ mod admission;
 mod call_kind;
 mod feed;
 mod lookup;
+mod provisional;
 mod slice;
 
 use std::time::Duration;
 
 pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
-pub(crate) use call_kind::call_kind;
+pub(crate) use call_kind::{body_with_wait, call_kind};
 pub(crate) use client::{answered_at, call_server, send_call, wait_ms};
 pub(crate) use feed::{
     FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX, last_feed_change,
@@ -28,6 +29,7 @@ pub(crate) use messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, PreparedQueryResponse, QueryResultVersion, SliceRequest,
     SliceResponse, decode_message, encode_message, leaderless_error,
 };
+pub use provisional::RemoteProvisionalCatalog;
 pub use server::RpcService;
 
 /// Maximum response size in bytes. A larger slice is rejected rather than truncated.

@@ -13,7 +13,7 @@ use http_body::Body;
 use tokio::time::Instant;
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
-use tribune_net::{EndpointDiscovery, NodeTransport};
+use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
 
 use crate::catalog_cache::{CatalogCache, CatalogCacheConfig};
 use crate::forward::error::ForwardError;
@@ -115,6 +115,11 @@ impl Uplink {
     /// Creates the lookup for DNS questions about other datacenters and prepared queries.
     pub fn remote_lookup(&self) -> Arc<dyn RemoteLookup> {
         Arc::new(LookupCache::new(self.transport.own.clone(), self.catalogs.clone()))
+    }
+
+    /// Returns the servers that this agent sends requests to.
+    pub fn servers(&self) -> Vec<DiscoveredEndpoint> {
+        self.transport.discovery.gateways(&self.transport.own)
     }
 
     /// Returns the cache of catalog slices.

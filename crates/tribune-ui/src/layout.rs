@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::response::Response;
 use http::StatusCode;
 use maud::{DOCTYPE, Markup, html};
+use tribune_api::agent::ProvisionalSummary;
 
 use crate::api::ApiFailure;
 use crate::assets::asset_path;
@@ -54,6 +55,8 @@ pub(crate) struct Surroundings {
     /// All datacenters, nearest first.
     pub(crate) datacenters: Vec<String>,
     pub(crate) has_leader: bool,
+    /// The servers with a provisional catalog, by name. Only looked up without a leader.
+    pub(crate) provisional: Vec<(String, ProvisionalSummary)>,
     pub(crate) reader: Reader,
 }
 
@@ -99,7 +102,7 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surround
                 a.skip href="#main" { "Skip to content" }
                 (header(visit, content.tab, around))
                 main #main {
-                    (notices(visit, content.age, around.has_leader))
+                    (notices(visit, content.age, around))
                     (content.body)
                 }
                 (key_help())
@@ -173,7 +176,7 @@ fn datacenter_menu(visit: &PageRequest, datacenters: &[String]) -> Markup {
 }
 
 /// Renders a warning if the page's data may be stale.
-fn notices(visit: &PageRequest, age: Option<Duration>, has_leader: bool) -> Markup {
+fn notices(visit: &PageRequest, age: Option<Duration>, around: &Surroundings) -> Markup {
     let age = age.filter(|age| *age > CURRENT_AGE_MAX);
     html! {
         @if let Some(age) = age {
@@ -181,10 +184,15 @@ fn notices(visit: &PageRequest, age: Option<Duration>, has_leader: bool) -> Mark
                 strong { (visit.api.datacenter) " is unreachable. " }
                 "Showing cached data from " (duration_text(age)) " ago."
             }
-        } @else if !has_leader && !visit.api.is_remote {
+        } @else if !around.has_leader && !visit.api.is_remote {
             p.notice.bad role="status" {
                 strong { "No leader. " }
                 "Reads may be stale, and writes fail until a quorum of servers is available."
+                @for (server, catalog) in &around.provisional {
+                    " " (server) " has kept discovery current in a provisional catalog for "
+                    (duration_text(Duration::try_from(visit.now.duration_since(catalog.since)).unwrap_or_default()))
+                    " (nodes that differ: " (catalog.differing_nodes) ")."
+                }
             }
         }
     }

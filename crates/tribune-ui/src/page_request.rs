@@ -15,6 +15,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use jiff::Timestamp;
 use tribune_api::QueryParameters;
+use tribune_api::agent::{MemberBody, ProvisionalSummary};
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
@@ -147,6 +148,11 @@ impl PageRequest {
         self.own_api().get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await
     }
 
+    async fn provisional_catalogs(&self) -> Vec<(String, ProvisionalSummary)> {
+        let members: Vec<MemberBody> = self.api.get_or_default(ApiTarget::new("/v1/agent/members")).await;
+        members.iter().filter_map(|member| Some((member.name.clone(), member.provisional_catalog()?))).collect()
+    }
+
     /// Builds the response: the page, 204 if the browser's version is current, or an error page.
     pub(crate) async fn respond(&self, content: Result<Content, ApiFailure>) -> Response {
         let (status, content) = match content {
@@ -159,7 +165,8 @@ impl PageRequest {
         let version = content.version.as_deref().and_then(|version| HeaderValue::from_str(version).ok());
         let (datacenters, has_leader, reader) =
             tokio::join!(self.datacenters(), self.api.ask_leader(), Reader::find(&self.api));
-        let around = Surroundings { datacenters, has_leader, reader };
+        let provisional = if has_leader { Vec::new() } else { self.provisional_catalogs().await };
+        let around = Surroundings { datacenters, has_leader, provisional, reader };
         let text = Bytes::from(layout::document(self, &content, &around).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
         session::remove_token_cookie(&self.site, &self.headers, &mut response);

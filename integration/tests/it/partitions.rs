@@ -2,6 +2,7 @@
 //! server runs in its own network namespace; the tests are skipped where namespaces are unavailable.
 
 mod client_agent;
+mod provisional;
 mod zones;
 
 use std::time::{Duration, Instant};

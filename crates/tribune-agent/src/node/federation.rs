@@ -113,10 +113,11 @@ impl Federation {
         let token_ttl = settings.acl.enabled.then_some(settings.acl.token_ttl);
         let config = ForwardingConfig { token_ttl, ..ForwardingConfig::default() };
         let (requests, topology) = (Arc::new(transport.clone()), Arc::new(links.clone()));
-        let forwarder = Forwarder::new(own.clone(), catalog.clone(), requests, topology, config);
+        let forwarder = Forwarder::new(own.clone(), catalog, requests, topology, config);
+        let discovery = Arc::new(replica.discovery());
         let mirror = load_mirror(context, server, forwarder.clone()).await?;
         Ok(Self {
-            query_executor: PreparedQueryExecutor::with_failover(own.clone(), catalog, mirror.clone()),
+            query_executor: PreparedQueryExecutor::with_failover(own.clone(), discovery, mirror.clone()),
             own_datacenter: own,
             links,
             forwarder,

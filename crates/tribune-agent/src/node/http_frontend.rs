@@ -21,8 +21,8 @@ use tracing::debug;
 use tribune_api::headers;
 use tribune_api::query_parameters::routed_path;
 use tribune_client::InProcessAgent;
-use tribune_http::{ForwardedRequestMetrics, HttpService, LeaderlessResponse};
-use tribune_net::{ClientAddress, RequestBody, mark_leaderless};
+use tribune_http::{BehindResponse, ForwardedRequestMetrics, HttpService, LeaderlessResponse};
+use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
 use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path};
 use tribune_ui::ReaderAddress;
 
@@ -191,7 +191,10 @@ impl HttpFrontend {
         if matches!(self.listener, ListenerKind::Nodes) {
             // Nodes forward their clients' tokens.
             accept_origin(request);
-            let response = active.backend.answer(request).await;
+            let mut response = active.backend.answer(request).await;
+            if response.extensions().get::<BehindResponse>().is_some() {
+                mark_behind(&mut response);
+            }
             let is_leaderless = response.extensions().get::<LeaderlessResponse>().is_some();
             return if is_leaderless { mark_leaderless(response) } else { response };
         }

@@ -45,10 +45,10 @@ impl RunningRole {
         }
     }
 
-    /// The catalog of this datacenter: this server's own, or that of the servers.
+    /// The catalog of this datacenter: this server's own, or that of the servers. Stale reads may be provisional.
     pub(crate) fn catalog(&self) -> Arc<dyn Catalog> {
         match self {
-            Self::Server(server, _) => Arc::new(server.replica.clone()),
+            Self::Server(server, _) => Arc::new(server.replica.discovery()),
             Self::Client(uplink) => Arc::new(uplink.catalog()),
         }
     }

@@ -10,6 +10,7 @@
 //! | `/rpc/agent-access` | holders of a gossip key | checks whether a token may manage an agent with no certificate |
 //! | `/rpc/keyring` | servers and client agents with a gossip key | confirms a keyring change, or returns newer keys |
 //! | `/rpc/propose` | servers and client agents | proposes a command |
+//! | `/rpc/provisional` | servers and client agents | reads or changes a node in this server's provisional catalog |
 //! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
 //! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |

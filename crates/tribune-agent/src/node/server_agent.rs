@@ -97,6 +97,7 @@ impl ServerAgent {
             datacenter: settings.datacenter.clone(),
             bootstrap: settings.cluster.bootstraps_alone(),
             transport: Arc::new(transport),
+            provisional_catalog: settings.provisional_catalog,
             ..tribune_raft::Config::with_settings(storage, own_info.clone(), settings.raft)
         };
         let agent_ca = settings.tls.issues_certificates.then(|| AgentCaStore::open(settings.data_dir.as_ref()));
@@ -147,7 +148,7 @@ impl ServerAgent {
     }
 
     /// Sets or removes one of this server's gossip tags.
-    async fn announce_tag(&self, name: &str, value: Option<String>) {
+    pub(super) async fn announce_tag(&self, name: &str, value: Option<String>) {
         if let Err(error) = self.pool.set_tag(name, value).await {
             warn!(%error, tag = name, "failed to update a gossip tag");
         }

@@ -122,6 +122,11 @@ pub(super) fn resolve_mass_failure_timeout(config: &mut Config) -> Duration {
     config.get("mass_failure_timeout", MASS_FAILURE_TIMEOUT, about)
 }
 
+pub(super) fn resolve_provisional_catalog(config: &mut Config) -> bool {
+    let about = "whether a server without a leader lets agents keep DNS and stale reads current";
+    config.get("provisional_catalog", true, about)
+}
+
 fn resolve_role(config: &mut Config) -> NodeRole {
     let is_server = config.get("server", false, "run as a server") || config.is_dev;
     let alone = config.get("bootstrap", false, "bootstrap a single-server datacenter immediately");

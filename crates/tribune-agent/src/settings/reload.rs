@@ -56,6 +56,7 @@ impl Settings {
             ("ui_config.enabled and content_path", self.ui_path != new.ui_path),
             ("pid_file", self.pid_file != new.pid_file),
             ("mass_failure_timeout", self.mass_failure_timeout != new.mass_failure_timeout),
+            ("provisional_catalog", self.provisional_catalog != new.provisional_catalog),
             ("restored_node_timeout", self.restored_node_timeout != new.restored_node_timeout),
             ("log_json and log_file", (self.logging.form, &self.logging.file) != (new.logging.form, &new.logging.file)),
             ("enable_syslog and syslog_facility", self.logging.syslog != new.logging.syslog),
@@ -79,6 +80,7 @@ mod tests {
             "ui_config { enabled = true }",
             r#"pid_file = "pid""#,
             r#"mass_failure_timeout = "7m""#,
+            "provisional_catalog = false",
             r#"restored_node_timeout = "7m""#,
         ] {
             assert_eq!(read("").apply_reloadable(read(text)).len(), 1, "{text}");

@@ -40,6 +40,7 @@ impl Command {
             | Self::SetDatacenterLink { .. }
             | Self::Federation(_)
             | Self::Config(_)
+            | Self::ShiftIndex(_)
             | Self::Acl(_) => false,
         }
     }
@@ -76,6 +77,7 @@ impl State {
             | Command::RaiseFeatureLevel(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
+            | Command::ShiftIndex(_)
             | Command::Config(_) => judge.write(Resource::Operator, ""),
             Command::Acl(_) => judge.write(Resource::Acl, ""),
         }

@@ -99,8 +99,8 @@ pub struct RestoreMark {
     /// The index at which the state was replaced, or 0 if it never was. Records not modified since are as they were in
     /// the snapshot.
     pub at: Index,
-    /// The offset of indexes from log positions. Indexes continue above those of the snapshot, because a client may
-    /// still hold one and an index must never be reused.
+    /// The offset of indexes from log positions. Indexes continue above those of the snapshot or of a provisional
+    /// catalog, because a client may still hold one and an index must never be reused.
     pub index_shift: u64,
     /// The time of the restore in Unix seconds, by the clock of the server that received the request.
     pub seconds: u64,

@@ -13,8 +13,8 @@ use tribune_api::ApiError;
 use tribune_api::headers;
 use tribune_api::query_parameters::WaitLimits;
 use tribune_core::state::View;
-use tribune_core::{Authority, Authorizer, Index, ReadConsistency, State, Watch, WatchOutcome, WatchedTopics};
-use tribune_raft::{LeaderStatus, Replica};
+use tribune_core::{Authority, Authorizer, Catalog, Index, ReadConsistency, State, Watch, WatchOutcome, WatchedTopics};
+use tribune_raft::{DiscoveryCatalog, LeaderStatus, Replica};
 
 use crate::error::Error;
 use crate::limits::RENDERED_BYTES_MAX;
@@ -35,6 +35,7 @@ pub(crate) const EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static(hea
 pub(crate) const CACHE: HeaderName = HeaderName::from_static(headers::CACHE);
 pub(crate) const CACHE_MISS: HeaderValue = HeaderValue::from_static("MISS");
 pub(crate) const CACHE_HIT: HeaderValue = HeaderValue::from_static("HIT");
+const PROVISIONAL: HeaderName = HeaderName::from_static(headers::PROVISIONAL);
 const RESULTS_FILTERED: HeaderName = HeaderName::from_static(headers::RESULTS_FILTERED);
 pub(crate) const AGE: HeaderName = HeaderName::from_static(headers::AGE);
 
@@ -87,6 +88,7 @@ impl DatacenterApiConfig {
 pub(crate) struct DatacenterContext {
     pub(crate) config: DatacenterApiConfig,
     pub(crate) replica: Replica,
+    pub(crate) discovery: DiscoveryCatalog,
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) service_clients: Arc<ServiceClients>,
     /// Writes snapshot archives one at a time, fairly across clients and without delaying large responses.
@@ -115,6 +117,7 @@ impl DatacenterContext {
         let jitter = WaitJitter::new(config.seed);
         Self {
             config,
+            discovery: replica.discovery(),
             replica,
             authorizer,
             service_clients,
@@ -138,7 +141,11 @@ impl DatacenterContext {
     /// Returns a state that satisfies the read's consistency mode.
     pub(crate) async fn read_state(&self, read_options: &EffectiveReadOptions) -> Result<Arc<State>, Error> {
         self.reads.increment(1);
-        Ok(self.replica.read(self.required_consistency(read_options)).await?)
+        let consistency = self.required_consistency(read_options);
+        Ok(match read_options.is_discovery {
+            true => self.discovery.read_state(consistency).await?,
+            false => self.replica.read(consistency).await?,
+        })
     }
 
     /// Returns the caller's permissions as of `state`. Since the request was authorized, the read may have waited for a
@@ -158,7 +165,8 @@ impl DatacenterContext {
         until: Instant,
     ) -> Result<WatchOutcome, Error> {
         let consistency = self.required_consistency(read_options);
-        let watch = Watch { catalog: &self.replica, authorizer: &*self.authorizer, topics, consistency };
+        let catalog: &dyn Catalog = if read_options.is_discovery { &self.discovery } else { &self.replica };
+        let watch = Watch { catalog, authorizer: &*self.authorizer, topics, consistency };
         let outcome = watch.wait(caller, after, until.saturating_duration_since(Instant::now())).await?;
         // `max_stale` may have been exceeded during the wait.
         let required = self.required_consistency(read_options);
@@ -188,7 +196,7 @@ impl DatacenterContext {
         render: Renderer,
     ) -> Result<CachedAnswer, Error> {
         let key = std::mem::take(&mut query.key);
-        let entry = self.cache_entry(query, key, read_options.authority.clone()).await?;
+        let entry = self.cache_entry(query, key, read_options.authority.clone(), &state).await?;
         self.answer_from(entry, query, read_options, state, &render).await
     }
 
@@ -201,7 +209,8 @@ impl DatacenterContext {
         state: Arc<State>,
         render: &Renderer,
     ) -> Result<CachedAnswer, Error> {
-        let (mut caller, state_index, known) = (read_options.authority.clone(), state.index(), read_options.index);
+        let (mut caller, known) = (read_options.authority.clone(), read_options.index);
+        let has_reached = state.has_reached(known);
         let shared = self.find_or_render(entry, query, read_options, state, &mut caller, render).await?;
         if shared.is_cache_hit {
             query.note_cached_access(&caller);
@@ -211,7 +220,7 @@ impl DatacenterContext {
             return Ok(shared);
         }
         // A client whose index is ahead of this server's state has not seen this response.
-        let seen = (known <= state_index).then(|| Arc::clone(&shared.answer.json));
+        let seen = has_reached.then(|| Arc::clone(&shared.answer.json));
         let _waiting = self.count_waiting();
         Box::pin(self.wait_for_change(shared, seen, query, read_options, caller, render)).await
     }
@@ -222,10 +231,12 @@ impl DatacenterContext {
         query: &CacheableQuery,
         key: String,
         authority: Authority,
+        state: &State,
     ) -> Result<Arc<ResponseCacheEntry>, Error> {
         query.check_caller(&authority)?;
+        let key = ResponseKey { authority, query: key, is_provisional: state.is_provisional() };
         // Box the lookup so that waiting blocking queries hold no memory for it.
-        Ok(Box::pin(self.response_cache.entry(ResponseKey { authority, query: key })).await)
+        Ok(Box::pin(self.response_cache.entry(key)).await)
     }
 
     /// Counts a blocking query until the guard is dropped.
@@ -262,7 +273,7 @@ impl DatacenterContext {
     }
 
     /// Returns the response for `caller` at `state`, or at a newer state if that is already cached. Renews `caller` if
-    /// that state has newer ACLs, and replaces `entry` if it belongs to different permissions.
+    /// that state has newer ACLs, and replaces `entry` if it belongs to different permissions or another catalog.
     async fn find_or_render(
         &self,
         mut entry: Arc<ResponseCacheEntry>,
@@ -276,8 +287,8 @@ impl DatacenterContext {
             if caller.predates(&state) {
                 *caller = self.authorizer.renew(caller).await?;
             }
-            if *caller != entry.key().authority {
-                entry = self.cache_entry(query, entry.key().query.clone(), caller.clone()).await?;
+            if *caller != entry.key().authority || state.is_provisional() != entry.key().is_provisional {
+                entry = self.cache_entry(query, entry.key().query.clone(), caller.clone(), &state).await?;
             }
             // Never 0, which clients interpret as a non-blocking query.
             match entry.lookup(query.topics.data_index(state.view(caller)).max(Index(1))) {
@@ -295,7 +306,7 @@ impl DatacenterContext {
                     break (Box::pin(made).await?, false);
                 }
                 ResponseLookup::Outdated => {
-                    let newest = self.replica.state();
+                    let newest = if state.is_provisional() { self.discovery.state() } else { self.replica.state() };
                     // A newer response implies a newer state. Without one, this loop would never end.
                     if newest.index() <= state.index() {
                         return Err(ApiError::server_error(
@@ -308,7 +319,9 @@ impl DatacenterContext {
             }
         };
         let rights_index = query.topics.rights_index(state.view(caller));
-        Ok(CachedAnswer { index: answer.index.max(rights_index), rights_index, entry, answer, is_cache_hit })
+        let index = answer.index.max(rights_index);
+        let is_behind = index < read_options.index && !state.has_reached(read_options.index);
+        Ok(CachedAnswer { index, rights_index, entry, answer, is_cache_hit, is_behind })
     }
 
     /// Returns the response for a version of data that the local indexes do not describe. The caller must set its
@@ -338,7 +351,7 @@ impl DatacenterContext {
                 (Box::pin(self.response_cache.render_once(&entry, rendering, client, is_large, render)).await?, false)
             }
         };
-        Ok(CachedAnswer { entry, answer, index: Index(0), rights_index: Index(0), is_cache_hit })
+        Ok(CachedAnswer { entry, answer, index: Index(0), rights_index: Index(0), is_cache_hit, is_behind: false })
     }
 
     /// Builds the HTTP response from a cached response and the read headers.
@@ -351,8 +364,12 @@ impl DatacenterContext {
         let json = &shared.answer.json;
         let body = self.response_cache.to_body(&shared.entry, json, &read_options.client, takes_gzip).await;
         let mut response = body.into_response();
+        if shared.is_behind {
+            response.extensions_mut().insert(BehindResponse);
+        }
         let headers = response.headers_mut();
         self.insert_read_headers(headers, shared.index, read_options);
+        mark_provisional(headers, shared.entry.key().is_provisional);
         // Do not reveal to anonymous callers that results were filtered.
         if shared.answer.is_filtered && read_options.authority.secret().is_some() {
             headers.insert(RESULTS_FILTERED, HeaderValue::from_static("true"));
@@ -394,6 +411,17 @@ impl DatacenterContext {
     }
 }
 
+/// A response extension for a blocking query whose index this server has not reached. Another server may have.
+#[derive(Debug, Clone, Copy)]
+pub struct BehindResponse;
+
+/// Marks a response that comes from a provisional catalog.
+pub(crate) fn mark_provisional(headers: &mut HeaderMap, is_provisional: bool) {
+    if is_provisional {
+        headers.insert(PROVISIONAL, HeaderValue::from_static("true"));
+    }
+}
+
 /// A guard that counts a waiting blocking query, whose client may disconnect before the response.
 pub(crate) struct WaitingQuery(Gauge);
 
@@ -411,6 +439,7 @@ pub(crate) struct CachedAnswer {
     pub(crate) index: Index,
     rights_index: Index,
     is_cache_hit: bool,
+    is_behind: bool,
 }
 
 #[cfg(test)]

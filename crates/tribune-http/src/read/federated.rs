@@ -103,7 +103,8 @@ impl FederatedAnswer {
             stable_hash((before, &part.datacenter, &part.authority, version))
         });
         let authority = parts.first().map_or(&read.context.authority, |part| &part.authority).clone();
-        let key = ResponseKey { authority, query: query.key.clone() };
+        let is_provisional = parts.iter().any(|part| part.state.is_provisional());
+        let key = ResponseKey { authority, query: query.key.clone(), is_provisional };
         let prepare = move || {
             let bytes =
                 |part: &FoundRecords| part.state.estimated_bytes(query.topics.subject(), RENDERED_INLINE_BYTES_MAX);

@@ -122,7 +122,7 @@ where
         caller = read.dc.current_authority(&state, &caller).await?;
         let FederatedEvaluation { output, hash, local } = Box::pin(evaluate(state, caller.clone())).await?;
         if read.have_rights_changed(&caller).await? || read.have_rights_changed(&local.authority).await? {
-            state = read.dc.replica.state();
+            state = read.read_state().await?;
             continue;
         }
         if !describes_content(known, hash) || *first_hash.get_or_insert(hash) != hash {

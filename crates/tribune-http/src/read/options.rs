@@ -19,6 +19,9 @@ const JITTER_DIVISOR: u32 = 16;
 /// The reads that `discovery_max_stale` applies to.
 const DISCOVERY_PATHS: [&str; 2] = ["/v1/catalog/", "/v1/health/"];
 
+/// The other reads that a provisional catalog serves, besides the execution of a prepared query.
+const PROVISIONAL_PATHS: [&str; 3] = ["/v1/tribune/services", "/v1/tribune/nodes", "/v1/internal/query/"];
+
 /// The options of a read after applying the configuration to those in the request.
 pub(crate) struct EffectiveReadOptions {
     /// Consistency mode of the read.
@@ -31,6 +34,8 @@ pub(crate) struct EffectiveReadOptions {
     pub(crate) wait: Duration,
     /// Whether the client requested `?cached` and so gets the cache headers.
     pub(crate) cached: bool,
+    /// Whether a stale read is served from the provisional catalog, if there is one.
+    pub(crate) is_discovery: bool,
     /// The client that sent the request.
     pub(crate) client: RenderingClient,
     /// The client's permissions.
@@ -43,8 +48,10 @@ impl EffectiveReadOptions {
         let settings = &context.origin.settings;
         let header = |name: &str| request.headers.get(name)?.to_str().ok();
         headers::refuse_namespace(header(headers::NAMESPACE))?;
-        let is_discovery = |_: &Duration| DISCOVERY_PATHS.iter().any(|prefix| request.uri.path().starts_with(prefix));
-        let (consistency, max_stale) = match (options.consistency, settings.discovery_max_stale.filter(is_discovery)) {
+        let path = request.uri.path();
+        let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+        let default_bound = settings.discovery_max_stale.filter(|_| is_below(&DISCOVERY_PATHS));
+        let (consistency, max_stale) = match (options.consistency, default_bound) {
             (Some(asked), _) => (asked, options.max_stale),
             (None, Some(bound)) => (ReadConsistency::Stale, Some(bound)),
             (None, None) => (ReadConsistency::Default, None),
@@ -55,6 +62,9 @@ impl EffectiveReadOptions {
             index: Index(options.index),
             wait: options.wait,
             cached: options.cached && settings.use_cache,
+            is_discovery: is_below(&DISCOVERY_PATHS)
+                || is_below(&PROVISIONAL_PATHS)
+                || (is_below(&["/v1/query/"]) && path.ends_with("/execute")),
             client: context.client.clone(),
             authority: context.authority.clone(),
         })

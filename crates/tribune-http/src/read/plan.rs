@@ -31,6 +31,7 @@ struct ReadPlanInner {
     consistency: ReadConsistency,
     max_stale: Option<Duration>,
     cached: bool,
+    is_discovery: bool,
 }
 
 impl ReadPlan {
@@ -54,6 +55,7 @@ impl ReadPlan {
             consistency: options.consistency,
             max_stale: options.max_stale,
             cached: options.cached,
+            is_discovery: options.is_discovery,
         }))
     }
 
@@ -77,6 +79,7 @@ impl ReadPlan {
             index: Index(0),
             wait: Duration::ZERO,
             cached: plan.cached,
+            is_discovery: plan.is_discovery,
             client: service.rendering_client(request.extensions()),
             authority,
         };

@@ -45,6 +45,8 @@ pub(crate) struct ResponseKey {
     pub(crate) authority: Authority,
     /// The key of the query.
     pub(crate) query: String,
+    /// Whether the response comes from a provisional catalog, which reads of the log must not receive.
+    pub(crate) is_provisional: bool,
 }
 
 /// One query and its latest response.
@@ -353,7 +355,7 @@ mod tests {
     use crate::limits::GZIP_BYTES_MIN;
 
     fn key(query: &str) -> ResponseKey {
-        ResponseKey { authority: Authority::anonymous(), query: query.to_owned() }
+        ResponseKey { authority: Authority::anonymous(), query: query.to_owned(), is_provisional: false }
     }
 
     fn unfiltered(plain: Vec<u8>) -> FilteredJson {

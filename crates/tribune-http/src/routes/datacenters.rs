@@ -67,7 +67,7 @@ async fn list_service_datacenters(
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
-    let here = ServicePresence::count(context.dc.name(), &context.dc.replica.state(), &caller, &service);
+    let here = ServicePresence::count(context.dc.name(), &context.dc.discovery.state(), &caller, &service);
     let there = results.iter().flatten().filter_map(|found| {
         let presence = ServicePresence::count(found.datacenter.as_str(), &found.state, &found.authority, &service)?;
         Some(ServicePresence { age_seconds: found.age.map_or(0, |age| age.as_secs().max(1)), ..presence })

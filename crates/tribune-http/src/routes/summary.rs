@@ -48,7 +48,7 @@ async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Res
     query.refuse_unsupported()?;
     let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
     let (limit, layout) = (query.parse_change_limit()?, query.layout);
-    let state = context.dc.replica.read(ReadConsistency::Stale).await?;
+    let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
     let authority = context.authority.clone();
     let find = move || {
         let view = state.view(&authority);

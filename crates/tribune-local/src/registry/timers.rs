@@ -18,7 +18,7 @@ use crate::snapshot::RegisteredCheck;
 const DUE_BATCH_MAX: usize = 512;
 
 /// Maximum number of stale entries, in addition to twice the number of checks.
-pub(super) const STALE_ENTRIES_MAX: usize = 4096;
+pub(crate) const STALE_ENTRIES_MAX: usize = 4096;
 
 /// An action for the check runner to perform.
 pub(crate) enum DueAction {

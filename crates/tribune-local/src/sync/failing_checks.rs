@@ -6,9 +6,7 @@
 
 use tracing::{debug, warn};
 use tribune_core::state::NodeView;
-use tribune_core::{
-    Authority, CallError, Check, CommandOutcome, HealthStatus, ReadConsistency, Registration, Topic, reconcile,
-};
+use tribune_core::{Authority, CallError, Check, CommandOutcome, HealthStatus, Registration, SyncTarget, reconcile};
 
 use crate::agent_state::AgentState;
 use crate::sync_authorizer::SyncToken;
@@ -16,21 +14,25 @@ use crate::sync_authorizer::SyncToken;
 impl AgentState {
     /// Writes the checks of a denied registration whose status is worse than in the catalog. The caller must retry on
     /// error.
-    pub(super) async fn report_failing_checks(&self, denied: &Registration) -> Result<(), CallError> {
+    pub(super) async fn report_failing_checks(
+        &self,
+        target: &dyn SyncTarget,
+        reader: &Authority,
+        denied: &Registration,
+    ) -> Result<(), CallError> {
         let failing: Vec<&Check> = denied.checks.iter().filter(|check| check.status != HealthStatus::Passing).collect();
         if failing.is_empty() {
             return Ok(());
         }
-        let (topic, reader) = (Topic::Node(denied.node.name.folded()), self.authorizer.reader());
-        let state = self.catalog.read(&topic, ReadConsistency::Default, &reader).await?;
-        let Some(node) = state.view(&reader).node(denied.node.name.as_str()) else { return Ok(()) };
+        let state = target.read_node(&denied.node.name.folded(), reader).await?;
+        let Some(node) = state.view(reader).node(denied.node.name.as_str()) else { return Ok(()) };
         let sees_all = matches!(reader, Authority::Unrestricted);
         let degradations: Vec<Check> = failing.into_iter().filter_map(|it| degradation(node, sees_all, it)).collect();
         // One command each, so that a check that is denied does not hold back the others.
         for check in degradations {
             let id = check.id.clone();
             let command = reconcile::registration_command(&denied.node, true, None, vec![check]);
-            match self.propose(&command, &SyncToken::Agent).await {
+            match self.propose(target, &command, &SyncToken::Agent).await {
                 Ok(CommandOutcome::Applied) => warn!(check = %id, "reported a failing check with the agent's token"),
                 Err(error) if !error.is_denied() => return Err(error),
                 outcome => debug!(check = %id, ?outcome, "failed to report a failing check with the agent's token"),

@@ -9,6 +9,9 @@
 //! request was then not processed and goes to another server. Stale reads and open blocking queries also move to a
 //! server that has a leader, if there is one.
 //!
+//! A blocking query is repeated elsewhere if its server has not reached its index, so that the caller does not go back
+//! to older data. It thus finds the provisional catalog that issued the index, even if other servers have a leader.
+//!
 //! A slow response does not imply a dead connection. The nodes of a slow read are pinged, and the read keeps waiting if
 //! any of them responds.
 //!
@@ -38,7 +41,7 @@ use tribune_core::{CallError, DatacenterName};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
-use super::response_markers::{has_no_leader_hint, is_leaderless};
+use super::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
 use super::transport::NodeTransport;
 
 use hedged_read::HedgedRead;
@@ -226,7 +229,14 @@ impl Balancer {
             if request.kind == RequestKind::Read {
                 return self.send_read(&order, &routed).await;
             }
-            match self.send_one_by_one(order, &routed).await {
+            let sent = match self.send_one_by_one(order.clone(), &routed).await {
+                Ok((from, older)) if request.kind.blocks() && is_behind(&older) => {
+                    let others = order.into_iter().filter(|other| *other != from).collect();
+                    Box::pin(self.send_ahead(others, &routed, older)).await
+                }
+                sent => sent.map(|(_, response)| response),
+            };
+            match sent {
                 // The query was moved: see `send_to_endpoint`.
                 Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
                 sent => return sent,
@@ -257,11 +267,37 @@ impl Balancer {
         }
     }
 
+    /// Repeats a blocking query at the servers that may have reached its index. Returns `older` if none has.
+    async fn send_ahead(
+        &self,
+        others: Vec<NodeEndpoint>,
+        routed: &RoutedRequest<'_>,
+        older: Response<RemoteBody>,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let was_leaderless = |it: &NodeEndpoint| self.transport.health.lock().is_leaderless(it);
+        let (leaderless, led): (Vec<_>, Vec<_>) = others.into_iter().partition(was_leaderless);
+        // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
+        let (leaderless, led) = (leaderless.into_iter(), led.into_iter().take(1));
+        let order: Vec<NodeEndpoint> = match has_no_leader_hint(&older) {
+            true => led.chain(leaderless).collect(),
+            false => leaderless.chain(led).collect(),
+        };
+        for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
+            match self.send_one_by_one(vec![endpoint], routed).await {
+                Ok((_, response)) if is_behind(&response) || is_leaderless(&response) => {}
+                Err(CallError::NotSent(_)) => {}
+                sent => return sent.map(|(_, response)| response),
+            }
+        }
+        Ok(older)
+    }
+
+    /// Returns the response and the node that sent it.
     async fn send_one_by_one(
         &self,
         mut order: Vec<NodeEndpoint>,
         routed: &RoutedRequest<'_>,
-    ) -> Result<Response<RemoteBody>, CallError> {
+    ) -> Result<(NodeEndpoint, Response<RemoteBody>), CallError> {
         let (request, contact_timeout) = (routed.request, routed.contact_timeout);
         if let Some(rule) = &routed.silence
             && !order.first().is_some_and(|best| self.is_proven(best, routed))
@@ -294,9 +330,9 @@ impl Balancer {
                 _ => whole,
             };
             match self.send_to_endpoint(&endpoint, routed, deadline).await {
-                Ok(response) if is_leaderless(&response) => refusal = Some((response, deadline)),
+                Ok(response) if is_leaderless(&response) => refusal = Some(((endpoint, response), deadline)),
                 Err(CallError::NotSent(_)) => {}
-                over => return over,
+                sent => return Ok((endpoint, sent?)),
             }
             // Restart the ping deadline, because a blocking query may have been open for minutes.
             ping_until = Instant::now() + contact_timeout;
@@ -305,7 +341,8 @@ impl Balancer {
             (Some((refusal, _)), _) => Ok(refusal),
             // During an election, every server waits for the result.
             (None, Some(endpoint)) => {
-                self.send_to_endpoint(&endpoint, routed, Instant::now() + request.answer_timeout).await
+                let sent = self.send_to_endpoint(&endpoint, routed, Instant::now() + request.answer_timeout).await;
+                Ok((endpoint, sent?))
             }
             (None, None) => Err(no_answer()),
         }

@@ -13,6 +13,9 @@ const LEADERLESS_HEADER: HeaderName = HeaderName::from_static("x-tribune-leaderl
 /// Marks any response of a server that has no leader. Unlike with [`LEADERLESS_HEADER`], the response is valid and the
 /// request may have been processed.
 const NO_LEADER_HINT: HeaderName = HeaderName::from_static("x-tribune-no-leader-hint");
+/// Marks the response to a blocking query whose index the server has not reached. The response is valid, but older than
+/// what the caller has.
+const BEHIND_HEADER: HeaderName = HeaderName::from_static("x-tribune-behind");
 
 /// Returns whether a gateway responded that it does not know the caller's datacenter.
 pub(crate) fn is_not_federated<B>(response: &Response<B>) -> bool {
@@ -40,9 +43,19 @@ pub(crate) fn has_no_leader_hint<B>(response: &Response<B>) -> bool {
     response.headers().contains_key(NO_LEADER_HINT)
 }
 
-/// Removes the mark and the hint from a forwarded response, because they describe another server.
+/// Advises the calling node to repeat a blocking query at a server that has reached its index.
+pub fn mark_behind<B>(response: &mut Response<B>) {
+    response.headers_mut().insert(BEHIND_HEADER, HeaderValue::from_static("true"));
+}
+
+pub(crate) fn is_behind<B>(response: &Response<B>) -> bool {
+    response.headers().contains_key(BEHIND_HEADER)
+}
+
+/// Removes the marks and the hint from a forwarded response, because they describe another server.
 pub fn without_leaderless_mark<B>(mut response: Response<B>) -> Response<B> {
     response.headers_mut().remove(LEADERLESS_HEADER);
     response.headers_mut().remove(NO_LEADER_HINT);
+    response.headers_mut().remove(BEHIND_HEADER);
     response
 }

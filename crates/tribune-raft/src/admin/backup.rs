@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use tribune_core::state::{RestoreMark, SnapshotRecord};
+use tribune_core::state::{ProvisionalRange, RestoreMark, SnapshotRecord};
 use tribune_core::{Authority, Command, FeatureLevel, Index, ReadConsistency, State};
 
 use super::{ClusterAdmin, ClusterAdminError};
@@ -15,9 +15,9 @@ use crate::restore::{RESTORE_BYTES_MAX, RestoreStep};
 use crate::snapshot::file;
 use crate::types::{ApplyResult, LogProposal, SnapshotMeta};
 
-/// Margin by which indexes jump past a restored state that comes from a longer log. The source datacenter kept running
-/// after the backup, and clients hold indexes from that period. Covers two days at 100 writes per second, yet is small
-/// enough for clients with 32-bit indexes.
+/// Margin by which indexes jump past a restored state that comes from a longer log, without provisional catalogs. The
+/// source datacenter kept running after the backup, and clients hold indexes from that period. Covers two days at 100
+/// writes per second, yet is small enough for clients with 32-bit indexes.
 const FOREIGN_INDEX_MARGIN: u64 = 1 << 24;
 
 /// A point-in-time copy of the state, with its metadata.
@@ -89,7 +89,12 @@ impl ClusterAdmin {
         let index_shift = match records.first() {
             Some(SnapshotRecord::Header { index, .. }) if *index > state.index() => {
                 let position = state.index().0 - present;
-                index.0.saturating_add(FOREIGN_INDEX_MARGIN).saturating_sub(position)
+                let target = match self.0.0.config.provisional_catalog {
+                    // The outage that destroyed the datacenter has probably started a provisional catalog.
+                    true => ProvisionalRange::ceiling_after_outages(*index).0,
+                    false => index.0.saturating_add(FOREIGN_INDEX_MARGIN),
+                };
+                target.saturating_sub(position)
             }
             _ => present,
         };

@@ -99,7 +99,7 @@ impl Replica {
 
 /// Returns whether an agent may write these checks without a token for their services: it needs write access to their
 /// node, and every check must only get worse.
-fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
+pub(super) fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool {
     state.view(&Authority::Unrestricted).node(failing.node.name.as_str()).is_some_and(|node| {
         failing.checks.iter().all(|check| node.is_degraded_by(check))
             && agent.allows(Resource::Node, node.name().as_str(), Access::Write)
@@ -107,7 +107,7 @@ fn may_degrade(state: &State, agent: &Authority, failing: &Registration) -> bool
 }
 
 /// Rejects an unresolved token, because a caller that receives the entire state needs its permissions to filter it.
-fn is_known(authority: &Authority) -> Result<(), CallError> {
+pub(super) fn is_known(authority: &Authority) -> Result<(), CallError> {
     match authority {
         Authority::Bearer(_) => Err(CallError::Refused("the caller's token was not resolved".to_owned())),
         Authority::Unrestricted | Authority::Anonymous | Authority::Token(_) => Ok(()),

@@ -372,7 +372,7 @@ fn superseded_result() -> ApplyResult {
 
 /// Returns the proposal's encoded length with all field names, as an older leader would send it. An entry too large for
 /// one call would block replication forever.
-fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
+pub(super) fn encoded_length(proposal: &LogProposal) -> Result<usize, Error> {
     codec::length_within(proposal, PROPOSAL_BYTES_MAX).map_err(|error| match error {
         CodecError::TooLong(bytes_max) => Error::TooLong(bytes_max),
         other => Error::Unknown(other.to_string()),

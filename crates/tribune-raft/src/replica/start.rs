@@ -22,6 +22,7 @@ use super::background_tasks::RaftBackgroundTasks;
 use super::features::CommonFeatures;
 use super::log_recovery::LogRecovery;
 use super::propose::PROPOSALS_MAX;
+use super::provisional::ProvisionalSlot;
 use super::{Replica, ReplicaInner};
 use crate::blocking_pool::BlockingPool;
 use crate::cluster_identity::{ClusterIdStore, ClusterIdentity, cluster_id};
@@ -100,6 +101,7 @@ impl Replica {
             id,
             metrics: raft.metrics(),
             raft,
+            provisional: ProvisionalSlot::new(identity.provisional_ceiling()),
             identity,
             client,
             offload,
@@ -136,6 +138,7 @@ impl Replica {
             replica.stop_all().await;
             return Err(error);
         }
+        replica.resume_provisional().await;
         replica.0.background_tasks.spawn_tasks(&replica);
         Ok(replica)
     }

@@ -62,6 +62,7 @@ fn operation(command: &Command) -> Option<Operation> {
         Command::RaiseFeatureLevel(_)
         | Command::SetDatacenterLink { .. }
         | Command::Federation(_)
+        | Command::ShiftIndex(_)
         | Command::Config(_) => return None,
     })
 }

@@ -57,6 +57,7 @@ impl WriteMetrics {
             | Command::RaiseFeatureLevel(_)
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
+            | Command::ShiftIndex(_)
             | Command::Config(_) => return None,
         };
         Some(TimedWrite { begun: Instant::now(), time: time.clone() })

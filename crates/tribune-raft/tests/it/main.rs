@@ -15,6 +15,7 @@ mod history;
 mod leases;
 mod lost_log;
 mod members;
+mod provisional;
 mod recovery;
 mod replica;
 mod revocation;

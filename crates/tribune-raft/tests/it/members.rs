@@ -328,7 +328,7 @@ async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
     }
     let records: Vec<SnapshotRecord> = old.get(1).admin().save_state().await.unwrap().state.records().collect();
     old.end().await;
-    let new = Cluster::bootstrap(3).await;
+    let new = Cluster::bootstrap_with(3, |config| tribune_raft::Config { provisional_catalog: true, ..config }).await;
     let Some(SnapshotRecord::Header { index: saved, .. }) = records.first() else { panic!("no header") };
     assert!(*saved > new.get(1).state().index());
     let held_back = CommonFeatureLevel { level: FeatureLevel::FIRST, held_back_by: vec!["old".into()] };
@@ -341,6 +341,7 @@ async fn a_state_from_a_longer_log_is_restored_into_a_new_datacenter() {
     assert!(holds(&state, 49));
     // No number means two things: what clients still hold of the old datacenter is below all that is to come.
     assert!(state.restored().at > Index(saved.0 + 1000) && state.index() >= state.restored().at);
+    assert!(state.restored().at > Index(32 << 32), "a provisional catalog may have issued a higher index");
     for record in state.records() {
         let newest = match record {
             SnapshotRecord::Node(stored) => stored.modified,

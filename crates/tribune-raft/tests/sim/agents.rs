@@ -13,7 +13,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use tribune_core::{
     AgentCommand, Authority, CallError, Catalog, Check, CheckDefinition, CheckId, CheckSpec, CommandOutcome,
-    HealthStatus, Index, InstanceId, Node, NodeName, ReadConsistency, ServiceInstance, ServiceName, State, Topic,
+    FoldedName, HealthStatus, Index, InstanceId, Node, NodeName, ReadConsistency, ServiceInstance, ServiceName, State,
+    SyncTarget, Topic,
 };
 use tribune_local::{CheckSettings, Config, FileDefinitions, LocalAgent, LocalAgentTasks, StoreLocation};
 use tribune_raft::Replica;
@@ -22,7 +23,7 @@ use crate::harness::instance;
 use crate::oracle::Violation;
 use crate::simulation::{Servers, Simulation};
 
-const AGENTS: u32 = 3;
+pub(crate) const AGENTS: u32 = 3;
 /// Services that each of them may have.
 const SERVICES: u32 = 4;
 /// Maximum time until a check that is not renewed turns critical.
@@ -34,6 +35,11 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// Percentage of requests, and of responses, that are lost until the faults end.
 const LOST: u32 = 8;
 
+/// The name of all their services.
+pub(crate) const SERVICE: &str = "app";
+/// How long gossip takes to announce a provisional catalog.
+const GOSSIP_DELAY: Duration = Duration::from_millis(300);
+
 /// The agents of a datacenter.
 pub(crate) struct Agents {
     agents: Vec<Agent>,
@@ -43,6 +49,7 @@ pub(crate) struct Agents {
 struct Agent {
     node: NodeName,
     local: LocalAgent,
+    link: Arc<LossyCatalog>,
     _running: LocalAgentTasks,
 }
 
@@ -62,10 +69,40 @@ impl LossyCatalog {
             servers.retain(|server| server.leader_status().known_leader);
         }
         let at = rng.random_range(0..servers.len().max(1));
-        let mut arrives = || !self.is_lossy.load(Ordering::Relaxed) || rng.random_range(0..100) >= LOST;
-        let reached = servers.get(at).filter(|_| arrives()).cloned();
+        drop(rng);
+        self.reach_server(servers.get(at).cloned())
+    }
+
+    fn reach_server(&self, server: Option<Replica>) -> Result<(Replica, bool), CallError> {
+        let arrives = || !self.is_lossy.load(Ordering::Relaxed) || self.rng.lock().random_range(0..100) >= LOST;
+        let reached = server.filter(|_| arrives());
         let unreachable = || CallError::NotSent("no server was reached".to_owned());
         Ok((reached.ok_or_else(unreachable)?, arrives()))
+    }
+}
+
+/// The way of one agent to the provisional catalog of one server.
+struct LossyTarget(Arc<LossyCatalog>, usize);
+
+impl LossyTarget {
+    fn reach(&self) -> Result<(Replica, bool), CallError> {
+        let server = self.0.servers.lock().get(&self.1).cloned();
+        self.0.reach_server(server)
+    }
+}
+
+#[async_trait]
+impl SyncTarget for LossyTarget {
+    async fn read_node(&self, node: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
+        let (server, arrives) = self.reach()?;
+        let state = server.discovery().read_node(node, authority).await?;
+        if arrives { Ok(state) } else { Err(lost_answer()) }
+    }
+
+    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
+        let (server, arrives) = self.reach()?;
+        let outcome = server.discovery().write(command, authority).await?;
+        if arrives { Ok(outcome) } else { Err(lost_answer()) }
     }
 }
 
@@ -119,15 +156,15 @@ impl Agents {
         for number in 0..AGENTS {
             let rng = Mutex::new(StdRng::seed_from_u64(seed ^ u64::from(number)));
             let catalog = LossyCatalog { servers: servers.clone(), is_lossy: is_lossy.clone(), rng };
-            let node = NodeName::new(format!("agent-{number}")).unwrap();
-            let record = Node::new(node.clone(), "10.1.0.1");
+            let record = node_record(number);
+            let node = record.name.clone();
             let checks =
                 CheckSettings { ae_interval: COMPARISON, update_interval: Duration::ZERO, ..CheckSettings::default() };
             let config = Config { checks, ..Config::new(record, StoreLocation::Memory) };
-            let catalog = Arc::new(catalog);
-            let started = LocalAgent::start(config, catalog, || AGENTS as usize, FileDefinitions::default()).await;
+            let link = Arc::new(catalog);
+            let started = LocalAgent::start(config, link.clone(), || AGENTS as usize, FileDefinitions::default()).await;
             let (local, _running) = started.unwrap();
-            agents.push(Agent { node, local, _running });
+            agents.push(Agent { node, local, link, _running });
         }
         Self { agents, is_lossy }
     }
@@ -135,6 +172,22 @@ impl Agents {
     /// The applications on each agent, which register and report their health until the chaos ends.
     pub(crate) fn programs(&self) -> impl Iterator<Item = LocalAgent> {
         self.agents.iter().map(|agent| agent.local.clone())
+    }
+
+    /// Plays the part of gossip, which announces the provisional catalogs of the servers.
+    pub(crate) fn follow_provisional_catalogs(&self, servers: Servers) -> impl Future<Output = ()> + use<> {
+        let agents: Vec<_> = self.agents.iter().map(|agent| (agent.local.clone(), agent.link.clone())).collect();
+        async move {
+            loop {
+                let id_of = |(number, server): (&usize, &Replica)| Some((server.provisional_status()?.id, *number));
+                let announced: Vec<_> = servers.lock().iter().filter_map(id_of).collect();
+                tokio::time::sleep(GOSSIP_DELAY).await;
+                for (agent, link) in &agents {
+                    let target = |&(id, server)| (id, Arc::new(LossyTarget(link.clone(), server)) as _);
+                    agent.set_provisional_targets(announced.iter().map(target).collect());
+                }
+            }
+        }
     }
 
     /// Invariant: once the faults have ended, the catalog contains exactly each agent's registrations.
@@ -197,8 +250,12 @@ pub(crate) async fn run_programs(simulation: Rc<Simulation>, agent: LocalAgent, 
     }
 }
 
+pub(crate) fn node_record(agent: u32) -> Node {
+    Node::new(NodeName::new(format!("agent-{agent}")).unwrap(), "10.1.0.1")
+}
+
 fn service(id: &str, port: u16) -> ServiceInstance {
-    let name = ServiceName::new("app").unwrap();
+    let name = ServiceName::new(SERVICE).unwrap();
     ServiceInstance { id: InstanceId::new(id).unwrap(), name, port, ..instance("app") }
 }
 

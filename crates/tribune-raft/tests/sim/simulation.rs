@@ -24,6 +24,7 @@ use crate::chain::{self, ChainOracle};
 use crate::incidents::Incident;
 use crate::lock::{self, LockOracle};
 use crate::oracle::{Oracle, Violation};
+use crate::provisional::{self, DiscoveryOracle};
 use crate::watchers::{self, WatcherOracle};
 use crate::{chaos, harness, incidents, undo};
 
@@ -49,6 +50,7 @@ pub(crate) struct Simulation {
     pub(crate) chain: RefCell<ChainOracle>,
     pub(crate) lock: RefCell<LockOracle>,
     pub(crate) watchers: RefCell<WatcherOracle>,
+    pub(crate) discovery: RefCell<DiscoveryOracle>,
     pub(crate) only_incident: Option<Incident>,
     faults_ended: Cell<bool>,
     are_clients_paused: Cell<bool>,
@@ -101,6 +103,8 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     watching.spawn_local(watch(simulation.clone()));
     watching.spawn_local(watchers::check_wake_ups(simulation.clone()));
     (1..=SERVERS).for_each(|number| drop(watching.spawn_local(watchers::watch(simulation.clone(), number))));
+    (1..=SERVERS).for_each(|number| drop(watching.spawn_local(provisional::run_server(simulation.clone(), number))));
+    watching.spawn_local(agents.follow_provisional_catalogs(simulation.running.clone()));
     let clients = start_clients(simulation, &agents, seed);
     tokio::select! {
         () = run_phases(simulation, seed, &mut rng, clients, &agents) => {}
@@ -108,11 +112,12 @@ async fn simulate(simulation: &Rc<Simulation>, seed: u64) {
     }
     watching.shutdown().await;
     println!(
-        "{} writes, {} of unknown outcome, {} links, {} turns",
+        "{} writes, {} of unknown outcome, {} links, {} turns, {} provisional results",
         simulation.oracle.borrow().writes(),
         simulation.oracle.borrow().unknown,
         simulation.chain.borrow().length(),
-        simulation.lock.borrow().turns
+        simulation.lock.borrow().turns,
+        simulation.discovery.borrow().provisional_results
     );
     let running: Vec<_> = simulation.running.lock().values().cloned().collect();
     for replica in running {
@@ -139,7 +144,9 @@ async fn run_phases(simulation: &Rc<Simulation>, seed: u64, rng: &mut StdRng, cl
     check_progress(simulation).await;
     agents.check_listed(simulation).await;
     let deadline = Instant::now() + RECOVERY;
-    watchers::check_told(simulation, &members(simulation, deadline).await, deadline).await;
+    let members = members(simulation, deadline).await;
+    provisional::check_ended(simulation, &members, deadline).await;
+    watchers::check_told(simulation, &members, deadline).await;
 }
 
 /// Starts the clients, which run until the chaos ends. Can be restricted to one kind.
@@ -183,6 +190,7 @@ impl Simulation {
             chain: RefCell::default(),
             lock: RefCell::default(),
             watchers: RefCell::default(),
+            discovery: RefCell::default(),
             only_incident,
             faults_ended: Cell::new(false),
             are_clients_paused: Cell::new(false),
@@ -226,6 +234,7 @@ impl Simulation {
             trailing_logs: 4,
             rpc_hold_timeout: Duration::from_millis(1500),
             hash_interval: 4,
+            provisional_catalog: true,
             ..Config::new(storage, info(number))
         }
     }

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use tribune_core::{Authority, FoldedName, Index, State, Topic};
 use tribune_raft::Replica;
 
-use crate::chain;
 use crate::oracle::Violation;
 use crate::simulation::Simulation;
+use crate::{chain, provisional};
 
 /// Maximum wait of a watcher. Longer than a seed lasts, so that the timeout cannot mask a missed wakeup.
 const WAIT: Duration = Duration::from_secs(300);
@@ -33,7 +33,7 @@ pub(crate) struct WatcherOracle {
 }
 
 impl WatcherOracle {
-    /// Invariant: an index never decreases on a server, and changes exactly when the result does.
+    /// Invariant: an index never decreases on a server, and changes exactly when the result does or it is shifted.
     fn record_answer(&mut self, server: usize, topic: &Topic, state: &State) -> Result<(), Violation> {
         let (index, size) = (state.index_of(topic), size(state, topic));
         let before = self.seen.insert((server, topic.clone()), index).unwrap_or_default();
@@ -44,7 +44,9 @@ impl WatcherOracle {
         let of_topic = |at: &Index| (topic.clone(), *at);
         let older = self.answers.range(of_topic(&Index(0))..of_topic(&index)).next_back();
         let newer = self.answers.range(of_topic(&Index(index.0 + 1))..=of_topic(&Index(u64::MAX))).next();
-        let is_another = older.is_none_or(|(_, older)| *older < size) && newer.is_none_or(|(_, newer)| size < *newer);
+        let follows = |old, new, at| old < new || (old == new && provisional::is_shift(at));
+        let is_another = older.is_none_or(|(_, older)| follows(*older, size, index))
+            && newer.is_none_or(|((_, at), newer)| follows(size, *newer, *at));
         match is_another {
             true => Ok(()),
             false => Err(format!("BROKEN: the watcher of {topic:?} was given {size} for news at {index}")),

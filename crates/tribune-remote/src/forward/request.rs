@@ -22,6 +22,7 @@ use crate::forward::error::ForwardError;
 use crate::forward::origin_header::write_origin;
 use crate::forward::query::ForwardedQuery;
 use crate::forward::target::{ApiPath, NodeCall, RequestTarget};
+use crate::rpc::body_with_wait;
 
 /// The datacenters that a request has passed through, comma-separated and in order.
 pub(crate) const VIA_HEADER: HeaderName = HeaderName::from_static("x-tribune-via");
@@ -37,6 +38,9 @@ pub(crate) const TOKEN_HEADER: HeaderName = HeaderName::from_static(headers::TOK
 const NO_TOKEN: &str = "invalid";
 /// Prefix of the headers reserved for node-to-node requests.
 const INTERNAL_PREFIX: &str = "x-tribune-";
+/// The headers with that prefix that clients receive.
+const PUBLIC_HEADERS: [&str; 4] =
+    [headers::POLICY_WARNINGS, headers::PROVISIONAL, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE];
 
 /// Maximum size of a forwarded request body, in bytes. The destination enforces per-endpoint limits.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -285,9 +289,12 @@ impl ForwardedRequest {
     }
 }
 
-/// Returns a copy of a blocking query with a new `wait` parameter. A query without one is unchanged.
+/// Returns a copy of a blocking query with a new wait. An API request without a `wait` parameter is unchanged.
 fn with_wait(request: &Request<Bytes>, wait: Duration) -> Request<Bytes> {
     let mut request = request.clone();
+    if let Some(RequestTarget::Call(call)) = RequestTarget::from_path(request.uri().path()) {
+        return request.map(|body| body_with_wait(call, &body, wait).unwrap_or(body));
+    }
     let mut query = ForwardedQuery::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
     if query.get_non_empty("wait").is_none() {
         return request;
@@ -362,10 +369,7 @@ fn request_kind(head: &request::Parts, query: &QueryParameters) -> Result<Reques
 pub(crate) fn strip_hop_headers(mut headers: HeaderMap) -> HeaderMap {
     let lists = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
-    let is_internal = |name: &str| {
-        name.starts_with(INTERNAL_PREFIX)
-            && ![headers::POLICY_WARNINGS, headers::SKIPPED_DATACENTERS, headers::UNREACHABLE].contains(&name)
-    };
+    let is_internal = |name: &str| name.starts_with(INTERNAL_PREFIX) && !PUBLIC_HEADERS.contains(&name);
     let stays_here = |name: &&HeaderName| HOP_BY_HOP_HEADERS.contains(name) || is_internal(name.as_str());
     let removed: Vec<HeaderName> = named.chain(headers.keys().filter(stays_here).cloned()).collect();
     for name in removed {

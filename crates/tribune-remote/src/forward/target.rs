@@ -38,6 +38,8 @@ pub enum NodeCall {
     Prefetch,
     /// Proposes a write command.
     Propose,
+    /// Reads a node from, or writes a command to, the provisional catalog of one server.
+    Provisional,
     /// Resolves a token's permissions.
     Authorize,
     /// Fetches the differences between the primary datacenter's ACL objects and a replica, with hashed secrets. Only
@@ -89,7 +91,7 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Ping,
         Self::Slice,
         Self::Query,
@@ -98,6 +100,7 @@ impl NodeCall {
         Self::Feed,
         Self::Prefetch,
         Self::Propose,
+        Self::Provisional,
         Self::Authorize,
         Self::AclCopy,
     ];
@@ -113,6 +116,7 @@ impl NodeCall {
             Self::Feed => "/rpc/feed",
             Self::Prefetch => "/rpc/prefetch",
             Self::Propose => "/rpc/propose",
+            Self::Provisional => "/rpc/provisional",
             Self::Authorize => "/rpc/authorize",
             Self::AclCopy => "/rpc/acl-copy",
         }
@@ -121,7 +125,7 @@ impl NodeCall {
     /// Returns the reason why the call is restricted to nodes of this datacenter, or `None` if it is not.
     pub(crate) fn local_reason(self) -> Option<&'static str> {
         match self {
-            Self::Propose => Some("commands can be written only in the agent's own datacenter"),
+            Self::Propose | Self::Provisional => Some("commands can be written only in the agent's own datacenter"),
             Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
             Self::Lookup | Self::Prefetch => Some("the cache of remote services serves only its own datacenter"),
             Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,

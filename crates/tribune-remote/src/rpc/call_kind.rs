@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tribune_core::Index;
 
-use super::{AclCopyRequest, FeedRequest, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message};
+use super::{
+    AclCopyRequest, FeedRequest, PreparedQueryRequest, SliceRequest, WAIT_MAX, decode_message, encode_message, wait_ms,
+};
 use crate::forward::request::RequestKind;
 use crate::forward::target::NodeCall;
 
@@ -24,7 +27,17 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
             return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
         }
         NodeCall::Ping | NodeCall::Authorize | NodeCall::Lookup | NodeCall::Link | NodeCall::Prefetch => None,
-        NodeCall::Propose => return RequestKind::Write,
+        NodeCall::Propose | NodeCall::Provisional => return RequestKind::Write,
     };
     wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))
+}
+
+/// Returns the body of a blocking call with another wait, or `None` if its wait cannot be changed.
+pub(crate) fn body_with_wait(call: NodeCall, body: &[u8], wait: Duration) -> Option<Bytes> {
+    let wait_ms = wait_ms(wait);
+    match call {
+        NodeCall::Slice => encode_message(&SliceRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
+        NodeCall::Query => encode_message(&PreparedQueryRequest { wait_ms, ..decode_message(body).ok()? }).ok(),
+        _ => None,
+    }
 }

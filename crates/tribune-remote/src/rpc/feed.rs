@@ -57,7 +57,8 @@ pub(crate) struct FeedRequest {
 /// A position in a datacenter's changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedCursor {
-    /// The Raft cluster and the index of its last restore. Indexes are comparable only within one lineage.
+    /// The Raft cluster, and the index of its last restore or the ceiling of a provisional catalog. Indexes are
+    /// comparable only within one lineage.
     lineage: (Option<ClusterId>, Index),
     /// For a restricted caller, the index of the configuration entries that define its exports.
     exports: Option<Index>,
@@ -142,7 +143,7 @@ impl RpcService {
                 Err(response) => return bounded_response(encode_message(&response)?),
             };
             let due = Instant::now() + wait;
-            match self.catalog.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
+            match self.discovery.wait_for_change(&Topic::Catalog, seen, wait, &Authority::Unrestricted).await {
                 // A catalog that is shutting down returns at once.
                 Ok(state) if state.index() <= seen => {
                     drop(state);
@@ -155,26 +156,33 @@ impl RpcService {
     }
 
     fn feed_view(&self, request: &FeedRequest, caller: &RemoteCaller) -> Result<FeedView, FeedResponse> {
-        let is_leaderless = !self.has_leader();
-        let state = self.catalog.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
-        let lineage = (self.forwarder.as_ref().and_then(|it| it.topology().log_id()), state.restored().at);
+        let state = self.discovery.cached(&Topic::Catalog, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let log = self.catalog.cached(&Topic::Acl, &Authority::Unrestricted).ok_or(FeedResponse::Behind)?;
+        let (is_leaderless, ceiling) = (!self.has_leader() || state.is_provisional(), state.provisional_ceiling());
+        let log_id = self.forwarder.as_ref().and_then(|it| it.topology().log_id());
+        let lineage = (log_id, ceiling.unwrap_or(state.restored().at));
         let is_behind = |known: &FeedCursor| match known.lineage == lineage {
             true => known.index > state.index(),
-            false => is_leaderless,
+            // Agents keep a provisional catalog current, so it may replace data from the same cluster.
+            false => is_leaderless && (ceiling.is_none() || known.lineage.0 != lineage.0),
         };
         if request.cursor.as_ref().is_some_and(is_behind) {
             return Err(FeedResponse::Behind);
         }
         let default_policy = self.authorizer.default_policy();
         let shares_acls = || {
-            state.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
-                && caller.via.iter().all(|datacenter| self.is_admitted(&state, datacenter))
+            log.federation().acl_origin().is_some_and(|origin| request.acl_origin.as_ref() == Some(origin))
+                && caller.via.iter().all(|datacenter| self.is_admitted(&log, datacenter))
         };
         if default_policy.is_some() && !shares_acls() {
             return Err(FeedResponse::Denied);
         }
         let consumer = caller.is_restricted().then(|| caller.origin().clone());
         let exports = consumer.as_ref().map(|_| state.index_of(&Topic::Config));
+        if state.is_provisional() && exports.is_some_and(|exports| exports < log.index_of(&Topic::Config)) {
+            // The provisional catalog may still export a service that the log no longer does.
+            return Err(FeedResponse::Behind);
+        }
         let cursor = FeedCursor { lineage, exports, index: state.index() };
         Ok(FeedView { state, cursor, consumer, is_leaderless, default_policy })
     }

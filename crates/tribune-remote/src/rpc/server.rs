@@ -9,8 +9,11 @@ use http::{Request, Response, StatusCode};
 use http_body::Body;
 use serde::Serialize;
 use tokio::time::Instant;
-use tribune_core::{AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, Topic};
-use tribune_net::add_no_leader_hint;
+use tribune_core::{
+    AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, SyncTarget, Topic,
+    UNKNOWN_INDEX_WAIT_MAX,
+};
+use tribune_net::{add_no_leader_hint, mark_behind};
 
 use super::messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SliceRequest, decode_message, encode_message,
@@ -34,7 +37,11 @@ pub struct RpcService {
     /// Records the admission of datacenters that present a replication token.
     pub(super) admission_writer: Option<Arc<dyn AdmissionWriter>>,
     pub(super) authorizer: Arc<dyn Authorizer>,
+    /// The log's catalog, which decides permissions.
     pub(super) catalog: Arc<dyn Catalog>,
+    /// The catalog that slices and feeds are taken from.
+    pub(super) discovery: Arc<dyn Catalog>,
+    pub(super) provisional: Option<Arc<dyn SyncTarget>>,
     pub(super) forwarder: Option<Forwarder>,
     pub(super) query_executor: PreparedQueryExecutor,
     /// The most recent large slices, so that one with many waiters is encoded once.
@@ -57,6 +64,8 @@ impl RpcService {
             configured_primary,
             admission_writer: None,
             authorizer,
+            discovery: catalog.clone(),
+            provisional: None,
             catalog,
             forwarder,
             query_executor: executor,
@@ -69,6 +78,14 @@ impl RpcService {
     #[must_use]
     pub fn with_primary(self, primary: DatacenterName) -> Self {
         Self { configured_primary: primary, ..self }
+    }
+
+    /// Serves discovery from a catalog that can be provisional, and lets agents write to it while it is. Replaces the
+    /// prepared query executor.
+    #[must_use]
+    pub fn with_discovery(self, discovery: Arc<impl Catalog + SyncTarget>) -> Self {
+        let query_executor = PreparedQueryExecutor::new(self.own.clone(), discovery.clone());
+        Self { provisional: Some(discovery.clone()), discovery, query_executor, ..self }
     }
 
     /// Sets the prepared query executor. The default one does not fail over to other datacenters.
@@ -89,8 +106,9 @@ impl RpcService {
         }
     }
 
+    /// Returns `false` also while a provisional catalog waits for the log, because it lacks the majority's changes.
     pub(super) fn has_leader(&self) -> bool {
-        self.catalog.is_current(&Topic::Catalog, &Authority::Unrestricted)
+        self.discovery.is_current(&Topic::Catalog, &Authority::Unrestricted)
     }
 
     /// Serves a call from a node of this datacenter.
@@ -181,23 +199,41 @@ impl RpcService {
             match call {
                 NodeCall::Ping | NodeCall::Authorize => Err(ForwardError::Unreachable),
                 NodeCall::Slice => self.answer_slice(decode_message(body)?, caller).await,
-                NodeCall::Query => {
-                    let request: PreparedQueryRequest = decode_message(body)?;
-                    let until = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-                    match self.query_executor.execute_when_changed(&request, until, &*self.authorizer, caller).await {
-                        Ok(response) => result_response(Ok(response)),
-                        Err(QueryFailure::Caller(error)) => refuse_caller(error),
-                        Err(QueryFailure::QueryToken) => Err(ForwardError::unknown_query_token()),
-                    }
-                }
+                NodeCall::Query => self.answer_query(decode_message(body)?, caller).await,
                 NodeCall::Propose => {
                     let command: AgentCommand = decode_message(body)?;
                     result_response(self.catalog.propose(command, &caller).await)
                 }
+                NodeCall::Provisional => self.answer_provisional(decode_message(body)?, caller).await,
                 NodeCall::Lookup => self.answer_lookup(decode_message(body)?, caller).await,
                 NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }
         })
+    }
+
+    async fn answer_query(
+        &self,
+        request: PreparedQueryRequest,
+        caller: Authority,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        let known = request.known.as_ref().map(|known| known.index).unwrap_or_default();
+        let state = self.discovery.cached(&Topic::Queries, &caller);
+        let is_unknown = state.is_some_and(|state| !state.has_reached(known));
+        let wait =
+            Duration::from_millis(request.wait_ms).min(if is_unknown { UNKNOWN_INDEX_WAIT_MAX } else { WAIT_MAX });
+        match self.query_executor.execute_when_changed(&request, Instant::now() + wait, &*self.authorizer, caller).await
+        {
+            Ok(result) => {
+                let is_behind = is_unknown && result.mark.index < known;
+                let mut response = result_response(Ok(result))?;
+                if is_behind {
+                    mark_behind(&mut response);
+                }
+                Ok(response)
+            }
+            Err(QueryFailure::Caller(error)) => refuse_caller(error),
+            Err(QueryFailure::QueryToken) => Err(ForwardError::unknown_query_token()),
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tribune_core::state::{SnapshotRecord, View};
 use tribune_core::{Authority, AuthorizeError, Index, ReadConsistency, Topic, Watch, WatchOutcome, WatchedTopics};
+use tribune_net::mark_behind;
 
 use super::server::{bounded_response, refuse_caller, result_response};
 use super::{CallErrorMessage, RpcService, SliceRequest, SliceResponse, WAIT_MAX, encode_message, leaderless_error};
@@ -54,13 +55,22 @@ impl RpcService {
                 let records = read.state.view(&read.authority).address_slice(address);
                 result_response(Ok(SliceResponse { index: Index(0), records }))
             }
-            None => Box::pin(self.encode_slice(request, read)).await,
+            None => {
+                let (view, known) = (read.state.view(&read.authority), request.index);
+                let is_behind =
+                    !read.state.has_reached(known) && slice_topics(&request, view).visible_index(view) < known;
+                let mut response = Box::pin(self.encode_slice(request, read)).await?;
+                if is_behind {
+                    mark_behind(&mut response);
+                }
+                Ok(response)
+            }
         }
     }
 
     /// Returns the state to take a slice from, and the caller's rights as of that state.
     async fn read_slice(&self, request: &SliceRequest, caller: Authority) -> Result<WatchOutcome, AuthorizeError> {
-        let (catalog, authorizer) = (&*self.catalog, &*self.authorizer);
+        let (catalog, authorizer) = (&*self.discovery, &*self.authorizer);
         let (state, consistency) = match request.fresh {
             true => (catalog.read(&request.topic, ReadConsistency::Default, &caller).await?, ReadConsistency::Default),
             false => (catalog.cached(&request.topic, &caller).ok_or_else(leaderless_error)?, ReadConsistency::Stale),

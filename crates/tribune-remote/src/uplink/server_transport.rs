@@ -26,7 +26,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct ServerTransport {
     pub(crate) own: DatacenterName,
     balancer: Balancer,
-    discovery: Arc<dyn EndpointDiscovery>,
+    pub(super) discovery: Arc<dyn EndpointDiscovery>,
     pub(crate) hold_timeout: Duration,
     hold_permits: Semaphore,
     requests: Counter,

@@ -88,6 +88,13 @@ async fn a_wait_leaves_a_silent_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_leaves_a_silent_server_for_one_without_a_leader() {
+    let servers = Servers::start().await;
+    servers.set_leader("far", false);
+    assert_eq!(servers.wait_through(async { servers.world.link("near", Link::Cut) }).await, ("far".into(), 2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wait_stays_until_another_server_has_a_leader() {
     let servers = Servers::start().await;
     let lose_leader = || ["near", "far"].into_iter().for_each(|server| servers.set_leader(server, false));
@@ -130,6 +137,24 @@ async fn a_cached_slice_follows_the_server_with_a_leader() {
     sleep(Duration::from_secs(3)).await;
     for _ in 0..100 {
         assert_eq!(instances().await, 2);
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
+    let servers = Servers::start().await;
+    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    let instances = async || {
+        let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
+        state.unwrap().view(&authority).instances("web").count()
+    };
+    servers.states["near"].register("web", "n2");
+    assert_eq!(instances().await, 2);
+    servers.set_leader("near", false);
+    for _ in 0..300 {
+        assert_eq!(instances().await, 2);
+        assert!(catalog.is_current(&Topic::Service(FoldedName::new("web")), &authority), "the wait never ends");
         sleep(Duration::from_secs(1)).await;
     }
 }

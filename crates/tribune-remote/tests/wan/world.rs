@@ -345,9 +345,9 @@ impl Catalog for Shelf {
         *self.refuses.lock().unwrap() != Some(no_leader())
     }
 
-    async fn read(&self, _: &Topic, _: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
+    async fn read(&self, _: &Topic, consistency: ReadConsistency, _: &Authority) -> Result<Arc<State>, CallError> {
         let refusal = self.refuses.lock().unwrap().clone();
-        match refusal {
+        match refusal.filter(|error| consistency != ReadConsistency::Stale || *error != no_leader()) {
             Some(error) => Err(error),
             None => Ok(self.newest()),
         }
@@ -360,6 +360,7 @@ impl Catalog for Shelf {
         wait: Duration,
         _: &Authority,
     ) -> Result<Arc<State>, CallError> {
+        let wait = if self.newest().has_reached(after) { wait } else { wait.min(tribune_core::UNKNOWN_INDEX_WAIT_MAX) };
         let until = Instant::now() + wait;
         loop {
             let changed = self.changed.notified();

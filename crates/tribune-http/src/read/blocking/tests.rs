@@ -62,6 +62,7 @@ fn ports(view: View<'_>) -> Result<Vec<u8>, ApiError> {
 fn read_options(index: u64, wait: Duration) -> EffectiveReadOptions {
     let client = RenderingClient::any();
     EffectiveReadOptions {
+        is_discovery: true,
         consistency: ReadConsistency::Default,
         max_stale: None,
         index: Index(index),

@@ -20,6 +20,7 @@ use super::{find_query, query_meta};
 use crate::error::Error;
 use crate::extract::Query;
 use crate::forwarded_call::ForwardedCall;
+use crate::read::blocking::mark_provisional;
 use crate::read::cacheable_query::is_large;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::response::JsonBody;
@@ -115,9 +116,11 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     }
     let index = query_topics(&query).visible_index(state.view(&authority));
     let node = call.origin.node_in(&read.dc.config.name).map(NodeName::folded);
+    let is_provisional = state.is_provisional();
     let answer = execute_locally(read, &call, node, state, &query, authority).await?;
     let mut response = JsonBody::from(json::to_vec(&answer, read.query.layout)?).into_response();
     read.dc.insert_read_headers(response.headers_mut(), index, &read.options);
+    mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)
 }
 

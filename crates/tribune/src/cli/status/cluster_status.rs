@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
+use tribune_api::agent::ProvisionalSummary;
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
@@ -76,6 +77,8 @@ pub(super) struct ServerStatus {
     /// The step that the server must complete before it can vote again: `log` or `voters`. `None` if its Raft log is
     /// complete.
     pub(super) recovery_awaits: Option<String>,
+    /// Its provisional catalog, if it has one.
+    pub(super) provisional: Option<ProvisionalSummary>,
     pub(super) version: String,
     pub(super) certificate_ends: Option<Timestamp>,
 }
@@ -235,6 +238,7 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
             is_alive: is_alive(member),
             is_healthy: is_alive(member),
             recovery_awaits: tag(member, RECOVERY_TAG).map(str::to_owned),
+            provisional: member.provisional_catalog(),
             version: tag(member, "tribune").or_else(|| tag(member, "build")).unwrap_or_default().to_owned(),
             certificate_ends: ends.and_then(|seconds| Timestamp::from_second(seconds).ok()),
             ..ServerStatus::default()

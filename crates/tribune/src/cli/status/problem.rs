@@ -27,6 +27,7 @@ fn problem(what: String, next: String) -> Problem {
 /// Returns all problems, or an empty list if the cluster is healthy.
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
+    problems.extend(status.servers.iter().filter_map(|server| provisional(server, now)));
     problems.extend(mass_failure(status));
     problems.extend(status.servers.iter().filter(|server| !server.is_alive).map(|server| failed(status, server, now)));
     let alive = status.servers.iter().filter(|server| server.is_alive);
@@ -67,6 +68,18 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     };
     let what = format!("{} has no leader: writes fail, and only stale reads work.", status.datacenter);
     Some(problem(what, next))
+}
+
+fn provisional(server: &ServerStatus, now: Timestamp) -> Option<Problem> {
+    let catalog = server.provisional?;
+    let what = format!(
+        "Server {} has served discovery from a provisional catalog for {}. Nodes that differ from its log: {}.",
+        server.name,
+        format_age(catalog.since, now),
+        catalog.differing_nodes
+    );
+    let next = "Agents keep DNS and stale reads current there. This ends within 15 s after it has a leader again.";
+    Some(problem(what, next.to_owned()))
 }
 
 fn mass_failure(status: &ClusterStatus) -> Option<Problem> {

@@ -202,6 +202,7 @@ mod tests {
         let day = 24 * 3600;
         ServerStatus {
             recovery_awaits: None,
+            provisional: None,
             name: name.into(),
             address: "10.0.0.3".into(),
             role: role.into(),
@@ -361,6 +362,15 @@ mod tests {
             report.contains("alpha skipped the invalid definition at a.hcl:3:1 and 1 more: service \"web\": why."),
             "{report}"
         );
+    }
+
+    #[test]
+    fn a_provisional_catalog_is_reported_with_its_age_and_changes() {
+        let mut status = well();
+        let catalog = tribune_api::agent::ProvisionalSummary { since: at(180), differing_nodes: 4 };
+        status.servers[1].provisional = Some(catalog);
+        let report = report(&status).replace("\n  ", " ");
+        assert!(report.contains("provisional catalog for 3 min. Nodes that differ from its log: 4."), "{report}");
     }
 
     #[test]

@@ -1,0 +1,150 @@
+//! Connects provisional catalogs to gossip. A server announces its own in a tag, every agent syncs with those that are
+//! announced, and the leader shifts the index for servers that cannot request that.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info};
+use tribune_core::state::{ProvisionalRange, ProvisionalStatus};
+use tribune_core::{Index, SyncTarget};
+use tribune_gossip::{GossipMember, MemberStatus};
+use tribune_local::ProvisionalTargets;
+use tribune_net::{NodeEndpoint, NodeTransport};
+use tribune_raft::GossipView;
+use tribune_remote::RemoteProvisionalCatalog;
+
+use super::RunningNode;
+use super::role::RunningRole;
+use super::server_agent::ServerAgent;
+use crate::membership;
+
+/// Interval between checks of this server's own catalog, and minimum interval between scans of the members.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Maximum interval between scans of the members, because a server can become usable without a change in gossip.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum interval between announcements that differ only in the number of nodes.
+const COUNT_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long the leader leaves the shift to a live server, which requests it once the log has caught up.
+const HANDOVER_MAX: Duration = Duration::from_secs(15);
+
+/// Minimum interval between shifts for other servers, which limits how fast forged tags could use up the indexes.
+const SHIFT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum number of provisional catalogs that an agent syncs with.
+const TARGETS_MAX: usize = 16;
+
+impl RunningNode {
+    /// Runs this node's duties for provisional catalogs. Never returns.
+    pub(crate) async fn follow_provisional_catalogs(&self) {
+        let RunningRole::Server(server, _) = &self.parts.role else { return self.update_targets().await };
+        tokio::join!(
+            self.update_targets(),
+            server.replica.maintain_provisional(|| self.gossip_view()),
+            announce_status(server),
+            self.shift_for_other_servers(server),
+        );
+    }
+
+    fn gossip_view(&self) -> GossipView {
+        let members = self.parts.lan_pool.members();
+        let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
+        GossipView {
+            feature_level: servers.map(membership::feature_level).min().unwrap_or_default(),
+            members: members.iter().filter_map(|it| membership::catalog_member(it, &self.record).ok()).collect(),
+        }
+    }
+
+    /// Tells the local agent which provisional catalogs to sync with.
+    async fn update_targets(&self) {
+        let transport: Arc<dyn NodeTransport> = Arc::new(self.parts.security.lan_client());
+        let mut changes = self.parts.lan_pool.changes();
+        loop {
+            changes.borrow_and_update();
+            let members = self.parts.lan_pool.members();
+            let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+            let target = |member| Some((membership::provisional_status(member)?.id, self.target(member, &transport)?));
+            let targets: ProvisionalTargets = alive.filter_map(target).take(TARGETS_MAX).collect();
+            self.parts.local_agent.set_provisional_targets(targets);
+            drop(members);
+            sleep(CHECK_INTERVAL).await;
+            // Either way the next scan is due.
+            let _ = tokio::time::timeout(SCAN_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    /// Returns the provisional catalog of a member, if this node would also send it other requests. Anyone can set a
+    /// tag, and the calls carry tokens.
+    fn target(&self, member: &GossipMember, transport: &Arc<dyn NodeTransport>) -> Option<Arc<dyn SyncTarget>> {
+        let server: NodeEndpoint = match &self.parts.role {
+            RunningRole::Server(own, _) if member.id == self.record.id.as_str() => {
+                return Some(Arc::new(own.replica.discovery()));
+            }
+            RunningRole::Server(own, _) => {
+                let known = own.replica.cluster().servers.into_iter().find(|it| it.server.id == member.id)?;
+                own.current_endpoint(&known.server)
+            }
+            RunningRole::Client(uplink) => uplink.servers().into_iter().find(|it| it.name == member.name)?.endpoint,
+        };
+        let is_its_address = membership::rpc_address(member) == Some(server.address);
+        is_its_address.then(|| Arc::new(RemoteProvisionalCatalog { transport: transport.clone(), server }) as _)
+    }
+
+    /// While this server leads, shifts the index past the catalogs of servers that have failed or cannot reach it. Their
+    /// clients can then move to the log without seeing a lower index.
+    async fn shift_for_other_servers(&self, server: &ServerAgent) {
+        // The announced ceilings by server ID, each with the time since which this server has led and known it. Anyone
+        // can set a tag, so only Raft peers are added. They stay when Autopilot removes them.
+        let mut ceilings: BTreeMap<String, (Index, Instant)> = BTreeMap::new();
+        loop {
+            sleep(SCAN_INTERVAL).await;
+            let (cluster, index) = (server.replica.cluster(), server.replica.state().index());
+            let members = self.parts.lan_pool.members();
+            for member in members.iter().filter(|member| cluster.servers.iter().any(|it| it.server.id == member.id)) {
+                let ceiling = membership::provisional_status(member).map(|status| status.ceiling).unwrap_or_default();
+                let known = ceilings.entry(member.id.to_string()).or_insert((ceiling, Instant::now()));
+                if known.0 != ceiling || !cluster.is_leader {
+                    *known = (ceiling, Instant::now());
+                }
+            }
+            ceilings.retain(|_, (ceiling, _)| *ceiling > index && ProvisionalRange::is_plausible(*ceiling, index));
+            let is_alive = |id: &str| members.iter().any(|it| it.id == id && it.status == MemberStatus::Alive);
+            let due = ceilings.iter().filter(|(id, (_, since))| !is_alive(id) || since.elapsed() >= HANDOVER_MAX);
+            let Some(ceiling) = due.map(|(_, known)| known.0).max().filter(|_| cluster.is_leader) else { continue };
+            drop(members);
+            match server.replica.shift_index(ceiling).await {
+                Ok(()) => {
+                    info!(index = %ceiling, "shifted the index past the provisional catalog of another server");
+                    sleep(SHIFT_INTERVAL).await;
+                }
+                Err(error) => debug!(%error, "failed to shift the index past the catalog of another server"),
+            }
+        }
+    }
+}
+
+/// Sets the gauges of a server's provisional catalog.
+pub(super) fn record_gauges(status: Option<ProvisionalStatus>) {
+    metrics::gauge!("tribune.provisional.active").set(f64::from(u8::from(status.is_some())));
+    metrics::gauge!("tribune.provisional.differing_nodes").set(status.map_or(0, |it| it.differing_nodes) as f64);
+}
+
+/// Keeps the tag with the status of this server's provisional catalog up to date.
+async fn announce_status(server: &ServerAgent) {
+    let (mut announced, mut announced_at) = (None, Instant::now());
+    let essentials = |status: Option<ProvisionalStatus>| status.map(|it| (it.id, it.ceiling));
+    loop {
+        let status = server.replica.provisional_status();
+        let is_due = essentials(status) != essentials(announced) || announced_at.elapsed() >= COUNT_INTERVAL;
+        if is_due && status != announced {
+            server.announce_tag(ProvisionalStatus::TAG, status.map(|status| status.to_string())).await;
+            record_gauges(status);
+            (announced, announced_at) = (status, Instant::now());
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}

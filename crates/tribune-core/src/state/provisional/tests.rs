@@ -1,0 +1,187 @@
+//! Tests of the provisional catalog and of the index shift that ends it.
+
+use super::*;
+use crate::membership::{Liveness, UnknownNodes, reconcile_members};
+use crate::{
+    CheckId, Deregistration, DeregistrationTarget, HealthStatus, InstanceId, Node, NodeName, Registration,
+    ServiceInstance, ServiceName, Session, SessionChange, SessionId,
+};
+
+const ALL: &Authority = &Authority::Unrestricted;
+
+fn node(name: &str) -> Node {
+    let meta = [(crate::membership::AGENT_META_KEY.into(), "".into())].into_iter().collect();
+    Node { id: format!("id-of-{name}").into(), meta, ..Node::new(NodeName::new(name).unwrap(), "10.0.0.1") }
+}
+
+/// Returns the members a, b and c, of which the listed ones have failed.
+fn members(failed: &str) -> Vec<Member> {
+    let liveness = |name| if failed.contains(name) { Liveness::Failed } else { Liveness::Alive };
+    ["a", "b", "c"].map(|name| Member { node: node(name), liveness: liveness(name), server: None }).into()
+}
+
+fn register(on: &str, service: &str, status: HealthStatus) -> Command {
+    let id = InstanceId::new(service).unwrap();
+    let check = Check { service_id: Some(id.clone()), ..Check::new(CheckId::new(service).unwrap(), "alive", status) };
+    let service = Some(ServiceInstance::new(id, ServiceName::new(service).unwrap()));
+    Registration { service, checks: vec![check], ..Registration::new(node(on)) }.into()
+}
+
+fn deregister(on: &str, service: &str) -> Command {
+    let target = DeregistrationTarget::Instance(InstanceId::new(service).unwrap());
+    Command::Deregister(Deregistration { node: node(on).name, target })
+}
+
+fn commit(log: &mut State, command: &Command) -> CommandOutcome {
+    log.apply(Index(log.index().0 + 1), command).outcome
+}
+
+fn commit_members(log: &mut State, failed: &str) {
+    for command in reconcile_members(&members(failed), UnknownNodes::Keep, log.view(ALL)).unwrap() {
+        commit(log, &command);
+    }
+}
+
+fn datacenter() -> State {
+    let mut log = State::default();
+    for (on, service) in [("a", "web"), ("b", "web"), ("b", "db"), ("c", "db")] {
+        commit(&mut log, &register(on, service, HealthStatus::Passing));
+    }
+    commit_members(&mut log, "");
+    log
+}
+
+fn range(log: &State) -> ProvisionalRange {
+    ProvisionalRange::above(log.index(), 1, 3, 7).unwrap()
+}
+
+fn passing(catalog: &ProvisionalCatalog) -> String {
+    let instances = ["db", "web"].into_iter().flat_map(|service| catalog.state().view(ALL).instances(service));
+    let passing = instances.filter(|instance| instance.status() == HealthStatus::Passing);
+    passing.map(|it| format!("{}@{}", it.service.value.name, it.node.value.name)).collect::<Vec<_>>().join(" ")
+}
+
+fn service(name: &str) -> Topic {
+    Topic::Service(FoldedName::new(name))
+}
+
+#[test]
+fn only_changes_use_provisional_indexes() {
+    let log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    assert_eq!(catalog.apply(&register("a", "web", HealthStatus::Passing)), (CommandOutcome::Unchanged, vec![]));
+    assert_eq!(catalog.observe_members(&members("")), []);
+    assert_eq!((catalog.state().index(), catalog.state().provisional_ceiling()), (log.index(), None));
+
+    catalog.apply(&register("c", "web", HealthStatus::Passing));
+    let (state, range) = (catalog.state(), range(&log));
+    assert_eq!((state.index_of(&service("web")), state.provisional_ceiling()), (range.first, Some(range.ceiling)));
+    assert_eq!(state.index_of(&service("db")), log.index_of(&service("db")));
+    let reached = [log.index().0, log.index().0 + 1, range.first.0 - 1, range.first.0, range.first.0 + 1];
+    assert_eq!(reached.map(|index| state.has_reached(Index(index))), [true, false, false, true, false]);
+}
+
+#[test]
+fn unreachable_instances_serve_only_while_no_other_passes() {
+    let log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    for (failed, expected) in [
+        ("b", "db@c web@a"),
+        ("b c", "db@b db@c web@a"),
+        ("a b c", "db@b db@c web@a web@b"),
+        ("a c", "db@b web@b"),
+        ("", "db@b db@c web@a web@b"),
+        ("b", "db@c web@a"),
+    ] {
+        catalog.observe_members(&members(failed));
+        assert_eq!(passing(&catalog), expected, "{failed} failed");
+        assert_eq!(catalog.observe_members(&members(failed)), []);
+    }
+    // No state in between is without an instance.
+    for (command, expected) in [
+        (register("a", "web", HealthStatus::Critical), "db@c web@b"),
+        (register("c", "web", HealthStatus::Passing), "db@c web@c"),
+        (deregister("c", "web"), "db@c web@b"),
+    ] {
+        catalog.apply(&command);
+        assert_eq!(passing(&catalog), expected);
+    }
+}
+
+#[test]
+fn a_host_that_failed_before_the_outage_can_return() {
+    let mut log = datacenter();
+    commit_members(&mut log, "b");
+    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    assert_eq!(catalog.observe_members(&members("b")), []);
+    let mut impostors = members("");
+    impostors[1].node.address = "10.6.6.6".into();
+    catalog.observe_members(&impostors);
+    assert_eq!(passing(&catalog), "db@c web@a");
+    catalog.observe_members(&members(""));
+    assert_eq!(passing(&catalog), "db@b db@c web@a web@b");
+}
+
+#[test]
+fn the_log_matches_once_it_has_the_changes_and_agrees_with_gossip() {
+    let mut log = datacenter();
+    let mut catalog = ProvisionalCatalog::new(&log, range(&log));
+    let changes = [
+        register("a", "web", HealthStatus::Warning),
+        register("a", "db", HealthStatus::Passing),
+        deregister("c", "db"),
+    ];
+    changes.iter().for_each(|command| drop(catalog.apply(command)));
+    catalog.observe_members(&members("b"));
+    commit(&mut log, &register("b", "other", HealthStatus::Passing));
+    for (command, differing) in changes.iter().zip([2, 2, 1]) {
+        assert_eq!(catalog.differing_nodes(&log), differing);
+        assert!(!catalog.is_matched_by(&log, &members("")));
+        commit(&mut log, command);
+    }
+    assert!(!catalog.is_matched_by(&log, &members("b")));
+    commit_members(&mut log, "b");
+    assert!(catalog.is_matched_by(&log, &members("b")) && !catalog.is_matched_by(&log, &members("")));
+}
+
+#[test]
+fn a_provisional_check_invalidates_no_session() {
+    let mut log = datacenter();
+    let id = SessionId::new("00000000-0000-0000-0000-000000000001").unwrap();
+    let session =
+        Session { node_checks: Some([CheckId::new("web").unwrap()].into()), ..Session::new(id, node("a").name) };
+    assert!(commit(&mut log, &Command::Session(Box::new(SessionChange::Create(session)))).is_change());
+    let failure = register("a", "web", HealthStatus::Critical);
+    let (_, touched) = ProvisionalCatalog::new(&log, range(&log)).apply(&failure);
+    assert!(!touched.is_empty() && touched.iter().all(Topic::is_of_catalog), "{touched:?}");
+    assert!(log.apply(Index(log.index().0 + 1), &failure).touched.contains(&Topic::Sessions));
+}
+
+#[test]
+fn a_restart_and_a_shift_raise_every_catalog_index() {
+    let mut log = datacenter();
+    commit(&mut log, &deregister("b", "db"));
+    commit(&mut log, &deregister("c", "db"));
+    log.acl.secrets_hashed = Index(2);
+    let (range, position) = (range(&log), log.index().0 + 1);
+    let [known, unknown] = ["a", "nobody"].map(|name| Topic::Node(FoldedName::new(name)));
+    let lists = [Topic::Catalog, Topic::Nodes, Topic::Services, Topic::Checks];
+    let topics: Vec<_> =
+        [service("web"), service("db"), service("never"), known, unknown].into_iter().chain(lists).collect();
+    let restarted = ProvisionalCatalog::after_restart(&log, range);
+    assert!(topics.iter().all(|topic| restarted.state().index_of(topic) == range.first));
+
+    assert_eq!(commit(&mut log, &Command::ShiftIndex(range.ceiling)), CommandOutcome::Applied);
+    assert!(topics.iter().all(|topic| log.index_of(topic) == range.ceiling));
+    assert_eq!(log.index_at(position + 1), Index(range.ceiling.0 + 1));
+    assert_eq!(log.acl.secrets_hashed.0 - log.restored().index_shift, 2);
+    assert_eq!(State::from_records(log.records()).as_ref(), Ok(&log));
+    assert_eq!(commit(&mut log, &Command::ShiftIndex(range.ceiling)), CommandOutcome::Unchanged);
+}
+
+#[test]
+fn a_status_survives_its_text_form() {
+    let status = ProvisionalStatus { id: u64::MAX, since: 1_800_000_000, differing_nodes: 3, ceiling: Index(5 << 31) };
+    assert_eq!(format!("{status}:later").parse(), Ok(status));
+    assert!(["", "1:2:3", "1:2:3:x", "-1:2:3:4"].iter().all(|text| text.parse::<ProvisionalStatus>().is_err()));
+}

@@ -1,0 +1,137 @@
+//! The catalog that serves discovery: the log's, or the provisional one while there is one.
+//!
+//! Only this type returns provisional state. [`Replica`] always returns the log's, so code that does not ask for
+//! discovery cannot base a key, a lock or a permission on it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::Instant;
+use tribune_core::state::ProvisionalCatalog;
+use tribune_core::{
+    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FoldedName, Index, ReadConsistency, State,
+    SyncTarget, Topic,
+};
+
+use super::Replica;
+use super::catalog::{is_known, may_degrade};
+use super::propose::encoded_length;
+use crate::error::Error;
+use crate::types::LogProposal;
+
+/// A server's catalog for DNS and discovery reads. Stale reads return the provisional catalog if there is one; other
+/// reads and proposals use the log. As a [`SyncTarget`], it is the provisional catalog alone.
+#[derive(Debug, Clone)]
+pub struct DiscoveryCatalog(Replica);
+
+impl Replica {
+    /// Returns the catalog that serves discovery.
+    pub fn discovery(&self) -> DiscoveryCatalog {
+        DiscoveryCatalog(self.clone())
+    }
+}
+
+impl DiscoveryCatalog {
+    /// Returns the state that stale discovery reads get now.
+    pub fn state(&self) -> Arc<State> {
+        self.0.provisional_state().unwrap_or_else(|| self.0.state())
+    }
+
+    /// Returns a state that satisfies `consistency`.
+    pub async fn read_state(&self, consistency: ReadConsistency) -> Result<Arc<State>, Error> {
+        match self.0.provisional_state() {
+            Some(state) if consistency == ReadConsistency::Stale => Ok(state),
+            _ => self.0.read(consistency).await,
+        }
+    }
+}
+
+#[async_trait]
+impl Catalog for DiscoveryCatalog {
+    fn cached(&self, _: &Topic, authority: &Authority) -> Option<Arc<State>> {
+        is_known(authority).ok()?;
+        self.0.provisional_state().or_else(|| self.0.stale_state())
+    }
+
+    fn is_current(&self, topic: &Topic, authority: &Authority) -> bool {
+        self.0.provisional_state().is_none() && self.0.is_current(topic, authority)
+    }
+
+    async fn read(
+        &self,
+        _: &Topic,
+        consistency: ReadConsistency,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        is_known(authority)?;
+        Ok(self.read_state(consistency).await?)
+    }
+
+    async fn wait_for_change(
+        &self,
+        topic: &Topic,
+        after: Index,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        is_known(authority)?;
+        Ok(self.0.changed_in(|| self.state(), topic, after, Instant::now() + wait).await)
+    }
+
+    async fn wait_for_current(
+        &self,
+        topic: &Topic,
+        after: Index,
+        wait: Duration,
+        authority: &Authority,
+    ) -> Result<Arc<State>, CallError> {
+        self.0.wait_for_current(topic, after, wait, authority).await
+    }
+
+    async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
+        Catalog::propose(&self.0, command, authority).await
+    }
+}
+
+#[async_trait]
+impl SyncTarget for DiscoveryCatalog {
+    async fn read_node(&self, _: &FoldedName, authority: &Authority) -> Result<Arc<State>, CallError> {
+        is_known(authority)?;
+        self.0.provisional_state().ok_or_else(no_provisional_error)
+    }
+
+    async fn write(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
+        if matches!(command, AgentCommand::PutCoordinates(_)) {
+            return Err(CallError::Refused("a provisional catalog accepts only services and checks".to_owned()));
+        }
+        let command = Arc::new(Command::from(command));
+        encoded_length(&LogProposal::Command(command.clone()))?;
+        let edit = self.0.edit_provisional(|catalog| apply_permitted(catalog, authority, &command)).await;
+        edit?.ok_or_else(no_provisional_error)
+    }
+}
+
+/// Applies a command with the permissions that the log requires.
+fn apply_permitted(
+    catalog: &mut ProvisionalCatalog,
+    authority: &Authority,
+    command: &Command,
+) -> Result<(CommandOutcome, Vec<Topic>), CallError> {
+    if catalog.is_exhausted() {
+        return Err(CallError::Refused("the provisional catalog has no indexes left: restart this server".to_owned()));
+    }
+    match (catalog.state().permit(authority, command), command) {
+        (Ok(()), _) => Ok(catalog.apply(command)),
+        (Err(_), Command::Register(failing))
+            if failing.has_only_failing_checks() && may_degrade(catalog.state(), authority, failing) =>
+        {
+            Ok(catalog.apply(command))
+        }
+        (Err(denied), _) => Err(Error::Denied(denied).into()),
+    }
+}
+
+fn no_provisional_error() -> CallError {
+    CallError::Refused("this server has no provisional catalog".to_owned())
+}

@@ -1,0 +1,89 @@
+//! When servers start and end provisional catalogs, and who may write to them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
+use tribune_core::{
+    AgentCommand, Authority, CallError, CommandOutcome, CommonFeatureLevel, FeatureLevel, Registration, SyncTarget,
+    TokenAuthority,
+};
+use tribune_raft::{Config, GossipView, Replica};
+
+use crate::features::tell;
+use crate::harness::cluster::{Cluster, id, until};
+use crate::harness::{holds, instance, node};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts servers whose gossip reports `feature_level`.
+async fn start(count: usize, provisional_catalog: bool, feature_level: FeatureLevel) -> (Cluster, JoinSet<()>) {
+    let cluster = Cluster::bootstrap_with(count, move |config| Config { provisional_catalog, ..config }).await;
+    let maintain = |replica: Replica| async move {
+        replica.maintain_provisional(|| GossipView { members: Vec::new(), feature_level }).await;
+    };
+    let tasks = cluster.running.values().cloned().map(maintain).collect();
+    (cluster, tasks)
+}
+
+fn cut_off(cluster: &Cluster, side: &[usize]) {
+    for other in cluster.numbers().into_iter().filter(|other| !side.contains(other)) {
+        side.iter().for_each(|server| cluster.network.cut_link(&id(*server), &id(other)));
+    }
+}
+
+async fn register(replica: &Replica, authority: &Authority) -> Result<CommandOutcome, CallError> {
+    let registration = Registration { service: Some(instance("web")), ..Registration::new(node(1)) };
+    replica.discovery().write(AgentCommand::Register(Box::new(registration)), authority).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
+    let (cluster, _tasks) = start(5, true, FeatureLevel::CURRENT).await;
+    let side = [cluster.leader().await, cluster.follower().await];
+    cut_off(&cluster, &side);
+    until("both catalogs", || side.iter().all(|it| cluster.get(*it).provisional_status().is_some())).await;
+    for _ in 0..100 {
+        assert!(!cluster.get(side[1]).leader_status().known_leader);
+        sleep(MINUTE / 100).await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn none_starts_if_it_is_disabled_or_a_server_is_too_old() {
+    for (is_enabled, level) in [(false, FeatureLevel::CURRENT), (true, FeatureLevel::FEDERATION)] {
+        let (cluster, _tasks) = start(3, is_enabled, level).await;
+        cut_off(&cluster, &[1]);
+        sleep(MINUTE).await;
+        assert_eq!(cluster.get(1).provisional_status(), None);
+        assert!(register(cluster.get(1), &Authority::Unrestricted).await.is_err());
+        cluster.end().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_needs_permission_and_expires_unless_its_agent_writes_it_to_the_log() {
+    let (cluster, _tasks) = start(3, true, FeatureLevel::CURRENT).await;
+    let number = cluster.follower().await;
+    let server = cluster.get(number);
+    cut_off(&cluster, &[number]);
+    until("the catalog", || server.provisional_status().is_some()).await;
+    let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &[]));
+    let denied = Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("secret"), rights)));
+    assert!(register(server, &denied).await.unwrap_err().is_denied());
+    assert!(!holds(&server.discovery().state(), 1));
+    register(server, &Authority::Unrestricted).await.unwrap();
+    let provisional = server.discovery().state();
+    assert!(holds(&provisional, 1) && !holds(&server.state(), 1));
+
+    (1..=3).for_each(|other| cluster.network.restore_link(&id(number), &id(other)));
+    tell(&cluster, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() }).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(server.provisional_status().map(|status| status.differing_nodes), Some(1));
+    until("the end of the catalog", || server.provisional_status().is_none()).await;
+    assert!(!holds(&server.discovery().state(), 1) && server.state().index() > provisional.index());
+    cluster.end().await;
+}
