@@ -36,6 +36,8 @@ mod running_demo;
 
 mod tour;
 
+mod quorum_loss;
+
 mod keys;
 
 use std::process::ExitCode;
@@ -122,6 +124,7 @@ async fn run_interactive(demo: &mut RunningDemo) -> anyhow::Result<()> {
             'i' => tour::toggle_instance(demo).await?,
             'f' => tour::toggle_failover(demo).await?,
             'l' => tour::kill_leader(demo).await?,
+            'k' => quorum_loss::kill_quorum(demo).await?,
             'h' | '?' => show_guide(demo, &keys),
             'q' => return Ok(()),
             _ => {}

@@ -80,11 +80,12 @@ fn curl_command(options: &str, http: SocketAddr, target: &str) -> String {
 }
 
 /// The key bindings and their descriptions.
-pub(super) const KEYS: [(char, &str); 6] = [
+pub(super) const KEYS: [(char, &str); 7] = [
     ('w', "cut or restore the link between the datacenters"),
     ('i', "stop or restart an instance of web"),
     ('f', "stop or restart all of web in dc1: web.service.consul fails over to dc2"),
     ('l', "kill the leader of dc1, watch the election, and restart it"),
+    ('k', "kill the quorum of dc1, see discovery continue, and restart the servers"),
     ('h', "show this help"),
     ('q', "quit"),
 ];

@@ -21,9 +21,9 @@ use crate::dns_client;
 /// Timeout for startup, with room for a small, busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a step's effect.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one DNS query.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request to a datacenter that is known to be unreachable must fail within this time.
 const FAILURE_MAX: Duration = Duration::from_secs(2);
 /// Number of attempts at meeting that limit. The first request may wait 3 s for the partition to be detected, and a
@@ -34,7 +34,7 @@ const CUT_WAIT: Duration = Duration::from_secs(3);
 /// Interval between requests while the link recovers.
 const PAUSE: Duration = Duration::from_millis(50);
 
-const FIRST: &str = DATACENTERS[0];
+pub(super) const FIRST: &str = DATACENTERS[0];
 const SECOND: &str = DATACENTERS[1];
 
 /// A query for the instances of a service.
@@ -252,7 +252,7 @@ pub(super) async fn toggle_failover(demo: &mut RunningDemo) -> anyhow::Result<()
 }
 
 /// Reports whether an effect appeared within [`STEP_TIMEOUT`], and how long it took.
-fn report_wait(demo: &mut RunningDemo, subject: &str, waited: Option<Duration>, came: &str, missing: &str) {
+pub(super) fn report_wait(demo: &mut RunningDemo, subject: &str, waited: Option<Duration>, came: &str, missing: &str) {
     match waited {
         Some(_) => demo.report_result(true, subject, came, waited),
         None => {
@@ -373,13 +373,13 @@ pub(super) async fn kill_leader(demo: &mut RunningDemo) -> anyhow::Result<()> {
 }
 
 /// Returns the ports that the plain name of web should resolve to in the first datacenter.
-fn offered_webs(demo: &RunningDemo) -> Vec<u16> {
+pub(super) fn offered_webs(demo: &RunningDemo) -> Vec<u16> {
     let running = running_webs(demo);
     if running.is_empty() { demo.plan.service_ports(WEB, SECOND) } else { running }
 }
 
 /// Returns the ports of the running web instances in the first datacenter.
-fn running_webs(demo: &RunningDemo) -> Vec<u16> {
+pub(super) fn running_webs(demo: &RunningDemo) -> Vec<u16> {
     let mut ports = demo.plan.service_ports(WEB, FIRST);
     ports
         .retain(|port| demo.instances.iter().any(|instance| instance.address.port() == *port && instance.is_running()));
@@ -387,7 +387,7 @@ fn running_webs(demo: &RunningDemo) -> Vec<u16> {
 }
 
 /// Returns the ports of all instances on a server.
-fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
+pub(super) fn ports_on(demo: &RunningDemo, server: &str) -> Vec<u16> {
     let node = demo.plan.nodes.iter().find(|node| node.name == server);
     let instances = node.into_iter().flat_map(|node| &node.instances);
     instances.map(|instance| instance.address.port()).collect()

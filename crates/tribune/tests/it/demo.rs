@@ -1,6 +1,6 @@
 //! Runs `tribune demo` and checks that it leaves no processes or files behind, however it exits.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
@@ -28,7 +28,7 @@ impl Demo {
             .arg("demo")
             .args(arguments)
             .env("TMPDIR", folder.path())
-            .stdin(Stdio::null())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -131,6 +131,17 @@ fn the_script_sees_everything() {
         was_good
     });
     assert!(saw_everything, "each tour met with trouble");
+}
+
+#[test]
+fn a_key_kills_the_quorum_and_discovery_continues() {
+    let mut demo = Demo::start(&[]);
+    demo.child.stdin.take().unwrap().write_all(b"kq").unwrap();
+    let shown = demo.shows_all();
+    for text in ["their instances are gone", "registered search without a leader", "has a leader again"] {
+        assert!(shown.contains(text), "{shown}");
+    }
+    assert!(demo.ends().success(), "{shown}");
 }
 
 /// The demo's files are left behind, but no agent keeps running.

@@ -1,0 +1,84 @@
+//! The step of the demo in which the first datacenter loses its quorum and discovery continues.
+
+use std::time::Instant;
+
+use tribune_client::agent::ServiceDefinition;
+
+use super::plan::{DemoPlan, PlannedNode, WEB};
+use super::running_demo::RunningDemo;
+use super::screen::format_list;
+use super::tour::{FIRST, REQUEST_TIMEOUT, STEP_TIMEOUT, offered_webs, ports_on, report_wait, running_webs};
+use super::view::{DemoView, dns_name, on_ports};
+use crate::dns_client;
+
+/// The service that is registered during the outage. Nothing listens on its port.
+const NEW_SERVICE: &str = "search";
+const NEW_PORT: u16 = 9200;
+
+/// Kills all servers of the first datacenter but one, changes the catalog there, and restarts them.
+pub(super) async fn kill_quorum(demo: &mut RunningDemo) -> anyhow::Result<()> {
+    let survivor = demo.first_running_node().clone();
+    let others = demo.plan.servers(FIRST).filter(|node| node.name != survivor.name);
+    let killed: Vec<String> = others.map(|node| node.name.clone()).collect();
+    if killed.is_empty() {
+        demo.screen.trouble(FIRST, "has only one server; restart the demo with -servers=3");
+        return Ok(());
+    }
+    for name in &killed {
+        demo.process(name)?.kill().await?;
+    }
+    demo.screen.heading(&format!("Killed {}: {FIRST} has no quorum", format_list(&killed)));
+    wait_for_removal(demo, &survivor).await?;
+    register_without_leader(demo, &survivor).await?;
+    for name in &killed {
+        demo.process(name)?.start()?;
+    }
+    demo.screen.heading(&format!("Restarted {}", format_list(&killed)));
+    let (name, expected) = (dns_name(WEB, None), offered_webs(demo));
+    let is_so =
+        |_: &DemoPlan, view: &DemoView| view.leaders.contains_key(FIRST) && view.dns_ports(FIRST, &name) == expected;
+    let waited = demo.wait_until(&format!("waiting for {FIRST} to recover"), STEP_TIMEOUT, is_so).await?;
+    report_wait(
+        demo,
+        FIRST,
+        waited,
+        &format!("has a leader again, and {name} {}", on_ports(&expected)),
+        "has not recovered",
+    );
+    Ok(survivor.client.deregister_service(NEW_SERVICE).await?)
+}
+
+/// Waits until DNS returns only the instances on the surviving server.
+async fn wait_for_removal(demo: &mut RunningDemo, survivor: &PlannedNode) -> anyhow::Result<()> {
+    let (name, mut expected) = (dns_name(WEB, None), ports_on(demo, &survivor.name));
+    expected.retain(|port| running_webs(demo).contains(port));
+    if expected.is_empty() {
+        demo.screen.done("DNS", "no instance of web is reachable, so the last known ones stay", None);
+        return Ok(());
+    }
+    let is_so = |_: &DemoPlan, view: &DemoView| view.dns_ports(FIRST, &name) == expected;
+    let waited = demo.wait_until("waiting for gossip to detect the failures", STEP_TIMEOUT, is_so).await?;
+    let came = format!("their instances are gone: {name} {}", on_ports(&expected));
+    report_wait(demo, "DNS", waited, &came, &format!("their instances are still in {name}"));
+    Ok(())
+}
+
+async fn register_without_leader(demo: &mut RunningDemo, survivor: &PlannedNode) -> anyhow::Result<()> {
+    let (began, name) = (Instant::now(), dns_name(NEW_SERVICE, None));
+    let service = ServiceDefinition { name: NEW_SERVICE.to_owned(), port: NEW_PORT, ..Default::default() };
+    survivor.client.register_service(&service).await?;
+    let mut waited = None;
+    while waited.is_none() && began.elapsed() < STEP_TIMEOUT {
+        let found = dns_client::query_srv(survivor.dns, &name, REQUEST_TIMEOUT).await;
+        waited = found.is_ok_and(|found| found.ports == [NEW_PORT]).then(|| began.elapsed());
+        demo.refresh_view().await?;
+    }
+    let came = format!("registered {NEW_SERVICE} without a leader: {name} {}", on_ports(&[NEW_PORT]));
+    report_wait(demo, "DNS", waited, &came, &format!("{name} does not resolve"));
+    demo.screen.done(
+        "why",
+        &format!("{} serves a provisional catalog; keys and locks wait for a quorum", survivor.name),
+        None,
+    );
+    Ok(())
+}
