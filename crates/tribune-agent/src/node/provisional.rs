@@ -100,6 +100,7 @@ impl RunningNode {
         // The announced ceilings by server ID, each with the time since which this server has led and known it. Anyone
         // can set a tag, so only Raft peers are added. They stay when Autopilot removes them.
         let mut ceilings: BTreeMap<String, (Index, Instant)> = BTreeMap::new();
+        let mut next_shift = Instant::now();
         loop {
             sleep(SCAN_INTERVAL).await;
             let (cluster, index) = (server.replica.cluster(), server.replica.state().index());
@@ -114,12 +115,13 @@ impl RunningNode {
             ceilings.retain(|_, (ceiling, _)| *ceiling > index && ProvisionalRange::is_plausible(*ceiling, index));
             let is_alive = |id: &str| members.iter().any(|it| it.id == id && it.status == MemberStatus::Alive);
             let due = ceilings.iter().filter(|(id, (_, since))| !is_alive(id) || since.elapsed() >= HANDOVER_MAX);
-            let Some(ceiling) = due.map(|(_, known)| known.0).max().filter(|_| cluster.is_leader) else { continue };
+            let may_shift = cluster.is_leader && Instant::now() >= next_shift;
+            let Some(ceiling) = due.map(|(_, known)| known.0).max().filter(|_| may_shift) else { continue };
             drop(members);
             match server.replica.shift_index(ceiling).await {
                 Ok(()) => {
                     info!(index = %ceiling, "shifted the index past the provisional catalog of another server");
-                    sleep(SHIFT_INTERVAL).await;
+                    next_shift = Instant::now() + SHIFT_INTERVAL;
                 }
                 Err(error) => debug!(%error, "failed to shift the index past the catalog of another server"),
             }

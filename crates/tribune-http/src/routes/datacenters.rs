@@ -17,6 +17,7 @@ use tribune_core::{Authority, CallError, FoldedName, State};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
+use crate::read::blocking::mark_provisional;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -67,12 +68,14 @@ async fn list_service_datacenters(
     // The token may have changed during the wait for other datacenters.
     let caller = context.dc.authorizer.renew(caller).await?;
     caller.require(Resource::Service, &name, Access::Read)?;
-    let here = ServicePresence::count(context.dc.name(), &context.dc.discovery.state(), &caller, &service);
+    let state = context.dc.discovery.state();
+    let here = ServicePresence::count(context.dc.name(), &state, &caller, &service);
     let there = results.iter().flatten().filter_map(|found| {
         let presence = ServicePresence::count(found.datacenter.as_str(), &found.state, &found.authority, &service)?;
         Some(ServicePresence { age_seconds: found.age.map_or(0, |age| age.as_secs().max(1)), ..presence })
     });
     let mut response = JsonBody::from(json::list_to_vec(here.into_iter().chain(there), query.layout)?).into_response();
+    mark_provisional(response.headers_mut(), state.is_provisional());
     let unconfirmed = others.iter().zip(&results).filter(|(_, result)| match result {
         Ok(found) => found.age.is_some(),
         Err(error) => !matches!(error, CallError::Refused(_)),

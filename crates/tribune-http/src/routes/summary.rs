@@ -2,7 +2,7 @@
 //! overviews.
 
 use axum::Router;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tribune_api::json;
 use tribune_api::summary::{InstanceSummary, NodeSummary};
@@ -13,6 +13,7 @@ use tribune_history::History;
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
+use crate::read::blocking::mark_provisional;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
 use crate::read::summary_cache::failing_since;
@@ -44,12 +45,12 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
 }
 
 /// Finds instances by a substring of their ID or a prefix of their address, with or without the port.
-async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
     query.refuse_unsupported()?;
     let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
     let (limit, layout) = (query.parse_change_limit()?, query.layout);
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
-    let authority = context.authority.clone();
+    let (authority, is_provisional) = (context.authority.clone(), state.is_provisional());
     let find = move || {
         let view = state.view(&authority);
         let found =
@@ -60,7 +61,9 @@ async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Res
         });
         json::list_to_vec(found.take(limit), layout)
     };
-    Ok(context.client.run_in_pool(find).await??.into())
+    let mut response = JsonBody::from(context.client.run_in_pool(find).await??).into_response();
+    mark_provisional(response.headers_mut(), is_provisional);
+    Ok(response)
 }
 
 fn summarize_instance(instance: &InstanceView<'_>) -> InstanceSummary {

@@ -9,15 +9,13 @@
 //! request was then not processed and goes to another server. Stale reads and open blocking queries also move to a
 //! server that has a leader, if there is one.
 //!
-//! A blocking query is repeated elsewhere if its server has not reached its index, so that the caller does not go back
-//! to older data. It thus finds the provisional catalog that issued the index, even if other servers have a leader.
-//!
 //! A slow response does not imply a dead connection. The nodes of a slow read are pinged, and the read keeps waiting if
 //! any of them responds.
 //!
 //! Between datacenters, a late ping is no failure either: only a node that sends no bytes at all is dead. See
 //! `liveness`.
 
+mod catch_up;
 mod hedged_read;
 mod liveness;
 mod recovery;
@@ -41,7 +39,7 @@ use tribune_core::{CallError, DatacenterName};
 use super::discovery::{DiscoveredEndpoint, NodeEndpoint};
 use super::endpoint_health::EndpointStatus;
 use super::remote_body::RemoteBody;
-use super::response_markers::{has_no_leader_hint, is_behind, is_leaderless};
+use super::response_markers::{has_no_leader_hint, is_leaderless, unreached_index};
 use super::transport::NodeTransport;
 
 use hedged_read::HedgedRead;
@@ -229,14 +227,7 @@ impl Balancer {
             if request.kind == RequestKind::Read {
                 return self.send_read(&order, &routed).await;
             }
-            let sent = match self.send_one_by_one(order.clone(), &routed).await {
-                Ok((from, older)) if request.kind.blocks() && is_behind(&older) => {
-                    let others = order.into_iter().filter(|other| *other != from).collect();
-                    Box::pin(self.send_ahead(others, &routed, older)).await
-                }
-                sent => sent.map(|(_, response)| response),
-            };
-            match sent {
+            match self.send_once(order, &routed).await {
                 // The query was moved: see `send_to_endpoint`.
                 Err(CallError::Unknown(_)) if matches!(request.kind, RequestKind::Wait(_)) => {}
                 sent => return sent,
@@ -267,59 +258,49 @@ impl Balancer {
         }
     }
 
-    /// Repeats a blocking query at the servers that may have reached its index. Returns `older` if none has.
-    async fn send_ahead(
-        &self,
-        others: Vec<NodeEndpoint>,
-        routed: &RoutedRequest<'_>,
-        older: Response<RemoteBody>,
-    ) -> Result<Response<RemoteBody>, CallError> {
-        let was_leaderless = |it: &NodeEndpoint| self.transport.health.lock().is_leaderless(it);
-        let (leaderless, led): (Vec<_>, Vec<_>) = others.into_iter().partition(was_leaderless);
-        // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
-        let (leaderless, led) = (leaderless.into_iter(), led.into_iter().take(1));
-        let order: Vec<NodeEndpoint> = match has_no_leader_hint(&older) {
-            true => led.chain(leaderless).collect(),
-            false => leaderless.chain(led).collect(),
-        };
-        for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
-            match self.send_one_by_one(vec![endpoint], routed).await {
-                Ok((_, response)) if is_behind(&response) || is_leaderless(&response) => {}
-                Err(CallError::NotSent(_)) => {}
-                sent => return sent.map(|(_, response)| response),
-            }
-        }
-        Ok(older)
-    }
-
-    /// Returns the response and the node that sent it.
-    async fn send_one_by_one(
+    /// Sends a write or a blocking query, which must not be at two nodes at the same time.
+    async fn send_once(
         &self,
         mut order: Vec<NodeEndpoint>,
         routed: &RoutedRequest<'_>,
-    ) -> Result<(NodeEndpoint, Response<RemoteBody>), CallError> {
-        let (request, contact_timeout) = (routed.request, routed.contact_timeout);
+    ) -> Result<Response<RemoteBody>, CallError> {
         if let Some(rule) = &routed.silence
             && !order.first().is_some_and(|best| self.is_proven(best, routed))
         {
             // Pinging in turn would take one silence limit per dead server.
-            let found = timeout(request.answer_timeout.max(contact_timeout), Box::pin(rule.first_responsive())).await;
+            let limit = routed.request.answer_timeout.max(routed.contact_timeout);
+            let found = timeout(limit, Box::pin(rule.first_responsive())).await;
             let responsive = found.ok().flatten().ok_or_else(no_answer)?;
             order.retain(|endpoint| endpoint != responsive);
             order.insert(0, responsive.clone());
         }
+        let (from, response) = self.send_one_by_one(&order, routed).await?;
+        let Some(index) = unreached_index(&response).filter(|_| routed.request.kind.blocks()) else {
+            return Ok(response);
+        };
+        let others = order.iter().filter(|other| *other != from).cloned().collect();
+        Box::pin(self.send_to_reached(others, routed, index, response)).await
+    }
+
+    /// Returns the response and the node that sent it.
+    async fn send_one_by_one<'a>(
+        &self,
+        order: &'a [NodeEndpoint],
+        routed: &RoutedRequest<'_>,
+    ) -> Result<(&'a NodeEndpoint, Response<RemoteBody>), CallError> {
+        let (request, contact_timeout) = (routed.request, routed.contact_timeout);
         let mut ping_until = Instant::now() + contact_timeout;
         let (mut refusal, mut resort) = (None, None);
-        for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
-            if !routed.is_usable(&endpoint) {
+        for endpoint in order.iter().take(ATTEMPTS_MAX) {
+            if !routed.is_usable(endpoint) {
                 continue;
             }
             // After a response that there is no leader, a write goes to another server with the time that is left.
-            if refusal.is_some() || !self.is_proven(&endpoint, routed) {
-                if !self.is_responsive(&endpoint, routed, ping_until).await {
+            if refusal.is_some() || !self.is_proven(endpoint, routed) {
+                if !self.is_responsive(endpoint, routed, ping_until).await {
                     continue;
                 }
-                if self.transport.health.lock().is_leaderless(&endpoint) {
+                if self.transport.health.lock().is_leaderless(endpoint) {
                     resort.get_or_insert(endpoint);
                     continue;
                 }
@@ -329,7 +310,7 @@ impl Balancer {
                 (Some((_, deadline)), RequestKind::Write) => *deadline,
                 _ => whole,
             };
-            match self.send_to_endpoint(&endpoint, routed, deadline).await {
+            match self.send_to_endpoint(endpoint, routed, deadline).await {
                 Ok(response) if is_leaderless(&response) => refusal = Some(((endpoint, response), deadline)),
                 Err(CallError::NotSent(_)) => {}
                 sent => return Ok((endpoint, sent?)),
@@ -341,7 +322,7 @@ impl Balancer {
             (Some((refusal, _)), _) => Ok(refusal),
             // During an election, every server waits for the result.
             (None, Some(endpoint)) => {
-                let sent = self.send_to_endpoint(&endpoint, routed, Instant::now() + request.answer_timeout).await;
+                let sent = self.send_to_endpoint(endpoint, routed, Instant::now() + request.answer_timeout).await;
                 Ok((endpoint, sent?))
             }
             (None, None) => Err(no_answer()),

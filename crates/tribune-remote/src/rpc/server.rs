@@ -227,7 +227,7 @@ impl RpcService {
                 let is_behind = is_unknown && result.mark.index < known;
                 let mut response = result_response(Ok(result))?;
                 if is_behind {
-                    mark_behind(&mut response);
+                    mark_behind(&mut response, known);
                 }
                 Ok(response)
             }

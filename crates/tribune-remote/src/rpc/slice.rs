@@ -57,11 +57,12 @@ impl RpcService {
             }
             None => {
                 let (view, known) = (read.state.view(&read.authority), request.index);
-                let is_behind =
-                    !read.state.has_reached(known) && slice_topics(&request, view).visible_index(view) < known;
+                let is_behind = !request.fresh
+                    && !read.state.has_reached(known)
+                    && slice_topics(&request, view).visible_index(view) < known;
                 let mut response = Box::pin(self.encode_slice(request, read)).await?;
                 if is_behind {
-                    mark_behind(&mut response);
+                    mark_behind(&mut response, known);
                 }
                 Ok(response)
             }

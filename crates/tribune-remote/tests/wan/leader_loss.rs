@@ -10,10 +10,10 @@ use http_body_util::Full;
 use tokio::time::{Instant, sleep};
 use tribune_api::QueryParameters;
 use tribune_api::query_parameters::WaitLimits;
-use tribune_core::{Authority, Catalog, FoldedName, NoAccessControl, NodeName, ReadConsistency, Topic};
+use tribune_core::{Authority, Catalog, FoldedName, Index, NoAccessControl, NodeName, ReadConsistency, Topic};
 use tribune_remote::{ForwardingConfig, RpcService, Uplink};
 
-use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read};
+use crate::world::{Link, Shelf, World, answer, dc, get, no_leader, read, registration};
 
 /// Two servers, each with its own state. API requests wait for their `wait` and return the name of the server.
 struct Servers {
@@ -149,7 +149,7 @@ async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
         let state = catalog.read(&Topic::Service(FoldedName::new("web")), ReadConsistency::Stale, &authority).await;
         state.unwrap().view(&authority).instances("web").count()
     };
-    servers.states["near"].register("web", "n2");
+    servers.states["near"].apply_at(Index(2 << 32), &registration("web", "n2").into());
     assert_eq!(instances().await, 2);
     servers.set_leader("near", false);
     for _ in 0..300 {
@@ -157,4 +157,19 @@ async fn a_cached_slice_does_not_go_back_to_a_server_that_is_behind() {
         assert!(catalog.is_current(&Topic::Service(FoldedName::new("web")), &authority), "the wait never ends");
         sleep(Duration::from_secs(1)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lagging_server_sends_no_watcher_of_the_log_to_a_provisional_catalog() {
+    let servers = Servers::start().await;
+    let (catalog, authority) = (servers.uplink.catalog(), Authority::unrestricted());
+    servers.states["near"].register("web", "n2");
+    let topic = Topic::Service(FoldedName::new("web"));
+    catalog.read(&topic, ReadConsistency::Stale, &authority).await.unwrap();
+    servers.set_leader("near", false);
+    sleep(Duration::from_secs(10)).await;
+    servers.states["near"].register("web", "n3");
+    sleep(Duration::from_secs(10)).await;
+    let state = catalog.read(&topic, ReadConsistency::Stale, &authority).await.unwrap();
+    assert!(state.view(&authority).node("n3").is_none());
 }

@@ -310,9 +310,14 @@ impl Shelf {
     }
 
     pub(crate) fn apply(&self, command: &Command) -> CommandOutcome {
+        self.apply_at(Index(0), command)
+    }
+
+    /// Applies a command at `index`, or at the next index if that is higher.
+    pub(crate) fn apply_at(&self, index: Index, command: &Command) -> CommandOutcome {
         let mut held = self.state.lock().unwrap();
         let mut state = State::clone(&held);
-        let outcome = state.apply(Index(state.index().0 + 1), command).outcome;
+        let outcome = state.apply(Index(state.index().0 + 1).max(index), command).outcome;
         *held = Arc::new(state);
         drop(held);
         self.changed.notify_waiters();

@@ -45,6 +45,11 @@ impl ProvisionalRange {
         Some(Self { first: Index(start + random % OFFSET_MAX), ceiling: Index(start + BLOCK / 2) })
     }
 
+    /// Returns whether `index` is in the range of any provisional catalog.
+    pub fn is_provisional(index: Index) -> bool {
+        index.0 >= BLOCK && index.0 % BLOCK < BLOCK / 2
+    }
+
     /// Returns whether a server of a datacenter at `index` can have chosen `ceiling`, even after several restarts.
     /// Gossip is not trusted to use up the indexes.
     pub fn is_plausible(ceiling: Index, index: Index) -> bool {
@@ -73,6 +78,7 @@ mod tests {
             let own = range(used, position);
             assert!(own.first.0 >= used.0 + BLOCK && own.first < own.ceiling, "{used} {own:?}");
             assert!(ProvisionalRange::is_plausible(own.ceiling, used));
+            assert_eq!([own.first, own.ceiling].map(ProvisionalRange::is_provisional), [true, false]);
             assert!(ProvisionalRange::ceiling_after_outages(used) > own.ceiling);
             assert!(!own.is_nearly_used(own.first) && own.is_nearly_used(Index(own.ceiling.0 - 1)));
             assert!(range(own.ceiling, position).first > own.ceiling);

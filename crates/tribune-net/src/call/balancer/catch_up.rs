@@ -1,0 +1,49 @@
+//! Repeats a blocking query elsewhere if its server has not reached its index, so that the caller does not get older
+//! data than it has. The query thus finds the provisional catalog that issued the index, even if other servers have a
+//! leader.
+
+use http::{Response, StatusCode};
+use tribune_core::state::ProvisionalRange;
+use tribune_core::{CallError, Index};
+
+use super::{ATTEMPTS_MAX, Balancer, RequestKind, RoutedRequest};
+use crate::call::discovery::NodeEndpoint;
+use crate::call::remote_body::RemoteBody;
+use crate::call::response_markers::{has_no_leader_hint, is_leaderless, unreached_index};
+
+impl Balancer {
+    /// Returns the response of another server that has reached `index`, or `older` if none has.
+    pub(super) async fn send_to_reached(
+        &self,
+        others: Vec<NodeEndpoint>,
+        routed: &RoutedRequest<'_>,
+        index: Index,
+        older: Response<RemoteBody>,
+    ) -> Result<Response<RemoteBody>, CallError> {
+        let was_leaderless = |it: &NodeEndpoint| self.transport.health.lock().is_leaderless(it);
+        let (leaderless, led): (Vec<_>, Vec<_>) = others.into_iter().partition(was_leaderless);
+        // Each provisional catalog has its own indexes, whereas the servers with a leader share theirs.
+        let (leaderless, led) = (leaderless.into_iter(), led.into_iter().take(1));
+        let order: Vec<NodeEndpoint> = match (has_no_leader_hint(&older), ProvisionalRange::is_provisional(index)) {
+            (true, _) => led.chain(leaderless).collect(),
+            (false, true) => leaderless.chain(led).collect(),
+            // A provisional catalog would respond with a higher index, but without the majority's changes.
+            (false, false) => led.collect(),
+        };
+        let request = routed.request;
+        let is_over = || matches!(request.kind, RequestKind::Wait(wait) if request.begun.elapsed() >= wait);
+        for endpoint in order.into_iter().take(ATTEMPTS_MAX) {
+            match self.send_one_by_one(&[endpoint], routed).await {
+                Ok((_, response)) if unreached_index(&response).is_some() || is_unavailable(&response) => {}
+                Err(CallError::NotSent(_)) => {}
+                Err(_) if is_over() => break,
+                sent => return sent.map(|(_, response)| response),
+            }
+        }
+        Ok(older)
+    }
+}
+
+fn is_unavailable(response: &Response<RemoteBody>) -> bool {
+    is_leaderless(response) || response.status().is_server_error() || response.status() == StatusCode::TOO_MANY_REQUESTS
+}
