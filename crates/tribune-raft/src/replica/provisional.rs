@@ -151,14 +151,18 @@ impl Replica {
     }
 
     async fn wait_for_outage(&self, gossip: &impl Fn() -> GossipView) {
-        let timeout = self.0.config.election_timeout_max * ELECTION_TIMEOUTS;
-        let mut had_leader = Instant::now();
+        let election_timeout = self.0.config.election_timeout_max;
+        // Counts intervals instead of reading the clock. A server that was paused has had no chance to find a leader.
+        let mut leaderless = Duration::ZERO;
         loop {
             sleep(CHECK_INTERVAL).await;
             let status = self.leader_status();
-            if status.known_leader {
-                had_leader = Instant::now().checked_sub(status.staleness()).unwrap_or(had_leader);
-            } else if had_leader.elapsed() >= timeout && self.may_have_provisional() && self.can_shift(&gossip()) {
+            leaderless = match status.known_leader {
+                true => status.staleness().min(election_timeout),
+                false => leaderless + CHECK_INTERVAL,
+            };
+            let is_outage = leaderless >= election_timeout * ELECTION_TIMEOUTS;
+            if is_outage && self.may_have_provisional() && self.can_shift(&gossip()) {
                 return;
             }
         }

@@ -53,6 +53,17 @@ async fn the_follower_of_a_leader_without_a_quorum_has_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn none_starts_because_the_servers_were_paused() {
+    let (cluster, _tasks) = start(3, true, FeatureLevel::CURRENT).await;
+    sleep(MINUTE).await;
+    cut_off(&cluster, &[cluster.leader().await]);
+    tokio::time::advance(MINUTE).await;
+    sleep(Duration::from_millis(10)).await;
+    assert!(cluster.running.values().all(|server| server.provisional_status().is_none()));
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn none_starts_if_it_is_disabled_or_a_server_is_too_old() {
     for (is_enabled, level) in [(false, FeatureLevel::CURRENT), (true, FeatureLevel::FEDERATION)] {
         let (cluster, _tasks) = start(3, is_enabled, level).await;
