@@ -85,6 +85,10 @@ impl LocalAgent {
     /// Sets the provisional catalogs that this agent syncs its node with, in addition to the log.
     pub fn set_provisional_targets(&self, targets: ProvisionalTargets) {
         if !self.state.provisional_targets.borrow().keys().eq(targets.keys()) {
+            let has_targets = !targets.is_empty();
+            self.state
+                .outage_since
+                .send_modify(|since| *since = has_targets.then(|| since.unwrap_or_else(Instant::now)));
             self.state.provisional_targets.send_replace(targets);
             self.state.sync_wanted.notify_one();
         }

@@ -29,7 +29,11 @@ use crate::sync_authorizer::SyncAuthorizer;
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
 const UNSAVED_MAX: usize = 16_384;
 
-/// How long an API call waits for the log while a server has a provisional catalog. The sync sends the change later.
+/// How long a provisional catalog must have existed before API calls stop waiting for a leader. Callers rely on reading
+/// their registration back, so an outage that other requests outlast within `rpc_hold_timeout` must not show here.
+const SHORT_OUTAGE: Duration = Duration::from_secs(5);
+
+/// How long an API call waits for the log in a longer outage. The sync sends the change later.
 const LEADERLESS_WAIT: Duration = Duration::from_millis(500);
 
 /// Returns the number of nodes in the datacenter.
@@ -60,6 +64,8 @@ pub(crate) struct AgentState {
     /// Signals each new snapshot.
     pub(crate) snapshot_changed: watch::Sender<()>,
     pub(crate) provisional_targets: watch::Sender<ProvisionalTargets>,
+    /// Since when there have been provisional targets.
+    pub(crate) outage_since: watch::Sender<Option<Instant>>,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
@@ -118,6 +124,7 @@ impl AgentState {
             services_changed: watch::Sender::new(0),
             snapshot_changed: watch::Sender::default(),
             provisional_targets: watch::Sender::default(),
+            outage_since: watch::Sender::default(),
             alerts,
             registry: Mutex::new(registry),
             published: ArcSwap::default(),
@@ -327,7 +334,7 @@ impl AgentState {
                 pushed = self.push_changes(keys) => if let Err(error) = pushed {
                     tracing::warn!(%error, "failed to sync remote state");
                 },
-                () = self.wait_for_outage(Instant::now() + LEADERLESS_WAIT) => {}
+                () = self.wait_for_long_outage() => {}
             }
         };
         let (saved, ()) = tokio::join!(saving.wait(), told);
@@ -337,11 +344,18 @@ impl AgentState {
         saved
     }
 
-    /// Returns once a server has a provisional catalog, but not before `earliest`.
-    async fn wait_for_outage(&self, earliest: Instant) {
-        // `self` owns the sender, so the channel cannot close.
-        drop(self.provisional_targets.subscribe().wait_for(|targets| !targets.is_empty()).await);
-        sleep_until(earliest).await;
+    /// Returns once an outage is longer than [`SHORT_OUTAGE`], but not before [`LEADERLESS_WAIT`] has passed.
+    async fn wait_for_long_outage(&self) {
+        let earliest = Instant::now() + LEADERLESS_WAIT;
+        let mut outage = self.outage_since.subscribe();
+        loop {
+            let due = outage.borrow_and_update().map(|since| earliest.max(since + SHORT_OUTAGE));
+            tokio::select! {
+                () = sleep_until(due.unwrap_or(earliest)), if due.is_some() => return,
+                // `self` owns the sender, so the channel cannot close.
+                _ = outage.changed() => {}
+            }
+        }
     }
 
     /// Retries failed disk writes.

@@ -19,6 +19,8 @@ pub(crate) struct Datacenter {
     state: Mutex<State>,
     newest: watch::Sender<Arc<State>>,
     pub(crate) leaderless: AtomicBool,
+    /// Whether writes are held, as a server holds them while it waits for a leader.
+    pub(crate) is_holding: watch::Sender<bool>,
     pub(crate) writes: AtomicU64,
     /// Number of full reads.
     pub(crate) reads: AtomicU64,
@@ -37,6 +39,7 @@ impl Datacenter {
             state: Mutex::default(),
             newest: watch::Sender::new(Arc::default()),
             leaderless: AtomicBool::new(false),
+            is_holding: watch::Sender::new(false),
             writes: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             nodes: AtomicUsize::new(1),
@@ -116,6 +119,7 @@ impl Catalog for Datacenter {
 
     async fn propose(&self, command: AgentCommand, authority: &Authority) -> Result<CommandOutcome, CallError> {
         tokio::task::yield_now().await;
+        self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.unwrap();
         if let Some(secret) = authority.secret() {
             self.proposals.lock().unwrap().push(describe(&command, secret.expose_secret()));
             if self.denied.lock().unwrap().contains(secret.expose_secret()) {

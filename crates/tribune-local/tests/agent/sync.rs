@@ -4,8 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::time::{sleep, timeout};
 use tribune_core::reconcile::registration_command;
-use tribune_core::{AgentCommand, AgentDeregistrationTarget, CheckDefinition, CheckId, HealthStatus, ServiceInstance};
+use tribune_core::{
+    AgentCommand, AgentDeregistrationTarget, Catalog, CheckDefinition, CheckId, HealthStatus, ServiceInstance,
+};
 use tribune_local::{CheckSettings, Config};
 
 use crate::datacenter::{Datacenter, node};
@@ -25,6 +28,31 @@ async fn a_registration_without_a_leader_succeeds_and_is_told_later() {
     catalog.leaderless.store(false, Ordering::Relaxed);
     catalog.eventually("web is known", |catalog| catalog.has_service("web")).await;
     assert!(agent.stats().syncs_failed > 0);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registration_waits_for_the_log_in_a_short_outage_but_not_in_a_long_one() {
+    let (catalog, provisional) = (Datacenter::new(), Datacenter::new());
+    let (agent, running) = start(memory(), &catalog).await;
+    let target: Arc<dyn Catalog> = provisional.clone();
+    agent.set_provisional_targets([(1, Arc::new(target) as _)].into());
+    catalog.is_holding.send_replace(true);
+    let registration = async {
+        agent.register_service(service("web"), vec![], false).await.unwrap();
+        assert!(catalog.has_service("web"));
+    };
+    let election = async {
+        sleep(Duration::from_secs(3)).await;
+        assert!(provisional.has_service("web"));
+        catalog.is_holding.send_replace(false);
+    };
+    tokio::join!(registration, election);
+
+    catalog.is_holding.send_replace(true);
+    sleep(Duration::from_secs(3)).await;
+    timeout(Duration::from_secs(1), agent.register_service(service("db"), vec![], false)).await.unwrap().unwrap();
+    assert!(provisional.has_service("db") && !catalog.has_service("db"));
     running.stop().await;
 }
 
