@@ -64,7 +64,7 @@ pub(crate) struct AgentState {
     /// Signals each new snapshot.
     pub(crate) snapshot_changed: watch::Sender<()>,
     pub(crate) provisional_targets: watch::Sender<ProvisionalTargets>,
-    /// Since when there have been provisional targets.
+    /// Since when there have been provisional targets and no write has reached the log.
     pub(crate) outage_since: watch::Sender<Option<Instant>>,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
@@ -342,6 +342,11 @@ impl AgentState {
             self.update_registry(|registry, _| registry.unsaved.insert(key));
         }
         saved
+    }
+
+    /// Records that a write has reached the log. Any server with a provisional catalog is then cut off on its own.
+    pub(crate) fn restart_outage(&self) {
+        self.outage_since.send_if_modified(|since| since.as_mut().map(|since| *since = Instant::now()).is_some());
     }
 
     /// Returns once an outage is longer than [`SHORT_OUTAGE`], but not before [`LEADERLESS_WAIT`] has passed.

@@ -37,20 +37,23 @@ async fn a_registration_waits_for_the_log_in_a_short_outage_but_not_in_a_long_on
     let (agent, running) = start(memory(), &catalog).await;
     let target: Arc<dyn Catalog> = provisional.clone();
     agent.set_provisional_targets([(1, Arc::new(target) as _)].into());
-    catalog.is_holding.send_replace(true);
-    let registration = async {
-        agent.register_service(service("web"), vec![], false).await.unwrap();
-        assert!(catalog.has_service("web"));
-    };
-    let election = async {
-        sleep(Duration::from_secs(3)).await;
-        assert!(provisional.has_service("web"));
-        catalog.is_holding.send_replace(false);
-    };
-    tokio::join!(registration, election);
+    // The second outage is short too, although the provisional catalog is older.
+    for name in ["web", "api"] {
+        catalog.is_holding.send_replace(true);
+        let registration = async {
+            agent.register_service(service(name), vec![], false).await.unwrap();
+            assert!(catalog.has_service(name));
+        };
+        let election = async {
+            sleep(Duration::from_secs(3)).await;
+            assert!(provisional.has_service(name));
+            catalog.is_holding.send_replace(false);
+        };
+        tokio::join!(registration, election);
+    }
 
     catalog.is_holding.send_replace(true);
-    sleep(Duration::from_secs(3)).await;
+    sleep(Duration::from_secs(5)).await;
     timeout(Duration::from_secs(1), agent.register_service(service("db"), vec![], false)).await.unwrap().unwrap();
     assert!(provisional.has_service("db") && !catalog.has_service("db"));
     running.stop().await;
