@@ -177,8 +177,13 @@ impl DatacenterContext {
         Ok(outcome)
     }
 
+    /// Returns the leader status of the catalog that serves this read if it is stale.
+    fn leader_status(&self, read_options: &EffectiveReadOptions) -> LeaderStatus {
+        if read_options.is_discovery { self.discovery.leader_status() } else { self.replica.leader_status() }
+    }
+
     pub(crate) fn required_consistency(&self, read_options: &EffectiveReadOptions) -> ReadConsistency {
-        let is_too_stale = |bound| self.replica.leader_status().staleness() > bound;
+        let is_too_stale = |bound| self.leader_status(read_options).staleness() > bound;
         match read_options.consistency {
             ReadConsistency::Default if read_options.cached => ReadConsistency::Stale,
             ReadConsistency::Stale if read_options.max_stale.is_some_and(is_too_stale) => ReadConsistency::Default,
@@ -384,7 +389,7 @@ impl DatacenterContext {
     /// Returns the leader contact that a response reports. Only a stale read can lag: any other is as current as the
     /// leader's state, even on a follower.
     pub(crate) fn leader_contact(&self, read_options: &EffectiveReadOptions) -> LeaderStatus {
-        let status = self.replica.leader_status();
+        let status = self.leader_status(read_options);
         let may_lag = read_options.consistency == ReadConsistency::Stale || read_options.cached || !status.known_leader;
         if may_lag { status } else { LeaderStatus { last_contact: Some(Duration::ZERO), ..status } }
     }

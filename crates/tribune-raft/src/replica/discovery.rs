@@ -17,6 +17,7 @@ use tribune_core::{
 use super::Replica;
 use super::catalog::{is_known, may_degrade};
 use super::propose::encoded_length;
+use crate::cluster::LeaderStatus;
 use crate::error::Error;
 use crate::types::LogProposal;
 
@@ -36,6 +37,11 @@ impl DiscoveryCatalog {
     /// Returns the state that stale discovery reads get now.
     pub fn state(&self) -> Arc<State> {
         self.0.provisional_state().unwrap_or_else(|| self.0.state())
+    }
+
+    /// Returns whether there is a leader, and how far [`DiscoveryCatalog::state`] may be behind its log.
+    pub fn leader_status(&self) -> LeaderStatus {
+        self.0.discovery_leader_status()
     }
 
     /// Returns a state that satisfies `consistency`.

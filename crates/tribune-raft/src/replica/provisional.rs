@@ -22,6 +22,7 @@ use tribune_core::state::{ProvisionalCatalog, ProvisionalRange, ProvisionalStatu
 use tribune_core::{Authority, CallError, Command, FeatureLevel, Index, ReadConsistency, State, Topic};
 
 use super::Replica;
+use crate::cluster::LeaderStatus;
 use crate::error::Error;
 use crate::runtime::random_number;
 
@@ -53,9 +54,17 @@ pub(super) struct ProvisionalSlot {
     saved_ceiling: Mutex<Index>,
 }
 
-struct PublishedCatalog {
+/// What stays the same while a provisional catalog changes.
+#[derive(Clone, Copy)]
+struct CatalogStart {
     id: u64,
     since: SystemTime,
+    /// When the server last heard from a leader before it cloned the state, if ever.
+    leader_contact: Option<Instant>,
+}
+
+struct PublishedCatalog {
+    start: CatalogStart,
     catalog: ProvisionalCatalog,
     /// The catalog's state, shared with readers.
     state: Arc<State>,
@@ -66,9 +75,9 @@ impl ProvisionalSlot {
         Self { published: ArcSwapOption::empty(), saved_ceiling: Mutex::new(saved_ceiling) }
     }
 
-    fn publish(&self, id: u64, since: SystemTime, catalog: ProvisionalCatalog) {
+    fn publish(&self, start: CatalogStart, catalog: ProvisionalCatalog) {
         let state = Arc::new(catalog.state().clone());
-        self.published.store(Some(Arc::new(PublishedCatalog { id, since, catalog, state })));
+        self.published.store(Some(Arc::new(PublishedCatalog { start, catalog, state })));
     }
 }
 
@@ -95,8 +104,8 @@ impl Replica {
     pub fn provisional_status(&self) -> Option<ProvisionalStatus> {
         let published = self.0.provisional.published.load_full()?;
         Some(ProvisionalStatus {
-            id: published.id,
-            since: published.since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
+            id: published.start.id,
+            since: published.start.since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
             differing_nodes: published.catalog.differing_nodes(&self.state()),
             ceiling: published.state.provisional_ceiling().unwrap_or_default(),
         })
@@ -112,6 +121,16 @@ impl Replica {
 
     pub(super) fn provisional_state(&self) -> Option<Arc<State>> {
         self.0.provisional.published.load().as_ref().map(|published| published.state.clone())
+    }
+
+    /// Returns the leader status that describes discovery reads. A provisional catalog does not follow the log, so its
+    /// last contact predates it even if the leader is back.
+    pub(super) fn discovery_leader_status(&self) -> LeaderStatus {
+        let mut status = self.leader_status();
+        if let Some(published) = self.0.provisional.published.load().as_ref() {
+            status.last_contact = published.start.leader_contact.map(|at| at.elapsed());
+        }
+        status
     }
 
     /// Continues a provisional catalog that a restart has interrupted. Must be called before any read is served.
@@ -135,7 +154,7 @@ impl Replica {
         let mut catalog = published.catalog.clone();
         let (result, touched) = edit(&mut catalog)?;
         self.save_ceiling(&catalog, &mut saved_ceiling).await?;
-        self.0.provisional.publish(published.id, published.since, catalog);
+        self.0.provisional.publish(published.start, catalog);
         self.0.watches.notify_topics(&touched);
         Ok(Some(result))
     }
@@ -151,18 +170,17 @@ impl Replica {
     }
 
     async fn wait_for_outage(&self, gossip: &impl Fn() -> GossipView) {
-        let election_timeout = self.0.config.election_timeout_max;
+        let timeout = self.0.config.election_timeout_max * ELECTION_TIMEOUTS;
         // Counts intervals instead of reading the clock. A server that was paused has had no chance to find a leader.
         let mut leaderless = Duration::ZERO;
         loop {
             sleep(CHECK_INTERVAL).await;
             let status = self.leader_status();
             leaderless = match status.known_leader {
-                true => status.staleness().min(election_timeout),
+                true => status.staleness().min(self.0.config.contact_timeout()),
                 false => leaderless + CHECK_INTERVAL,
             };
-            let is_outage = leaderless >= election_timeout * ELECTION_TIMEOUTS;
-            if is_outage && self.may_have_provisional() && self.can_shift(&gossip()) {
+            if leaderless >= timeout && self.may_have_provisional() && self.can_shift(&gossip()) {
                 return;
             }
         }
@@ -170,6 +188,7 @@ impl Replica {
 
     async fn start_provisional(&self) {
         let mut saved_ceiling = self.0.provisional.saved_ceiling.lock().await;
+        let leader_contact = self.leader_status().last_contact.and_then(|ago| Instant::now().checked_sub(ago));
         let (log, servers) = (self.state(), self.cluster().servers);
         let position = servers.iter().position(|it| it.server.id == self.0.config.server.id).unwrap_or_default();
         let used = log.index().max(*saved_ceiling);
@@ -183,7 +202,9 @@ impl Replica {
         if let Err(error) = self.save_ceiling(&catalog, &mut saved_ceiling).await {
             return warn!(error = error.reason(), "cannot start a provisional catalog");
         }
-        self.0.provisional.publish(random_number(), SystemTime::now(), catalog);
+        self.0
+            .provisional
+            .publish(CatalogStart { id: random_number(), since: SystemTime::now(), leader_contact }, catalog);
         self.0.watches.notify_all();
         warn!("provisional catalog started: agents keep DNS and stale reads current until there is a leader");
     }

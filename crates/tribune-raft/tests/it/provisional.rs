@@ -94,6 +94,9 @@ async fn a_change_needs_permission_and_expires_unless_its_agent_writes_it_to_the
     tell(&cluster, CommonFeatureLevel { level: FeatureLevel::CURRENT, held_back_by: Vec::new() }).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(server.provisional_status().map(|status| status.differing_nodes), Some(1));
+    // `max_stale` must see that discovery does not follow the log yet, although the leader is back.
+    assert!(server.leader_status().staleness() < Duration::from_secs(1));
+    assert!(server.discovery().leader_status().staleness() > Duration::from_secs(10));
     until("the end of the catalog", || server.provisional_status().is_none()).await;
     assert!(!holds(&server.discovery().state(), 1) && server.state().index() > provisional.index());
     cluster.end().await;
