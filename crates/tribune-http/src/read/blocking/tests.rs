@@ -3,9 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::task::JoinSet;
+use tribune_core::acl::{DefaultPolicy, Rights, TokenSecret};
+use tribune_core::state::{ProvisionalCatalog, ProvisionalRange};
 use tribune_core::{
     Authority, Check, CheckId, Command, CommandOutcome, FoldedName, HealthStatus, InstanceId, NoAccessControl, Node,
-    NodeName, Registration, ServiceInstance, ServiceName, Topic,
+    NodeName, Registration, ServiceInstance, ServiceName, TokenAuthority, Topic,
 };
 use tribune_raft::{Config, ReplicaStorage, ServerInfo};
 
@@ -245,4 +247,16 @@ async fn ten_thousand_watchers_cost_one_rendering() {
         assert_eq!(text.unwrap(), "81");
     }
     assert_eq!(renderings.load(Ordering::Relaxed), 1, "each change is rendered once for everyone");
+}
+
+/// Otherwise a read across datacenters, which repeats until its caller's permissions are current, would never finish.
+#[tokio::test]
+async fn a_caller_is_authorized_again_for_a_provisional_state() {
+    let dc = datacenter().await;
+    let rights = Arc::new(Rights::new(DefaultPolicy::Deny, &[]));
+    let caller = Authority::Token(Arc::new(TokenAuthority::configured(TokenSecret::new("secret"), rights)));
+    let log = dc.replica.state();
+    let provisional = ProvisionalCatalog::new(&log, ProvisionalRange::above(log.index(), 0, 1, 0).unwrap());
+    assert_eq!(dc.current_authority(&log, &caller).await.unwrap(), caller);
+    assert_eq!(dc.current_authority(provisional.state(), &caller).await.unwrap(), Authority::Anonymous);
 }
