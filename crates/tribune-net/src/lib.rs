@@ -39,7 +39,7 @@ pub use call::{
     ANSWER_BYTES_MAX, BalancedRequest, Balancer, BodyError, CONTACT_TIMEOUT, DiscoveredEndpoint, EndpointDiscovery,
     EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeClient, NodeClientConfig, NodeEndpoint, NodeTransport,
     RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, WAN_SILENCE_MAX, add_no_leader_hint, is_leaderless,
-    mark_behind, mark_leaderless, remote_body, wait_for_silence, without_leaderless_mark,
+    mark_behind, mark_leaderless, remote_body, wait_for_silence, without_response_markers,
 };
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};

@@ -55,7 +55,7 @@ pub(crate) fn unreached_index<B>(response: &Response<B>) -> Option<Index> {
 }
 
 /// Removes the marks and the hint from a forwarded response, because they describe another server.
-pub fn without_leaderless_mark<B>(mut response: Response<B>) -> Response<B> {
+pub fn without_response_markers<B>(mut response: Response<B>) -> Response<B> {
     response.headers_mut().remove(LEADERLESS_HEADER);
     response.headers_mut().remove(NO_LEADER_HINT);
     response.headers_mut().remove(BEHIND_HEADER);

@@ -17,7 +17,7 @@ use tribune_core::acl::TokenSecret;
 use tribune_core::{Authority, CallError, Catalog, DatacenterName};
 use tribune_net::{
     BalancedRequest, Balancer, DiscoveredEndpoint, EndpointStatus, FAILURE_HEADER, NOT_FEDERATED, NodeEndpoint,
-    NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_leaderless_mark,
+    NodeTransport, RemoteBody, WAN_SILENCE_MAX, wait_for_silence, without_response_markers,
 };
 
 use crate::forward::error::ForwardError;
@@ -407,7 +407,7 @@ impl FederationTransport {
             Some(failure) => Err(failure),
             None => {
                 self.balancer.note_contact(datacenter);
-                Ok(without_leaderless_mark(response))
+                Ok(without_response_markers(response))
             }
         }
     }
