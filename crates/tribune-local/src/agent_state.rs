@@ -29,8 +29,8 @@ use crate::sync_authorizer::SyncAuthorizer;
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
 const UNSAVED_MAX: usize = 16_384;
 
-/// How long a provisional catalog must have existed before API calls stop waiting for a leader. Callers rely on reading
-/// their registration back, so an outage that other requests outlast within `rpc_hold_timeout` must not show here.
+/// How long an outage must last before API calls stop waiting for the log. Shorter outages fail no other request, so
+/// callers expect to read their registration back.
 const SHORT_OUTAGE: Duration = Duration::from_secs(5);
 
 /// How long an API call waits for the log in a longer outage. The sync sends the change later.
@@ -344,8 +344,8 @@ impl AgentState {
         saved
     }
 
-    /// Records that a write has reached the log. Any server with a provisional catalog is then cut off on its own.
-    pub(crate) fn restart_outage(&self) {
+    /// Restarts the outage timer after a write has reached the log, which shows that there is a leader.
+    pub(crate) fn restart_outage_timer(&self) {
         self.outage_since.send_if_modified(|since| since.as_mut().map(|since| *since = Instant::now()).is_some());
     }
 

@@ -87,7 +87,7 @@ impl AgentState {
                 let keys = keys_of(&command);
                 match answer {
                     Ok(outcome) => {
-                        self.restart_outage();
+                        self.restart_outage_timer();
                         self.denied.note(&command, None);
                         unsynced.keys.retain(|key| !keys.contains(key));
                         self.handle_outcome(&command, &keys, &node, outcome);
