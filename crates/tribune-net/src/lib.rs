@@ -12,6 +12,7 @@ mod connection_limiter;
 mod limits;
 mod memory;
 
+mod client_connection;
 mod client_stream;
 mod connection_activity;
 mod connection_service;
@@ -41,11 +42,13 @@ pub use call::{
     RemoteBody, RequestKind, ReverseTunnel, TwoWayTransport, WAN_SILENCE_MAX, add_no_leader_hint, is_leaderless,
     mark_behind, mark_leaderless, remote_body, wait_for_silence, without_response_markers,
 };
+pub use client_connection::ClientConnection;
 pub use connection_limiter::ConnectionLimiter;
 pub use connection_service::{ClearText, ClientAddress, RequestHandler};
 pub use limits::AcceptorLimits;
 pub use listener::Listener;
 pub use long_poll::LongPollPredicate;
+pub use memory::MemoryReservation;
 pub use peer_refusals::PeerRefusals;
 pub use request_body::{RequestBody, UPLOAD_BYTES_MIN};
 pub use tls::agent_ca::{AgentCa, CertificateNamePolicy};

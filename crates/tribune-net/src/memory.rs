@@ -11,7 +11,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,6 +25,7 @@ const SHARED_BYTES_MIN: usize = 16 * 1024;
 /// The memory usage of one connection, one client, or all clients.
 #[derive(Debug)]
 pub(crate) struct MemoryShare {
+    id: u64,
     whole: Option<Arc<Self>>,
     /// The budget for all children of this share together.
     bytes_max: usize,
@@ -53,8 +54,14 @@ impl MemoryShare {
     }
 
     fn within(whole: Option<Arc<Self>>, bytes_max: usize) -> Arc<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let (parts, held, answers) = (AtomicUsize::new(0), AtomicUsize::new(0), Mutex::default());
-        Arc::new(Self { whole, bytes_max, parts, held, answers })
+        Arc::new(Self { id: NEXT_ID.fetch_add(1, Relaxed), whole, bytes_max, parts, held, answers })
+    }
+
+    /// Returns a number that is unique in this process. Each connection has its own share, so it identifies that too.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
     }
 
     /// Returns whether `bytes` more may be held. An amount larger than the budget is admitted if the budget is not yet
@@ -127,13 +134,17 @@ impl Drop for MemoryShare {
 
 /// A reservation of counted bytes, released on drop.
 #[derive(Debug)]
-pub(crate) struct MemoryReservation {
+pub struct MemoryReservation {
     share: Arc<MemoryShare>,
     bytes: AtomicUsize,
     answer: Option<usize>,
 }
 
 impl MemoryReservation {
+    pub(crate) fn share(&self) -> &Arc<MemoryShare> {
+        &self.share
+    }
+
     /// Reserves additional bytes if the budget allows.
     pub(crate) fn try_grow(&self, bytes: usize) -> bool {
         let has_room = self.share.has_room(bytes);

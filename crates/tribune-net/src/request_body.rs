@@ -11,6 +11,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::client_connection::ClientConnection;
 use crate::memory::MemoryReservation;
 
 /// Minimum number of bytes that a body must deliver per [`AcceptorLimits::upload_interval`](crate::AcceptorLimits),
@@ -33,6 +34,17 @@ pub struct RequestBody {
 impl RequestBody {
     pub(crate) fn new(frames: Incoming, memory: Arc<MemoryReservation>, interval: Duration) -> Self {
         Self { frames, memory, interval, timer: None, bytes: 0 }
+    }
+
+    /// Returns the connection on which this body arrives.
+    pub fn connection(&self) -> ClientConnection {
+        ClientConnection { memory: Arc::clone(self.memory.share()) }
+    }
+
+    /// Converts the body into a stream that may be idle and is not charged to the memory budget. The caller must limit
+    /// both how much of it is buffered and how long it is idle.
+    pub fn into_stream(self) -> Incoming {
+        self.frames
     }
 
     fn receive(&mut self, frame: hyper::Result<Frame<Bytes>>) -> io::Result<Frame<Bytes>> {
