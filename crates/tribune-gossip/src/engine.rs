@@ -352,7 +352,7 @@ impl GossipEngine {
             }
             OwnedNotification::Rejoin(own) => {
                 info!(generation = own.generation.get(), "rejoined after other members declared this agent failed");
-                self.member_list.update_peer(own);
+                self.member_list.note_rejoin(own, now);
                 self.dirty = true;
             }
             OwnedNotification::Defunct | OwnedNotification::Active | OwnedNotification::Idle => {}

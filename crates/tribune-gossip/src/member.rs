@@ -45,7 +45,7 @@ pub struct GossipMember {
     pub tags: Arc<BTreeMap<String, String>>,
     /// The member's status.
     pub status: MemberStatus,
-    /// When the member entered this status.
+    /// When the member entered this status. For this node, when it started or last refuted its failure.
     pub since: Instant,
     /// The smoothed round-trip time to the member, once measured.
     pub round_trip: Option<Duration>,

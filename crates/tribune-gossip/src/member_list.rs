@@ -127,6 +127,13 @@ impl MemberList {
         }
     }
 
+    /// Updates this node's own identity after other members had declared it failed.
+    pub(crate) fn note_rejoin(&mut self, own: GossipPeer, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(&own.key) {
+            (entry.peer, entry.since) = (own, now);
+        }
+    }
+
     /// Forces a failed member to leave. Returns whether its status changed.
     pub(crate) fn force_leave(&mut self, key: MemberKey, generation: GossipVersion, now: Instant) -> bool {
         let dismissed = |entry: &&mut MemberEntry| !entry.active && !entry.left && entry.peer.generation <= generation;

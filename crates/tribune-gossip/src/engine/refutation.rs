@@ -62,7 +62,7 @@ impl GossipEngine {
         if let Err(error) = self.foca.change_identity(renewed, &mut self.runtime) {
             warn!(%error, "failed to raise this agent's generation");
         }
-        self.member_list.update_peer(renewed);
+        self.member_list.note_rejoin(renewed, now);
         self.dirty = true;
         self.drain_protocol(now);
     }
