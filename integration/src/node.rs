@@ -346,7 +346,7 @@ fn ports(program: &Program) -> Result<Value> {
 }
 
 /// Merges objects recursively and replaces all other values.
-pub(crate) fn merge_json(under: &mut Value, over: &Value) {
+pub fn merge_json(under: &mut Value, over: &Value) {
     match (under, over) {
         (Value::Object(under), Value::Object(over)) => {
             for (key, value) in over {

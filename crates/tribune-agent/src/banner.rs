@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use tribune_nacos::GRPC_PORT_OFFSET;
+
 use crate::Daemon;
 use crate::settings::Settings;
 use crate::version;
@@ -42,8 +44,11 @@ pub fn startup_banner(settings: &Settings, daemon: &Daemon) -> String {
             ),
         ),
     ];
+    let nacos = daemon.node.parts.served.nacos.first().map(|http| {
+        ("Nacos Addr", format!("{} (HTTP: {}, gRPC: {})", http.ip(), http.port(), http.port() + GRPC_PORT_OFFSET))
+    });
     let mut text = String::new();
-    for (name, value) in lines {
+    for (name, value) in lines.into_iter().chain(nacos) {
         let _ = writeln!(text, "{name:>18}: {value}");
     }
     text.push_str("\n==> Log data will now stream in as it occurs:\n\n");

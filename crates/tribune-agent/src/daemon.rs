@@ -34,8 +34,8 @@ use crate::leader::{AclDuties, AclDutiesConfig, ReplicaAdmissionWriter};
 use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
-    BoundSockets, CLIENT_SIXTEENTHS, Federation, HttpFrontend, NodeListenerContext, NodeSecurity, RunningNode,
-    RunningParts, RunningRole, StartContext, TokenAuthorities, UnixSocketFile, WanJoiner, bind_all,
+    BoundSockets, CLIENT_SIXTEENTHS, Federation, HttpFrontend, NacosFrontend, NodeListenerContext, NodeSecurity,
+    RunningNode, RunningParts, RunningRole, StartContext, TokenAuthorities, UnixSocketFile, WanJoiner, bind_all,
     serve_dns_over_https, serve_dns_over_tls, share_open_files, start_lan_pool,
 };
 use crate::retry_join::PoolJoiner;
@@ -92,11 +92,7 @@ impl Daemon {
         sources: Option<config::ConfigSources>,
         request_runtime: Handle,
     ) -> anyhow::Result<Self> {
-        let drawn_id = uuid::Uuid::new_v4().to_string();
-        let open = |path| DataDir::open(path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
-        let data_dir = settings.data_dir.as_deref().map(open).transpose()?;
-        let stored_id = data_dir.as_ref().map(|it| it.node_id().to_owned());
-        let node_id = stored_id.or_else(|| settings.identity.id.clone()).unwrap_or(drawn_id);
+        let (data_dir, node_id) = open_data_dir(&settings)?;
         let tokens = Arc::new(AgentTokenStore::with_settings(&settings)?);
         let security = NodeSecurity::load(&settings)?;
         let (mut bound, gossip) = bind_all(&settings, security.wan_tls().is_some(), &request_runtime)?;
@@ -122,7 +118,7 @@ impl Daemon {
                 return Err(error);
             }
         };
-        let parts = RunningParts {
+        let mut parts = RunningParts {
             role,
             lan_pool: lan,
             served: bound.served_addresses(),
@@ -131,6 +127,7 @@ impl Daemon {
             log,
             dns_config: initial_dns_config(&settings),
             frontend: HttpFrontend::new(tokens.clone()),
+            nacos: None,
             watches: ConfiguredWatches::new(settings.watches.clone()),
             security,
             authorizer: authorities.authorizer.clone(),
@@ -138,15 +135,16 @@ impl Daemon {
             tokens,
             sources,
         };
-        let node = RunningNode::new(settings, record, parts);
-        node.update_frontend();
-        let served = node.parts.served.clone();
+        let stop_serving = CancellationToken::new();
+        parts.nacos =
+            (!bound.nacos.is_empty()).then(|| NacosFrontend::new(record.name.as_str(), &parts, &stop_serving));
+        let served = parts.served.clone();
         let mut daemon = Self {
-            node,
+            node: RunningNode::new(settings, record, parts),
             running_agent,
             lan_tasks,
             tasks: JoinSet::new(),
-            stop_serving: CancellationToken::new(),
+            stop_serving,
             stop_leading: CancellationToken::new(),
             join_tasks: JoinSet::new(),
             http_addresses: served.http,
@@ -164,6 +162,7 @@ impl Daemon {
 
     /// Starts all long-running tasks.
     fn start_tasks(&mut self, bound: BoundSockets) -> anyhow::Result<()> {
+        self.node.update_frontend();
         self.start_listeners(bound)?;
         self.join_pools();
         self.start_certificate_renewal();
@@ -229,6 +228,9 @@ impl Daemon {
     /// Leaves the federation, while this node can still serve it, and then the datacenter. A server stops serving
     /// once it is out of the Raft configuration, because most requests would only block.
     async fn leave_datacenter(&self) {
+        if let Some(nacos) = &self.node.parts.nacos {
+            nacos.hand_over().await;
+        }
         let lan = &self.node.parts.lan_pool;
         match &self.node.parts.role {
             RunningRole::Server(server, federation) => {
@@ -268,6 +270,16 @@ impl Daemon {
             let serving = async move {
                 acceptor.serve(frontend.into_service(), stop.cancelled_owned()).await;
                 "the HTTP server"
+            };
+            self.tasks.spawn_on(serving, &self.request_runtime);
+        }
+        if let Some(nacos) = self.node.parts.nacos.clone() {
+            let (http, grpc) = bound.nacos.into_iter().map(|it| (acceptor(it.http), acceptor(it.grpc))).unzip();
+            let stop = self.stop_serving.clone();
+            let serving = async move {
+                nacos.serve(http, grpc).await;
+                stop.cancelled().await;
+                "the Nacos server"
             };
             self.tasks.spawn_on(serving, &self.request_runtime);
         }
@@ -314,7 +326,8 @@ impl Daemon {
             }
         }
         let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
-        let context = NodeListenerContext { settings, frontend, rpc_service };
+        let nacos = self.node.parts.nacos.as_ref().map(|nacos| nacos.server.clone());
+        let context = NodeListenerContext { settings, frontend, rpc_service, nacos };
         if let Some(listener) = rpc {
             let issuer = crate::node::CertificateIssuer::of(&self.node);
             server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
@@ -508,6 +521,15 @@ impl Daemon {
             "the telemetry task"
         });
     }
+}
+
+/// Opens the data directory, if there is one, and returns it with the node's ID.
+fn open_data_dir(settings: &Settings) -> anyhow::Result<(Option<DataDir>, String)> {
+    let drawn_id = uuid::Uuid::new_v4().to_string();
+    let open = |path| DataDir::open(path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
+    let data_dir = settings.data_dir.as_deref().map(open).transpose()?;
+    let stored_id = data_dir.as_ref().map(|it| it.node_id().to_owned());
+    Ok((data_dir, stored_id.or_else(|| settings.identity.id.clone()).unwrap_or(drawn_id)))
 }
 
 /// With ACLs enabled, DNS has no access to the catalog until its token is resolved.

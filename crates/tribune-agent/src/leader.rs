@@ -12,6 +12,7 @@ mod autopilot;
 mod certified_servers;
 mod config_entries;
 mod datacenter_links;
+mod ephemeral_instances;
 mod gossip_quorum;
 #[cfg(test)]
 mod isolated_leader;
@@ -126,6 +127,7 @@ impl LeaderLoop {
                     RaftRole::Leader { term } => {
                         tokio::join!(
                             self.watch_members(term),
+                            ephemeral_instances::remove_from_failed_nodes(&self.replica, &self.pool, term),
                             self.autopilot.run(term),
                             config_entries::create_missing_entries(&self.replica, term, &self.bootstrap_entries),
                             self.certified_servers.certify_servers()

@@ -18,6 +18,7 @@ mod host_info;
 mod http_frontend;
 mod keyring_servers;
 mod listener_context;
+mod nacos;
 mod operator;
 mod provisional;
 mod raft_transport;
@@ -81,6 +82,7 @@ pub(crate) use federation::{Federation, WanJoiner};
 pub(crate) use gossip_pools::start_lan_pool;
 pub(crate) use http_frontend::HttpFrontend;
 pub(crate) use listener_context::NodeListenerContext;
+pub(crate) use nacos::NacosFrontend;
 pub(crate) use role::RunningRole;
 pub(crate) use security::NodeSecurity;
 pub(crate) use sockets::{BoundSockets, ServedAddresses, bind_all};
@@ -105,6 +107,8 @@ pub(crate) struct RunningParts {
     pub(crate) log: LogHandle,
     pub(crate) dns_config: LiveDnsConfig,
     pub(crate) frontend: HttpFrontend,
+    /// The Nacos server, if its ports are enabled.
+    pub(crate) nacos: Option<NacosFrontend>,
     pub(crate) watches: ConfiguredWatches,
     pub(crate) security: NodeSecurity,
     /// Resolves the tokens of requests.
@@ -267,6 +271,9 @@ impl RunningNode {
         if let Some(ends) = self.parts.security.certificate_expiry() {
             let left = ends.duration_since(SystemTime::now()).unwrap_or_default();
             metrics::gauge!("agent.tls.cert.expiry").set(left.as_secs_f64());
+        }
+        if let Some(nacos) = &self.parts.nacos {
+            nacos.record_gauges();
         }
         let RunningRole::Server(server, federation) = &self.parts.role else { return };
         if let Some(federation) = federation {

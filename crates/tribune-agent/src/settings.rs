@@ -189,7 +189,7 @@ impl Settings {
             data_dir: resolve_data_dir(config),
             ui_path: ui::resolve_ui(config),
             ui_session_ttl: ui::resolve_session_ttl(config),
-            leaving: resolve_leaving(config, is_server),
+            leaving: resolve_leaving(config, is_server || !network.nacos.is_empty()),
             api: DatacenterApiConfig {
                 requires_key_list: acl.enabled && acl.requires_key_list,
                 acl_down_policy: acl.down_policy.as_str().to_owned(),
@@ -238,11 +238,12 @@ fn resolve_data_dir(config: &mut Config) -> Option<PathBuf> {
     Some(PathBuf::from(data_dir))
 }
 
-fn resolve_leaving(config: &mut Config, is_server: bool) -> LeaveSettings {
-    let about = "leave the datacenter on SIGTERM; off by default on servers";
-    let on_terminate = config.get("leave_on_terminate", !is_server, about);
-    let about = "do not leave the datacenter on SIGINT; on by default on servers";
-    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", is_server, about) }
+/// Leaving removes the node's services. By default, servers and agents with Nacos clients keep them across a restart.
+fn resolve_leaving(config: &mut Config, stays: bool) -> LeaveSettings {
+    let about = "leave the datacenter on SIGTERM; off by default on servers and with `ports.nacos`";
+    let on_terminate = config.get("leave_on_terminate", !stays, about);
+    let about = "do not leave the datacenter on SIGINT; on by default on servers and with `ports.nacos`";
+    LeaveSettings { on_terminate, on_interrupt: !config.get("skip_leave_on_interrupt", stays, about) }
 }
 
 #[cfg(test)]
@@ -434,6 +435,8 @@ mod tests {
     fn what_will_not_do_is_refused_with_key_and_place() {
         refuse("\ndatacenter = \"d c\"", "-hcl:2:1: datacenter must consist of a-z, 0-9, _ and -, not \"d c\"");
         refuse("ports { http = 8600 }", "ports.dns must differ from ports.http");
+        refuse("ports { nacos = 7500 }", "ports.nacos must differ from ports.http: both are 127.0.0.1:8500");
+        refuse("ports { nacos = 64536 }", "ports.nacos must be at most 64535");
         refuse("log_level = \"loud\"", "log_level is invalid: unknown log level \"loud\"");
         refuse("client_addr = \"localhost\"", "client_addr \"localhost\" is not an IP address");
         refuse("recursors = [\"8.8.8.300\"]", "recursors must contain addresses");

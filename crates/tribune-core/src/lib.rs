@@ -41,6 +41,8 @@ pub mod reconcile;
 
 pub mod membership;
 
+pub mod ephemeral;
+
 pub mod autopilot;
 
 mod split_mix;

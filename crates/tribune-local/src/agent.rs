@@ -127,6 +127,24 @@ impl LocalAgent {
         self.state.remove_service(id).await
     }
 
+    /// Registers a service that is not saved, and syncs it in the background. Each check has the status in its
+    /// definition until [`LocalAgent::report_ephemeral`] changes it. Fails if the service or one of the checks would
+    /// replace one that is not ephemeral.
+    pub fn register_ephemeral(&self, instance: &ServiceInstance, checks: Vec<CheckSpec>) -> Result<(), Error> {
+        let registrar = Registrar { origin: RegistrationOrigin::Ephemeral, token: self.registrar.token.clone() };
+        self.state.update_registry(|registry, now| registry.put_ephemeral(instance, checks, &registrar, now))
+    }
+
+    /// Sets the status of an ephemeral service's check, if it still exists.
+    pub fn report_ephemeral(&self, id: &CheckId, status: HealthStatus, output: &str) {
+        self.state.update_registry(|registry, now| registry.report_ephemeral(&id.folded(), status, output.into(), now));
+    }
+
+    /// Removes a service if it is ephemeral, and syncs that in the background.
+    pub fn deregister_ephemeral(&self, id: &InstanceId) {
+        self.state.update_registry(|registry, now| registry.remove_ephemeral(&id.folded(), now));
+    }
+
     /// Registers a node check or a service check.
     pub async fn register_check(&self, spec: CheckSpec) -> Result<(), Error> {
         let kind = self.state.validate_check(&spec, RegistrationOrigin::Api)?;
@@ -250,9 +268,14 @@ impl LocalAgent {
     pub async fn reload(&self, definitions: FileDefinitions) -> Result<(), Error> {
         let _pause = self.pause_sync();
         self.state.load_definitions(definitions, Vec::new()).await?;
-        // The end of the pause wakes the sync.
-        self.state.full_sync_wanted.store(true, Ordering::Release);
+        self.request_full_sync();
         Ok(())
+    }
+
+    /// Starts a full sync in the background, which is retried if it fails.
+    pub fn request_full_sync(&self) {
+        self.state.full_sync_wanted.store(true, Ordering::Release);
+        self.state.sync_wanted.notify_one();
     }
 
     /// Replaces the node's own record, for example after a metadata change.

@@ -23,7 +23,7 @@ use crate::jitter::NodeJitter;
 use crate::registry::{ExistingChecks, LocalRegistry, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredCheck, Registrar, RegistrationOrigin};
 use crate::store::{PendingWrite, RegistrationStore, SavedRegistrations, StoreOperation, StorePermit};
-use crate::sync::ProvisionalTargets;
+use crate::sync::{ProvisionalTargets, RestartGrace};
 use crate::sync_authorizer::SyncAuthorizer;
 
 /// Maximum number of changes left unsaved by disk errors before new registrations are rejected.
@@ -66,6 +66,7 @@ pub(crate) struct AgentState {
     pub(crate) provisional_targets: watch::Sender<ProvisionalTargets>,
     /// Since when there have been provisional targets and no write has reached the log.
     pub(crate) outage_since: watch::Sender<Option<Instant>>,
+    pub(crate) restart_grace: RestartGrace,
     alerts: AlertQueue,
     registry: Mutex<LocalRegistry>,
     published: ArcSwap<AgentSnapshot>,
@@ -125,6 +126,7 @@ impl AgentState {
             snapshot_changed: watch::Sender::default(),
             provisional_targets: watch::Sender::default(),
             outage_since: watch::Sender::default(),
+            restart_grace: RestartGrace::default(),
             alerts,
             registry: Mutex::new(registry),
             published: ArcSwap::default(),

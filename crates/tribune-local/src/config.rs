@@ -96,7 +96,9 @@ impl ScriptPolicy {
             _ if !runs_program => None,
             (Self::Anyone, _) | (Self::Files, RegistrationOrigin::File) => None,
             (Self::Nobody, RegistrationOrigin::File) => Some(Error::ScriptsDisabled),
-            (Self::Nobody | Self::Files, RegistrationOrigin::Api) => Some(Error::RemoteScriptsDisabled),
+            (Self::Nobody | Self::Files, RegistrationOrigin::Api | RegistrationOrigin::Ephemeral) => {
+                Some(Error::RemoteScriptsDisabled)
+            }
         }
     }
 }

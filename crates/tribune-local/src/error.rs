@@ -16,6 +16,9 @@ pub enum Error {
     /// The check has no TTL, so clients cannot update it.
     #[error("check {0} is not a TTL check and cannot be updated manually; register it with a TTL")]
     NotTtl(CheckId),
+    /// An ephemeral service would replace a persistent registration.
+    #[error("instance {0} is persistent; deregister it before registering it as ephemeral")]
+    NotEphemeral(InstanceId),
     /// The check cannot be run as defined.
     #[error("check {id} is invalid: {reason}")]
     InvalidCheck {

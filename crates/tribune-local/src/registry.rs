@@ -6,6 +6,7 @@
 
 mod aliases;
 mod checks;
+mod ephemeral;
 mod sidecars;
 mod timers;
 
@@ -151,7 +152,7 @@ impl LocalRegistry {
                 RegistrationOrigin::File if old.is_some_and(|old| old.registrar.origin == RegistrationOrigin::Api) => {
                     put.ops.push(StoreOperation::RemoveService(key.clone()));
                 }
-                RegistrationOrigin::File => {}
+                RegistrationOrigin::File | RegistrationOrigin::Ephemeral => {}
             }
             let registrar = registrar.clone();
             let service = RegisteredService { instance: instance.clone(), registered_tags: None, registrar };
@@ -184,6 +185,8 @@ impl LocalRegistry {
     ) {
         let keep: BTreeSet<FoldedName> = keep.iter().map(|(spec, _)| spec.id.folded()).collect();
         let goes = |check: &RegisteredCheck| match existing {
+            // Nothing would update the check any more.
+            _ if check.registrar.origin == RegistrationOrigin::Ephemeral => true,
             ExistingChecks::Keep => false,
             ExistingChecks::Remove => check.kind != CheckKind::Maintenance,
             ExistingChecks::RemoveFromFiles => check.registrar.origin == RegistrationOrigin::File,

@@ -83,12 +83,19 @@ pub enum RegistrationOrigin {
     Api,
     /// A configuration file; present as long as the file defines it.
     File,
+    /// An application that keeps in contact with this agent; never saved.
+    Ephemeral,
 }
 
 impl RegisteredService {
     /// Returns the token for writing this service to the catalog.
     pub fn sync_token(&self) -> SyncToken {
         self.registrar.sync_token()
+    }
+
+    /// Returns where the service was registered from.
+    pub fn origin(&self) -> RegistrationOrigin {
+        self.registrar.origin
     }
 }
 

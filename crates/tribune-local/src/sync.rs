@@ -8,6 +8,7 @@
 
 mod failing_checks;
 mod provisional;
+mod restart_grace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use tribune_core::reconcile::{self, CHECKS_PER_COMMAND, DesiredCheck, DesiredNode};
+use tribune_core::reconcile::{self, CHECKS_PER_COMMAND, DesiredCheck, DesiredNode, ReconcilePlan};
+use tribune_core::state::View;
 use tribune_core::{
     AgentCommand, AgentDeregistrationTarget, Authority, CallError, Check, CheckId, CommandOutcome, CommandRefusal,
     FoldedName, InstanceId, Node, State, SyncTarget,
@@ -31,6 +33,7 @@ use crate::sync_authorizer::SyncToken;
 
 pub use provisional::ProvisionalTargets;
 pub(crate) use provisional::run_provisional_sync;
+pub(crate) use restart_grace::RestartGrace;
 
 /// Maximum number of commands in flight: enough to fill the log's group commit, but no more than a server can handle
 /// from each of a thousand agents.
@@ -49,6 +52,14 @@ struct UnsyncedKeys<'a> {
     state: &'a AgentState,
     keys: BTreeSet<RegistryKey>,
     wake: bool,
+}
+
+impl UnsyncedKeys<'_> {
+    fn remove(&mut self, synced: &BTreeSet<RegistryKey>) {
+        for key in synced {
+            self.keys.remove(key);
+        }
+    }
 }
 
 impl Drop for UnsyncedKeys<'_> {
@@ -89,12 +100,12 @@ impl AgentState {
                     Ok(outcome) => {
                         self.restart_outage_timer();
                         self.denied.note(&command, None);
-                        unsynced.keys.retain(|key| !keys.contains(key));
+                        unsynced.remove(&keys);
                         self.handle_outcome(&command, &keys, &node, outcome);
                     }
                     // An immediate retry would be denied again, so treat it as synced until the next full sync.
                     Err(error) if error.is_denied() => {
-                        unsynced.keys.retain(|key| !keys.contains(key));
+                        unsynced.remove(&keys);
                         self.update_registry(|registry, _| registry.forget_departed(&keys));
                         self.denied.note(&command, Some(&error));
                         report_denial(&command, &error);
@@ -219,10 +230,8 @@ impl AgentState {
         let state = self.read_own_node(&self.catalog, &reader).await?;
         let node = self.node.load_full();
         let snapshot = self.snapshot();
-        let plan = {
-            let mine = self.local_state(&snapshot, &node);
-            reconcile::reconcile_node(&mine, state.view(&reader))
-        };
+        let mut plan = self.plan_full_sync(&snapshot, &node, state.view(&reader));
+        self.restart_grace.apply(&mut plan, state.view(&reader));
         if plan.commands.is_empty() {
             debug!("Node info in sync");
         }
@@ -275,14 +284,15 @@ impl AgentState {
         build_commands(&self.snapshot(), node, &tokens)
     }
 
-    fn local_state<'a>(&self, snapshot: &'a AgentSnapshot, node: &'a Node) -> DesiredNode<'a> {
+    /// Compares the registrations with a catalog.
+    fn plan_full_sync(&self, snapshot: &AgentSnapshot, node: &Node, catalog: View<'_>) -> ReconcilePlan {
         let held = self.update_registry(|registry, _| registry.deferred_output_checks());
         let services = snapshot.services().map(|service| &service.instance).collect();
         let checks = snapshot
             .checks
             .iter()
             .map(|(key, check)| DesiredCheck { check: check.to_check(), send_output: !held.contains(key) });
-        DesiredNode { node, services, checks: checks.collect() }
+        reconcile::reconcile_node(&DesiredNode { node, services, checks: checks.collect() }, catalog)
     }
 
     /// Scales an interval by datacenter size, so that full syncs do not overload the servers.
@@ -330,7 +340,8 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
                 if !state.sync_failed.load(Ordering::Acquire) {
                     retry = RETRY_MIN;
                 }
-                full_at = Instant::now() + add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
+                let interval = add_jitter(state, state.scale_interval(state.config.checks.ae_interval));
+                full_at = state.restart_grace.next_full_sync(begun, Instant::now() + interval);
             }
             Err(error) => {
                 warn!(error = error.reason(), "failed to sync remote state");

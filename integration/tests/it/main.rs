@@ -28,6 +28,7 @@ mod history;
 mod leases;
 mod logins;
 mod metrics;
+mod nacos;
 mod outages;
 mod partitions;
 mod rejoin;

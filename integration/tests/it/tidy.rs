@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tribune_integration::Scenario;
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 14] = [
+const EDGES: [(&str, &[&str]); 15] = [
     ("api", &["core"]),
     ("net", &["core", "trust"]),
     ("auth", &["core", "trust"]),
@@ -17,10 +17,14 @@ const EDGES: [(&str, &[&str]); 14] = [
     ("local", &["core", "trust"]),
     ("http", &["core", "api", "net", "auth", "history", "raft", "local"]),
     ("dns", &["core"]),
+    ("nacos", &["core", "api", "net", "local"]),
     ("remote", &["core", "api", "net"]),
     ("client", &["core", "api", "trust"]),
     ("ui", &["api"]),
-    ("agent", &["core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "remote", "client", "ui"]),
+    (
+        "agent",
+        &["core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "nacos", "remote", "client", "ui"],
+    ),
     ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];
 /// Module names that do not describe their contents.

@@ -164,6 +164,7 @@ fn agent_stats(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Stat
         pool_section("serf_lan", &node.parts.lan_pool.members(), node.parts.lan_pool.is_encrypted()),
     ]);
     stats.extend(node.parts.security.certificate_expiry().map(certificate_section));
+    stats.extend(nacos_section(node));
     let refusals = node.parts.security.refusals.current();
     if !refusals.is_empty() {
         let reasons = refusals.into_iter().map(|(address, why)| (address.to_string(), why)).collect();
@@ -252,6 +253,17 @@ fn certificate_section(ends: SystemTime) -> (String, StatsSection) {
     let ends = ends.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let entries = [("expires_in_seconds", left.as_secs().to_string()), ("expires_unix", ends.as_secs().to_string())];
     named_section("tls", entries)
+}
+
+fn nacos_section(node: &RunningNode) -> Option<(String, StatsSection)> {
+    let stats = node.parts.nacos.as_ref()?.server.stats();
+    let entries = [
+        ("connections", stats.connections.to_string()),
+        ("ephemeral_instances", stats.ephemeral_instances.to_string()),
+        ("port", first_port(&node.parts.served.nacos).to_string()),
+        ("watches", stats.watches.to_string()),
+    ];
+    Some(named_section("nacos", entries))
 }
 
 fn agent_section(node: &RunningNode) -> (String, StatsSection) {

@@ -190,7 +190,7 @@ impl Federation {
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let NodeListenerContext { settings, frontend, rpc_service } = context;
+        let NodeListenerContext { settings, frontend, rpc_service, .. } = context;
         let limits = share_open_files(&settings.node_limits, WAN_SIXTEENTHS).for_datacenters();
         let networks = settings.network.wan_networks.clone();
         let acceptor = Acceptor::new(listener, limits).with_client_filter(move |client| networks.admits(client));

@@ -172,6 +172,19 @@ impl HttpFrontend {
         foreign.or_else(|| rules.refusal_reason(request.method(), path, client).map(Cow::Borrowed))
     }
 
+    /// Returns why a browser's request to another plaintext port of this agent must be rejected, if it must.
+    pub(crate) fn cross_site_refusal<B>(&self, request: &http::Request<B>) -> Option<String> {
+        let Some(active) = &*self.active.load() else { return Some(AGENT_STARTING.to_owned()) };
+        let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        active.rules.cross_site_guard.refusal_reason(request, client)
+    }
+
+    /// Returns why a `PUT` of `path` from `client` would be rejected, if it would.
+    pub(crate) fn write_refusal(&self, path: &str, client: IpAddr) -> Option<&'static str> {
+        let Some(active) = &*self.active.load() else { return Some(AGENT_STARTING) };
+        active.rules.refusal_reason(&Method::PUT, path, Some(client))
+    }
+
     /// Replaces the rules, the backend and the web UI.
     pub(crate) fn set_backend(&self, rules: HttpAccessRules, backend: Backend, ui: Option<WebInterface>) {
         self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui })));

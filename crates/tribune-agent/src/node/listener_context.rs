@@ -1,5 +1,8 @@
 //! The inputs that a server's RPC listener and WAN listener have in common. Each has its own socket and TLS setup.
 
+use std::sync::Arc;
+
+use tribune_nacos::NacosServer;
 use tribune_remote::RpcService;
 
 use super::http_frontend::HttpFrontend;
@@ -12,4 +15,6 @@ pub(crate) struct NodeListenerContext<'a> {
     /// Serves forwarded HTTP API requests.
     pub(crate) frontend: HttpFrontend,
     pub(crate) rpc_service: RpcService,
+    /// Applies the Nacos requests that this datacenter's servers forward.
+    pub(crate) nacos: Option<Arc<NacosServer>>,
 }

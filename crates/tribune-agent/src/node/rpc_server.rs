@@ -6,6 +6,7 @@
 //! | `/rpc/identity` | servers and client agents | returns this server's ID |
 //! | `/rpc/found` | servers | requests this server's vote to bootstrap the datacenter |
 //! | `/rpc/agent-ca` | servers, by their certificate | returns the CA for the HTTPS certificates of client agents |
+//! | `/rpc/nacos` | servers | changes a Nacos instance if this server holds it |
 //! | `/rpc/certificate`, `/rpc/https-certificate` | holders of a gossip key and `node:write` | issues a certificate |
 //! | `/rpc/agent-access` | holders of a gossip key | checks whether a token may manage an agent with no certificate |
 //! | `/rpc/keyring` | servers and client agents with a gossip key | confirms a keyring change, or returns newer keys |
@@ -31,11 +32,13 @@ use http::header::ORIGIN;
 use http::{Method, StatusCode, Version};
 use metrics::Counter;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tribune_core::DatacenterName;
 use tribune_core::check::PROBE_HEADER;
 use tribune_gossip::GossipPool;
+use tribune_nacos::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, NacosServer};
 use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_remote::{RpcService, is_api_path};
@@ -44,6 +47,7 @@ use super::agent_ca_store::AGENT_CA_PATH;
 use super::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
 use super::cross_site::is_addressed_by_ip;
 use super::keyring_servers::KEYRING_PATH;
+use super::nacos::NACOS_PATH;
 use crate::bootstrap::{BOOTSTRAP_VOTE_PATH, BootstrapVoteRequest, BootstrapVoter};
 use crate::leader::IDENTITY_PATH;
 use crate::runtimes::run_on;
@@ -70,6 +74,8 @@ pub(crate) struct RpcServer {
     pub(crate) requires_certificate: bool,
     /// Issues certificates to client agents. `None` if they must bring their own.
     pub(crate) issuer: Option<CertificateIssuer>,
+    /// The Nacos server, if its ports are enabled.
+    pub(crate) nacos: Option<Arc<NacosServer>>,
     /// Confirms keyring operations.
     pub(crate) pool: GossipPool,
     /// The runtime that serves everything except consensus calls.
@@ -92,6 +98,7 @@ impl RpcServer {
             .route("/raft/{method}", post(call_raft))
             .route(BOOTSTRAP_VOTE_PATH, post(vote_to_bootstrap))
             .route(AGENT_CA_PATH, post(get_agent_ca))
+            .route(NACOS_PATH, post(apply_nacos_change))
             .route_layer(from_fn_with_state(Arc::clone(&server), refuse_agents))
             .route(IDENTITY_PATH, post(get_identity))
             .method_not_allowed_fallback(refuse_method);
@@ -224,10 +231,17 @@ async fn get_agent_ca(State(server): State<Arc<RpcServer>>, request: Request) ->
 }
 
 async fn vote_to_bootstrap(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
-    let body = read_body(request, BODY_BYTES_MAX, BODY_TIMEOUT).await?;
-    let proposal: BootstrapVoteRequest = rmp_serde::from_slice(&body)
-        .map_err(|error| (StatusCode::BAD_REQUEST, format!("failed to decode the request body: {error}")))?;
+    let proposal: BootstrapVoteRequest = read_message(request, BODY_BYTES_MAX).await?;
     encode_message(&server.bootstrap_voter.answer_request(&proposal, &server.replica))
+}
+
+async fn apply_nacos_change(State(server): State<Arc<RpcServer>>, request: Request) -> Result<Vec<u8>, RpcRefusal> {
+    let Some(nacos) = server.nacos.clone() else { return encode_message(&ForwardOutcome::NotHeld) };
+    let apply = async move {
+        let change: ForwardedChange = read_message(request, FORWARDED_BYTES_MAX).await?;
+        encode_message(&nacos.apply_forwarded(&change).await)
+    };
+    run_on(&server.request_runtime, apply).await
 }
 
 /// Handles everything except consensus calls.
@@ -248,6 +262,11 @@ async fn answer_on_request_runtime(
 pub(crate) async fn read_body(request: Request, bytes_max: usize, time_max: Duration) -> Result<Bytes, RpcRefusal> {
     let collected = collect_body(request.into_body(), bytes_max, time_max).await;
     collected.map_err(|error| (error.status(), error.to_string()))
+}
+
+async fn read_message<T: DeserializeOwned>(request: Request, bytes_max: usize) -> Result<T, RpcRefusal> {
+    let message = rmp_serde::from_slice(&read_body(request, bytes_max, BODY_TIMEOUT).await?);
+    message.map_err(|error| (StatusCode::BAD_REQUEST, format!("failed to decode the request body: {error}")))
 }
 
 pub(super) fn encode_message<T: Serialize>(message: &T) -> Result<Vec<u8>, RpcRefusal> {

@@ -9,6 +9,7 @@ use anyhow::anyhow;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tribune_nacos::GRPC_PORT_OFFSET;
 use tribune_net::Listener;
 
 use super::unix_socket::{self, UnixSocketFile};
@@ -21,7 +22,7 @@ pub(super) const BACKLOG: i32 = 4096;
 /// Minimum number of UDP sockets per DNS address, so that one thread can read while another answers.
 const DNS_SOCKETS_MIN: usize = 2;
 
-/// Number of ports tried when the TCP port chosen by the OS is already in use for UDP.
+/// Number of ports tried when the OS chooses a port whose companion, for UDP or gRPC, is already in use.
 const PORT_PAIRS_TRIED: usize = 16;
 
 /// A node's sockets, except those for gossip.
@@ -32,11 +33,18 @@ pub(crate) struct BoundSockets {
     pub(crate) dns: Vec<tribune_dns::DnsSockets>,
     pub(crate) dns_tls: Vec<Listener>,
     pub(crate) dns_https: Vec<Listener>,
+    pub(crate) nacos: Vec<NacosListeners>,
     /// RPCs from the datacenter's other nodes. Servers only.
     pub(crate) rpc: Option<TcpListener>,
     /// Calls from other datacenters. Servers only.
     pub(crate) wan: Option<TcpListener>,
     pub(crate) advertised: AdvertisedAddresses,
+}
+
+/// The two Nacos ports of one address.
+pub(crate) struct NacosListeners {
+    pub(crate) http: Listener,
+    pub(crate) grpc: Listener,
 }
 
 /// The addresses at which this node serves clients, with automatically chosen ports resolved.
@@ -45,6 +53,7 @@ pub(crate) struct ServedAddresses {
     pub(crate) http: Vec<SocketAddr>,
     pub(crate) https: Vec<SocketAddr>,
     pub(crate) dns: Vec<SocketAddr>,
+    pub(crate) nacos: Vec<SocketAddr>,
 }
 
 impl BoundSockets {
@@ -54,6 +63,7 @@ impl BoundSockets {
             http: of_listeners(&self.http),
             https: of_listeners(&self.https),
             dns: self.dns.iter().filter_map(|it| it.local_addr().ok()).collect(),
+            nacos: self.nacos.iter().filter_map(|it| it.http.local_addr().ok()).collect(),
         }
     }
 }
@@ -92,6 +102,7 @@ pub(crate) fn bind_all(
     let dns = dns.collect::<Result<_, _>>()?;
     let dns_tls = listeners("DNS over TLS", "ports.dns_tls", &network.dns_tls, &[])?;
     let dns_https = listeners("DNS over HTTPS", "ports.dns_https", &network.dns_https, &[])?;
+    let nacos = network.nacos.iter().copied().map(bind_nacos).collect::<Result<_, _>>()?;
     drop(for_requests);
     let is_server = settings.cluster.is_server();
     let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc)).transpose()?;
@@ -103,7 +114,7 @@ pub(crate) fn bind_all(
         lan: SocketAddr::new(network.advertise, lan.1.local_addr().map_or(network.lan.port(), |it| it.port())),
         wan: wan.as_ref().and_then(|socket| advertised_address(network.advertise_wan, socket)),
     };
-    Ok((BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, rpc, wan, advertised }, lan))
+    Ok((BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, rpc, wan, advertised }, lan))
 }
 
 fn advertised_address(ip: IpAddr, socket: &TcpListener) -> Option<SocketAddr> {
@@ -120,6 +131,21 @@ fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
         match std::net::UdpSocket::bind(SocketAddr::new(address.ip(), port)) {
             Ok(udp) => return Ok((udp, tcp)),
             Err(source) if tries == 0 => return Err(refused(source)),
+            Err(_) => {}
+        }
+    }
+}
+
+fn bind_nacos(address: SocketAddr) -> anyhow::Result<NacosListeners> {
+    let mut tries = if address.port() == 0 { PORT_PAIRS_TRIED } else { 1 };
+    loop {
+        tries -= 1;
+        let http = listen_tcp("Nacos", "ports.nacos", address)?;
+        let port = http.local_addr()?.port().checked_add(GRPC_PORT_OFFSET);
+        let port = port.ok_or_else(|| anyhow!("found no free pair of ports for Nacos; set ports.nacos to a number"));
+        match port.and_then(|port| listen_tcp("Nacos gRPC", "ports.nacos", SocketAddr::new(address.ip(), port))) {
+            Ok(grpc) => return Ok(NacosListeners { http: http.into(), grpc: grpc.into() }),
+            Err(error) if tries == 0 => return Err(error),
             Err(_) => {}
         }
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use tribune_gossip::AllowedNetworks;
+use tribune_nacos::GRPC_PORT_OFFSET;
 
 use super::address::{self, HostAddresses};
 use super::unix_sockets::{self, UnixSocketSettings};
@@ -47,6 +48,9 @@ pub struct NetworkSettings {
     pub dns_tls: Vec<SocketAddr>,
     /// DNS over HTTPS listen addresses, empty if disabled. With port 0, the OS chooses.
     pub dns_https: Vec<SocketAddr>,
+    /// Nacos HTTP listen addresses, empty if disabled. Each also serves gRPC on a higher port. With port 0, the OS
+    /// chooses.
+    pub nacos: Vec<SocketAddr>,
     /// The client addresses, shown in the startup banner.
     pub client: Vec<IpAddr>,
 }
@@ -105,12 +109,14 @@ impl NetworkResolver<'_> {
         let (dns, dns_sockets) = self.sockets(["addresses.dns", "ports.dns"], 8600, &client);
         let (dns_tls, dns_tls_sockets) = self.sockets(["addresses.dns_tls", "ports.dns_tls"], 0, &client);
         let (dns_https, dns_https_sockets) = self.sockets(["addresses.dns_https", "ports.dns_https"], 0, &client);
+        let (nacos, nacos_grpc) = self.nacos_sockets(&client);
         self.refuse_equal_sockets(&[
             ("http", &http),
             ("https", &https),
             ("dns", &dns),
             ("dns_tls", &dns_tls),
             ("dns_https", &dns_https),
+            ("nacos", &[nacos.clone(), nacos_grpc].concat()),
         ]);
         for (key, sockets) in [
             ("addresses.dns", dns_sockets),
@@ -145,6 +151,7 @@ impl NetworkResolver<'_> {
             dns,
             dns_tls,
             dns_https,
+            nacos,
             client,
         }
     }
@@ -229,6 +236,23 @@ impl NetworkResolver<'_> {
         let written = written.filter(|(ips, sockets)| !ips.is_empty() || !sockets.is_empty());
         let (ips, sockets) = written.unwrap_or_else(|| (client.to_vec(), Vec::new()));
         (ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(), sockets)
+    }
+
+    /// Returns the HTTP and gRPC addresses for Nacos clients.
+    fn nacos_sockets(&mut self, client: &[IpAddr]) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let (http, unix_sockets) = self.sockets(["addresses.nacos", "ports.nacos"], 0, client);
+        if !unix_sockets.is_empty() {
+            self.config.refuse("addresses.nacos", "cannot be a Unix socket: Nacos clients connect only over TCP");
+        }
+        let fixed = http.iter().filter(|address| address.port() != 0);
+        let grpc = fixed.map(|it| Some(SocketAddr::new(it.ip(), it.port().checked_add(GRPC_PORT_OFFSET)?)));
+        let grpc = grpc.collect::<Option<Vec<_>>>().unwrap_or_else(|| {
+            let why =
+                format!("must be at most {}: gRPC uses this port + {GRPC_PORT_OFFSET}", u16::MAX - GRPC_PORT_OFFSET);
+            self.config.refuse("ports.nacos", &why);
+            Vec::new()
+        });
+        (http, grpc)
     }
 
     /// The port to bind, or `None` for one that is off. A `default` of 0 is off.

@@ -1,7 +1,5 @@
-//! HTTP/2 ping checks, and the HTTP/2 connection that gRPC checks use as well.
+//! HTTP/2 ping checks, and the connection that gRPC checks use as well.
 
-use bytes::Bytes;
-use h2::client::{Connection, SendRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tribune_core::CheckDefinition;
@@ -23,7 +21,8 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 
 async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), String> {
     let tls = definition.h2ping_use_tls.then_some(tls);
-    let (_requests, mut connection) = connect_http2(&definition.h2ping, definition, tls).await?;
+    let stream = connect_stream(&definition.h2ping, definition, tls).await?;
+    let (_requests, mut connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
     let mut pings = connection.ping_pong().ok_or("the connection does not support pings")?;
     tokio::select! {
         answer = pings.ping(h2::Ping::opaque()) => answer.map(|_| ()).map_err(|error| error.to_string()),
@@ -34,16 +33,15 @@ async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), S
     }
 }
 
-/// Connects to `host:port` and completes the handshakes. The connection makes progress only while it is polled.
-pub(super) async fn connect_http2(
+/// Connects to `host:port` for HTTP/2, and completes the TLS handshake if there is one.
+pub(super) async fn connect_stream(
     address: &str,
     definition: &CheckDefinition,
     tls: Option<&ProbeTls>,
-) -> Result<(SendRequest<Bytes>, Connection<Box<dyn ProbeStream>, Bytes>), String> {
+) -> Result<Box<dyn ProbeStream>, String> {
     let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-    let stream: Box<dyn ProbeStream> = match tls {
+    Ok(match tls {
         Some(tls) => Box::new(tls.connect(stream, definition, host_of(address), &[b"h2"]).await?),
         None => Box::new(stream),
-    };
-    h2::client::handshake(stream).await.map_err(|error| error.to_string())
+    })
 }

@@ -47,7 +47,7 @@ impl LocalRegistry {
             (RegistrationOrigin::File, Some(old)) if old.registrar.origin == RegistrationOrigin::Api => {
                 put.ops.push(StoreOperation::RemoveCheck(key.clone()));
             }
-            (RegistrationOrigin::File, _) => {}
+            (RegistrationOrigin::File | RegistrationOrigin::Ephemeral, _) => {}
         }
         put.changed = true;
         let refusal = self.settings.scripts.refusal(kind, registrar.origin);
@@ -105,7 +105,7 @@ impl LocalRegistry {
     pub(super) fn remove_check_entry(&mut self, key: &FoldedName, ops: &mut Vec<StoreOperation>) {
         let Some(check) = self.view.checks.remove(key) else { return };
         // TTL renewals are also persisted for checks from files.
-        if check.registrar.origin == RegistrationOrigin::Api || check.kind == CheckKind::Ttl {
+        if check.registrar.origin == RegistrationOrigin::Api || check.spec.definition.ttl.is_some() {
             ops.push(StoreOperation::RemoveCheck(key.clone()));
         }
         self.departed.insert(RegistryKey::Check(key.clone()), check.registrar.sync_token());

@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 use tribune_core::membership::REACHABLE_PREFIX;
-use tribune_core::reconcile::reconcile_node;
 use tribune_core::{Authority, CallError, FoldedName, SyncTarget};
 
-use super::{PROPOSALS_MAX, RETRY_MIN, add_jitter, build_commands, in_write_order, is_node_record, keys_of};
+use super::{
+    PROPOSALS_MAX, RETRY_MIN, RestartGrace, add_jitter, build_commands, in_write_order, is_node_record, keys_of,
+};
 use crate::agent_state::AgentState;
 use crate::registry::{RegistryKey, STALE_ENTRIES_MAX};
 use crate::snapshot::AgentSnapshot;
@@ -33,6 +34,7 @@ struct ProvisionalSync {
     snapshot: Arc<AgentSnapshot>,
     /// The registrations that the catalog may not have as in the snapshot.
     unsent: BTreeSet<RegistryKey>,
+    restart_grace: RestartGrace,
 }
 
 /// Runs one task for each provisional catalog. Never returns.
@@ -45,7 +47,8 @@ pub(crate) async fn run_provisional_sync(state: Arc<AgentState>) {
         for (id, target) in current {
             tasks.entry(id).or_insert_with(|| {
                 let (state, snapshot) = (state.clone(), state.snapshot());
-                let sync = ProvisionalSync { state, target, snapshot, unsent: BTreeSet::new() };
+                let (unsent, restart_grace) = Default::default();
+                let sync = ProvisionalSync { state, target, snapshot, unsent, restart_grace };
                 AbortOnDropHandle::new(tokio::spawn(sync.run()))
             });
         }
@@ -60,7 +63,8 @@ impl ProvisionalSync {
         let mut full_at = Instant::now();
         loop {
             changes.mark_unchanged();
-            let is_full = full_at <= Instant::now();
+            let begun = Instant::now();
+            let is_full = full_at <= begun;
             if let Err(error) = self.run_round(is_full).await {
                 debug!(error = error.reason(), "failed to sync with a provisional catalog");
                 if self.unsent.len() > STALE_ENTRIES_MAX {
@@ -73,7 +77,8 @@ impl ProvisionalSync {
             }
             if is_full {
                 let interval = self.state.scale_interval(self.state.config.checks.ae_interval);
-                full_at = Instant::now() + add_jitter(&self.state, interval);
+                let regular = Instant::now() + add_jitter(&self.state, interval);
+                full_at = self.restart_grace.next_full_sync(begun, regular);
             }
             // Either way the next round is due.
             let _ = timeout_at(full_at, changes.changed()).await;
@@ -100,7 +105,9 @@ impl ProvisionalSync {
         // The agent token may be unable to see the services that have to be removed.
         self.unsent.extend(state.update_registry(|registry, _| registry.departed_keys()));
         let known = state.read_own_node(&*self.target, reader).await?;
-        for command in reconcile_node(&state.local_state(&self.snapshot, &node), known.view(reader)).commands {
+        let mut plan = state.plan_full_sync(&self.snapshot, &node, known.view(reader));
+        self.restart_grace.apply(&mut plan, known.view(reader));
+        for command in plan.commands {
             if is_node_record(&command) {
                 ignore_denial(state.propose(&*self.target, &command, &SyncToken::Agent).await)?;
             }

@@ -99,6 +99,9 @@ impl Catalog for Datacenter {
         let secret = authority.secret().map(|secret| secret.expose_secret().to_owned());
         self.readers.lock().unwrap().extend(secret);
         self.reads.fetch_add(1, Ordering::Relaxed);
+        if self.leaderless.load(Ordering::Relaxed) {
+            return Err(CallError::NotSent("No cluster leader".into()));
+        }
         Ok(self.newest())
     }
 

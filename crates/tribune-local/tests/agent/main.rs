@@ -4,6 +4,7 @@
 
 mod alerts;
 mod datacenter;
+mod ephemeral;
 mod probes;
 mod registrations;
 mod sync;

@@ -52,6 +52,8 @@ pub(super) struct ClusterStatus {
     pub(super) blocked_by_acls: BTreeMap<String, String>,
     /// Invalid definitions that this agent skipped, as a map from source location to reason.
     pub(super) left_out: BTreeMap<String, String>,
+    /// This agent's Nacos server, or `None` if it is disabled.
+    pub(super) nacos: Option<NacosStatus>,
     /// Queries that failed, with the reasons.
     pub(super) unanswered: Vec<String>,
 }
@@ -95,6 +97,17 @@ pub(super) struct AclCopy {
     pub(super) error: Option<String>,
 }
 
+/// The load of an agent's Nacos server.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NacosStatus {
+    /// The HTTP port.
+    pub(super) port: u64,
+    /// Number of gRPC clients.
+    pub(super) connections: u64,
+    pub(super) ephemeral_instances: u64,
+}
+
 /// A critical check.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -120,6 +133,14 @@ impl ClusterStatus {
         };
         let blocked_by_acls = own.stats.remove("blocked_by_acls").unwrap_or_default();
         let left_out = own.stats.remove("left_out").unwrap_or_default();
+        let nacos = own.stats.get("nacos").map(|stats| {
+            let number = |name: &str| stats.get(name).and_then(|text| text.parse().ok()).unwrap_or_default();
+            NacosStatus {
+                port: number("port"),
+                connections: number("connections"),
+                ephemeral_instances: number("ephemeral_instances"),
+            }
+        });
         let own = own.config;
         let (leader, members, autopilot, federation, checks, kept, since, acl_copy) = tokio::join!(
             ask(client, status::leader()),
@@ -155,6 +176,7 @@ impl ClusterStatus {
             // The replication request is rejected if ACLs are disabled.
             blocked_by_acls,
             left_out,
+            nacos,
             acl_copy: acl_copy.ok().and_then(read_acl_copy),
             datacenter: own.datacenter,
             node: own.node_name,

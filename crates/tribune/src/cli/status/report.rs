@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::federation::DatacenterBody;
 
-use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
+use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, NacosStatus, ServerStatus};
 use super::problem::{Problem, format_age};
 use crate::cli::federation::{SERVER_TOO_OLD, table};
 use crate::columns::{align_columns, wrap_text};
@@ -74,6 +74,11 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
     }
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
+    if let Some(NacosStatus { port, connections, ephemeral_instances }) = status.nacos {
+        let line =
+            format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
+        text.push_str(&format!("\n{line}\n"));
+    }
     if !status.critical_checks.is_empty() {
         text.push_str(&format!("\n{}\n", style.coloured(BOLD, "  Critical checks")));
         for check in status.critical_checks.iter().take(CHECKS_MAX) {
@@ -242,6 +247,7 @@ mod tests {
             blocked_by_acls: Default::default(),
             left_out: Default::default(),
             acl_copy: None,
+            nacos: None,
             unanswered: Vec::new(),
         }
     }

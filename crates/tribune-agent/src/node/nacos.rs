@@ -1,0 +1,188 @@
+//! Runs the Nacos server on this node: its listeners, its access to the agent, and its calls to other servers.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use futures::future::join_all;
+use http::{Request, Response, StatusCode};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+use tribune_core::acl::TokenSecret;
+use tribune_core::ephemeral::FAILOVER_GRACE;
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_local::LocalAgent;
+use tribune_nacos::{ForwardOutcome, ForwardedChange, NacosHost, NacosServer};
+use tribune_net::{Acceptor, NodeClient, RequestBody};
+
+use super::RunningParts;
+use super::http_frontend::HttpFrontend;
+use super::role::RunningRole;
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+
+/// The RPC path on which servers forward changes of Nacos instances.
+pub(super) const NACOS_PATH: &str = "/rpc/nacos";
+
+/// How long a server has to respond to a forwarded change. Clients time out after three seconds.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long a node that leaves waits for its clients to move: two heartbeat intervals.
+const LEAVE_DELAY: Duration = Duration::from_secs(10);
+
+/// Maximum number of watches. On a client agent each is a request to a server, which allows 16,384 per connection.
+const SERVER_WATCHES_MAX: usize = 65_536;
+const CLIENT_WATCHES_MAX: usize = 8_192;
+
+/// Interval between checks whether this node has been declared failed.
+const REJOIN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// This node's Nacos server. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct NacosFrontend {
+    pub(crate) server: Arc<NacosServer>,
+    host: Arc<NacosAgent>,
+    agent: LocalAgent,
+    stop: CancellationToken,
+}
+
+/// The parts of this node that the Nacos server uses.
+struct NacosAgent {
+    name: String,
+    frontend: HttpFrontend,
+    tokens: Arc<AgentTokenStore>,
+    pool: GossipPool,
+    role: RunningRole,
+    client: NodeClient,
+}
+
+impl NacosFrontend {
+    /// Creates a server that runs until `stop`, or until [`NacosFrontend::hand_over`] is called.
+    pub(crate) fn new(name: &str, parts: &RunningParts, stop: &CancellationToken) -> Self {
+        let host = Arc::new(NacosAgent {
+            name: name.to_owned(),
+            frontend: parts.frontend.clone(),
+            tokens: parts.tokens.clone(),
+            pool: parts.lan_pool.clone(),
+            role: parts.role.clone(),
+            client: parts.security.lan_client(),
+        });
+        let (agent, stop) = (parts.local_agent.clone(), stop.child_token());
+        let server = NacosServer::new(host.clone(), parts.authorizer.clone(), agent.clone(), stop.clone());
+        Self { server: Arc::new(server), host, agent, stop }
+    }
+
+    /// Serves the HTTP and gRPC listeners until the server is stopped.
+    pub(crate) async fn serve(&self, http: Vec<Acceptor>, grpc: Vec<Acceptor>) {
+        let (server, frontend) = (self.server.clone(), self.host.frontend.clone());
+        let answer_http = tower::service_fn(move |request: Request<RequestBody>| {
+            let (server, refusal) = (server.clone(), frontend.cross_site_refusal(&request));
+            async move {
+                Ok::<_, Infallible>(match refusal {
+                    Some(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
+                    None => server.answer_http(request).await.into_response(),
+                })
+            }
+        });
+        let server = self.server.clone();
+        let answer_grpc = tower::service_fn(move |request: Request<RequestBody>| {
+            let server = server.clone();
+            async move { Ok::<_, Infallible>(server.answer_grpc(request).await) }
+        });
+        tokio::join!(
+            join_all(http.into_iter().map(|it| it.serve(answer_http.clone(), self.stop.cancelled()))),
+            join_all(grpc.into_iter().map(|it| it.serve(answer_grpc.clone(), self.stop.cancelled()))),
+            self.server.run(),
+            self.stop.run_until_cancelled(self.sync_after_rejoining()),
+        );
+    }
+
+    /// Stops the server and gives its clients time to register with other agents. A node that leaves is removed from the
+    /// catalog at once, together with its instances.
+    pub(crate) async fn hand_over(&self) {
+        let instances = self.server.stats().ephemeral_instances;
+        self.stop.cancel();
+        if instances > 0 {
+            info!(instances, "waiting {} seconds for Nacos clients to move to other agents", LEAVE_DELAY.as_secs());
+            sleep(LEAVE_DELAY).await;
+        }
+    }
+
+    /// Restores the ephemeral instances that the leader may have removed while it considered this node failed. The sync
+    /// runs twice, because the leader may learn of the return only after the first.
+    async fn sync_after_rejoining(&self) {
+        let alive_since = || self.host.member(&self.host.name).map(|own| own.since);
+        let mut known = [alive_since(); 2];
+        loop {
+            sleep(REJOIN_INTERVAL).await;
+            let since = alive_since();
+            if known != [since; 2] {
+                self.agent.request_full_sync();
+            }
+            known = [known[1], since];
+        }
+    }
+
+    pub(crate) fn record_gauges(&self) {
+        let stats = self.server.stats();
+        metrics::gauge!("tribune.nacos.connections").set(stats.connections as f64);
+        metrics::gauge!("tribune.nacos.ephemeral_instances").set(stats.ephemeral_instances as f64);
+        metrics::gauge!("tribune.nacos.watches").set(stats.watches as f64);
+    }
+}
+
+impl NacosAgent {
+    fn member(&self, name: &str) -> Option<GossipMember> {
+        let members = self.pool.members();
+        let named = members.iter().filter(|member| member.name == name);
+        named.max_by_key(|member| member.status == MemberStatus::Alive).cloned()
+    }
+}
+
+#[async_trait]
+impl NacosHost for NacosAgent {
+    fn node_name(&self) -> &str {
+        &self.name
+    }
+
+    fn default_token(&self) -> Option<TokenSecret> {
+        self.tokens.load().get(AgentTokenPurpose::Default).cloned()
+    }
+
+    fn write_refusal(&self, path: &str, client: IpAddr) -> Option<&'static str> {
+        self.frontend.write_refusal(path, client)
+    }
+
+    fn has_long_failed(&self, node: &str) -> bool {
+        self.member(node).is_some_and(|it| it.status != MemberStatus::Alive && it.since.elapsed() >= FAILOVER_GRACE)
+    }
+
+    async fn call_api(&self, request: Request<Bytes>) -> Response<Bytes> {
+        self.frontend.clone().answer_in_process(request).await
+    }
+
+    fn watches_max(&self) -> usize {
+        if matches!(self.role, RunningRole::Server(..)) { SERVER_WATCHES_MAX } else { CLIENT_WATCHES_MAX }
+    }
+
+    /// Calls only Raft peers, because the change carries a token and anyone can claim to be a server in gossip.
+    async fn forward(&self, change: &ForwardedChange) -> Vec<(String, ForwardOutcome)> {
+        let RunningRole::Server(own, _) = &self.role else { return Vec::new() };
+        let (servers, deadline) = (own.replica.cluster().servers, Instant::now() + FORWARD_TIMEOUT);
+        let is_failed = |name: &str| self.member(name).is_some_and(|member| member.status != MemberStatus::Alive);
+        let others = servers
+            .iter()
+            .map(|it| &it.server)
+            .filter(|it| it.name.as_str() != self.name && !is_failed(it.name.as_str()));
+        let calls = others.map(|server| async move {
+            let outcome = self.client.call(&own.current_endpoint(server), NACOS_PATH, change, deadline).await;
+            let log = |error: &_| debug!(server = %server.name, %error, "failed to forward a Nacos request");
+            Some((server.name.to_string(), outcome.inspect_err(log).ok()?))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+}

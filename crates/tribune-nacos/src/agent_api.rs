@@ -1,0 +1,163 @@
+//! Calls the agent's HTTP API with a Nacos client's token, and resolves that token.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep, timeout_at};
+use tribune_api::headers;
+use tribune_core::acl::TokenSecret;
+use tribune_core::{Authority, Authorizer};
+use tribune_net::{ClientAddress, ClientConnection};
+
+use crate::error::Error;
+use crate::host::NacosHost;
+
+/// How long a read waits for a leader before it accepts stale data. Clients time out after three seconds.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
+
+/// How long after startup reads accept no stale data. A restarted server has the catalog from before its downtime until
+/// it has caught up, or, without a quorum, until the agents have synced with its provisional catalog.
+const STARTUP_WAIT: Duration = Duration::from_secs(10);
+
+/// Pause between attempts to read from the leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Maximum length of a token that is looked up.
+const TOKEN_BYTES_MAX: usize = 512;
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// The sender of a request.
+#[derive(Debug, Clone)]
+pub(crate) struct NacosCaller {
+    /// `None` stands for the agent's default token.
+    pub(crate) token: Option<TokenSecret>,
+    pub(crate) address: IpAddr,
+    pub(crate) connection: ClientConnection,
+}
+
+/// The agent's HTTP API. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct AgentApi {
+    pub(crate) host: Arc<dyn NacosHost>,
+    authorizer: Arc<dyn Authorizer>,
+    started: Instant,
+}
+
+/// A response with status 200 or 404.
+pub(crate) struct ApiResponse(Response<Bytes>);
+
+impl AgentApi {
+    pub(crate) fn new(host: Arc<dyn NacosHost>, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { host, authorizer, started: Instant::now() }
+    }
+
+    pub(crate) fn has_access_control(&self) -> bool {
+        self.authorizer.default_policy().is_some()
+    }
+
+    /// Converts the token of a request. Without ACLs it is ignored, so that all clients share their watches.
+    pub(crate) fn parse_token(&self, text: &str) -> Result<Option<TokenSecret>, Error> {
+        if text.is_empty() || !self.has_access_control() {
+            return Ok(None);
+        }
+        if text.len() > TOKEN_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(tribune_core::AuthorizeError::UnknownToken.into());
+        }
+        Ok(Some(TokenSecret::new(text)))
+    }
+
+    pub(crate) async fn authorize(&self, token: Option<&TokenSecret>) -> Result<Authority, Error> {
+        let secret = token.cloned().or_else(|| self.host.default_token()).unwrap_or(TokenSecret::ANONYMOUS);
+        match self.authorizer.cached(&secret) {
+            Some(authority) => Ok(authority),
+            None => Ok(self.authorizer.authorize(&secret).await?),
+        }
+    }
+
+    pub(crate) async fn get(&self, target: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
+        self.send(Request::get(target), token, Bytes::new()).await
+    }
+
+    /// Reads `path` with all acknowledged writes if there is a leader, and otherwise as a stale read.
+    pub(crate) async fn get_latest(&self, path: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
+        let target = format!("{path}?consistent");
+        let from_leader = async {
+            loop {
+                match self.get(&target, token).await {
+                    Err(Error::Failed(_)) => sleep(RETRY_PAUSE).await,
+                    settled => return settled,
+                }
+            }
+        };
+        match timeout_at((Instant::now() + LEADER_WAIT).max(self.started + STARTUP_WAIT), from_leader).await {
+            Ok(settled) => settled,
+            Err(_) => self.get(&format!("{path}?stale"), token).await,
+        }
+    }
+
+    pub(crate) async fn write(
+        &self,
+        method: Method,
+        target: &str,
+        caller: &NacosCaller,
+        body: Bytes,
+    ) -> Result<ApiResponse, Error> {
+        let request = Request::builder().method(method).uri(target).extension(ClientAddress(caller.address));
+        self.send(request, caller.token.as_ref(), body).await
+    }
+
+    async fn send(
+        &self,
+        mut request: http::request::Builder,
+        token: Option<&TokenSecret>,
+        body: Bytes,
+    ) -> Result<ApiResponse, Error> {
+        if let Some(token) = token {
+            request = request.header(headers::TOKEN, token.expose_secret());
+        }
+        let response = self.host.call_api(request.body(body).map_err(|error| Error::Invalid(error.to_string()))?).await;
+        let reason = || String::from_utf8_lossy(response.body()).lines().next().unwrap_or_default().to_owned();
+        match response.status() {
+            StatusCode::OK | StatusCode::NOT_FOUND => Ok(ApiResponse(response)),
+            StatusCode::FORBIDDEN => Err(Error::Denied(reason())),
+            StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Err(Error::Invalid(reason())),
+            status if status.is_redirection() => Err(Error::Invalid("this name cannot be part of a URL path".into())),
+            _ => Err(Error::Failed(reason())),
+        }
+    }
+}
+
+impl ApiResponse {
+    /// Returns the index for a blocking query, which is at least 1.
+    pub(crate) fn index(&self) -> u64 {
+        let index = self.0.headers().get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+        index.unwrap_or(1).max(1)
+    }
+
+    pub(crate) fn has_header(&self, name: &str) -> bool {
+        self.0.headers().contains_key(name)
+    }
+
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.0.status() == StatusCode::NOT_FOUND
+    }
+
+    pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        if self.is_not_found() {
+            return Err(Error::NotFound(String::from_utf8_lossy(self.0.body()).into_owned()));
+        }
+        serde_json::from_slice(self.0.body())
+            .map_err(|error| Error::Failed(format!("failed to decode the response of the agent's API: {error}")))
+    }
+}
+
+/// Escapes a path segment or a parameter.
+pub(crate) fn escape(text: &str) -> impl std::fmt::Display {
+    utf8_percent_encode(text, ESCAPED)
+}

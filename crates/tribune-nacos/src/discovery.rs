@@ -1,0 +1,138 @@
+//! Reads the instances of a service, and the names of services.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tribune_api::headers;
+use tribune_api::health::HealthEntry;
+use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::{Authority, FoldedName};
+
+use crate::agent_api::{AgentApi, ApiResponse, escape};
+use crate::error::Error;
+use crate::names::{ServiceGroup, ServiceSource};
+use crate::service_info::HostList;
+use crate::watches::{FollowedSubject, WatchPosition};
+
+/// The cost of a watch that repeats its request every second or is served by another datacenter.
+const INDIRECT_COST: usize = 16;
+
+/// The result of a prepared query.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ExecutedQuery {
+    service: String,
+    nodes: Option<Vec<HealthEntry>>,
+}
+
+impl FollowedSubject for ServiceSource {
+    type Value = HostList;
+
+    fn check_access(&self, authority: &Authority) -> Result<(), Error> {
+        match self {
+            Self::Local(service) => require_read(authority, service),
+            // A policy may apply only in that datacenter, and a query may have its own token.
+            Self::Remote { .. } | Self::PreparedQuery(_) => Ok(()),
+        }
+    }
+
+    fn cost(&self) -> usize {
+        if matches!(self, Self::Local(_)) { 1 } else { INDIRECT_COST }
+    }
+
+    async fn read(
+        &self,
+        api: &AgentApi,
+        token: Option<&TokenSecret>,
+        after: Option<WatchPosition>,
+    ) -> Result<(HostList, WatchPosition), Error> {
+        let response = request_instances(api, self, token, after).await?;
+        let (service, entries) = match self {
+            Self::Local(service) | Self::Remote { service, .. } => (service.clone(), response.decode()?),
+            Self::PreparedQuery(_) => {
+                let query: ExecutedQuery = response.decode()?;
+                (FoldedName::new(&query.service), query.nodes.unwrap_or_default())
+            }
+        };
+        if entries.is_empty() {
+            refuse_hidden_service(&api.authorize(token).await?, &service, &response)?;
+        }
+        let hosts = HostList::new(&entries, |node| matches!(self, Self::Local(_)) && api.host.has_long_failed(node));
+        // A provisional catalog has no leader that would remove the instances of failed agents.
+        Ok((
+            hosts,
+            WatchPosition { index: response.index(), depends_on_time: response.has_header(headers::PROVISIONAL) },
+        ))
+    }
+
+    fn bytes(hosts: &HostList) -> usize {
+        hosts.bytes()
+    }
+}
+
+/// Returns the API path of a service's instances.
+pub(crate) fn health_path(service: &str) -> String {
+    format!("/v1/health/service/{}", escape(service))
+}
+
+async fn request_instances(
+    api: &AgentApi,
+    source: &ServiceSource,
+    token: Option<&TokenSecret>,
+    after: Option<WatchPosition>,
+) -> Result<ApiResponse, Error> {
+    let blocking = after.map_or_else(String::new, |after| {
+        format!("&index={}{}", after.index, if after.depends_on_time { "&wait=5s" } else { "" })
+    });
+    let target = match source {
+        ServiceSource::Local(service) if after.is_none() => {
+            return api.get_latest(&health_path(service.as_str()), token).await;
+        }
+        ServiceSource::Local(service) => format!("{}?stale{blocking}", health_path(service.as_str())),
+        ServiceSource::Remote { service, datacenter } => {
+            format!("{}?dc={}&cached{blocking}", health_path(service.as_str()), escape(datacenter.as_str()))
+        }
+        ServiceSource::PreparedQuery(query) => format!("/v1/query/{}/execute?stale", escape(query.as_str())),
+    };
+    api.get(&target, token).await
+}
+
+/// The API omits what a token may not read. A Nacos client would take the empty list as true and stop calling the
+/// service, so it gets an error and keeps its last list.
+fn refuse_hidden_service(authority: &Authority, service: &FoldedName, response: &ApiResponse) -> Result<(), Error> {
+    require_read(authority, service)?;
+    // If the token may read only a spelling with uppercase letters, even a missing service is reported as filtered.
+    if response.has_header(headers::RESULTS_FILTERED)
+        && authority.allows(Resource::Service, service.as_str(), Access::Read)
+    {
+        let reason = "Permission denied: listing instances needs read access to the service and to their nodes";
+        return Err(Error::Denied(reason.to_owned()));
+    }
+    Ok(())
+}
+
+/// Fails unless the caller may read the service in some spelling.
+fn require_read(authority: &Authority, service: &FoldedName) -> Result<(), Error> {
+    match authority {
+        Authority::Token(token) if token.rights.may_allow_any_spelling(Resource::Service, service, Access::Read) => {
+            Ok(())
+        }
+        _ => Ok(authority.require(Resource::Service, service.as_str(), Access::Read)?),
+    }
+}
+
+/// Returns the number of services in a group, and the names on one page. Pages are numbered from 1.
+pub(crate) async fn list_services(
+    api: &AgentApi,
+    token: Option<&TokenSecret>,
+    group: &ServiceGroup,
+    page_number: Option<u32>,
+    page_size: Option<u32>,
+) -> Result<(usize, Vec<String>), Error> {
+    let services: BTreeMap<String, IgnoredAny> = api.get_latest("/v1/catalog/services", token).await?.decode()?;
+    let names: Vec<&str> = services.keys().filter_map(|service| group.member_name(service)).collect();
+    let size = page_size.map_or(usize::MAX, |size| size as usize);
+    let skipped = size.saturating_mul(page_number.unwrap_or(1).saturating_sub(1) as usize);
+    Ok((names.len(), names.iter().skip(skipped).take(size).map(ToString::to_string).collect()))
+}

@@ -1,0 +1,57 @@
+//! The gRPC API of Nacos 2 and 3. A client opens one stream, on which it receives pushes, and makes unary calls on the
+//! same TCP connection. Errors are reported in the response's JSON, not in the gRPC status.
+
+mod calls;
+mod fields;
+mod payload;
+mod pushes;
+mod stream;
+
+use std::sync::Arc;
+
+use http::{Request, Response, Version};
+use http_body_util::Full;
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::{Status, Streaming};
+use tower::service_fn;
+use tribune_net::{RequestBody, collect_body};
+
+use crate::http_api::client_address;
+use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
+use payload::{Payload, PayloadCodec};
+
+pub(crate) use stream::OpenStreams;
+
+/// Maximum size of a message from the client on its stream, which carries only its labels and acknowledgements.
+const STREAM_MESSAGE_BYTES_MAX: usize = 32 * 1024;
+
+pub(crate) async fn answer(server: &Arc<NacosServer>, request: Request<RequestBody>) -> Response<Body> {
+    let (address, connection) = (client_address(&request), request.body().connection());
+    // Browsers use HTTP/2 only with TLS, so this also keeps web pages out.
+    let path = if request.version() == Version::HTTP_2 { request.uri().path() } else { "" };
+    match path {
+        "/Request/request" => {
+            let (head, body) = request.into_parts();
+            let body = match collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await {
+                Ok(body) => Full::new(body),
+                Err(error) => return Status::resource_exhausted(error.to_string()).into_http(),
+            };
+            let call = service_fn(async |request: tonic::Request<Payload>| {
+                Ok(tonic::Response::new(calls::answer(server, address, &connection, request.into_inner()).await))
+            });
+            let mut grpc = Grpc::new(PayloadCodec).max_decoding_message_size(BODY_BYTES_MAX);
+            grpc.unary(call, Request::from_parts(head, body)).await
+        }
+        "/BiRequestStream/requestBiStream" => {
+            let open = service_fn(|request: tonic::Request<Streaming<Payload>>| {
+                std::future::ready(
+                    stream::open(server, connection.id(), request.into_inner()).map(tonic::Response::new),
+                )
+            });
+            let mut grpc = Grpc::new(PayloadCodec).max_decoding_message_size(STREAM_MESSAGE_BYTES_MAX);
+            grpc.streaming(open, request.map(RequestBody::into_stream)).await
+        }
+        _ => Status::unimplemented("this port serves only the gRPC API of Nacos").into_http(),
+    }
+}

@@ -1,0 +1,259 @@
+//! The unary calls: their fields, their effects and their responses.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tribune_net::ClientConnection;
+
+use super::fields::{CommonFields, ConfigNameFields, InstanceFields, ListenFields, PublishFields, ServiceFields, text};
+use super::payload::Payload;
+use super::pushes::{ServiceInfoField, config_pushes, service_pushes};
+use super::stream::{NacosStream, PushSubject};
+use crate::agent_api::NacosCaller;
+use crate::config_listeners::{ConfigListeners, ListenedConfig, limit_entries};
+use crate::discovery::list_services;
+use crate::error::{Error, count_request};
+use crate::json::{decode_bounded, decode_flat};
+use crate::names::{ConfigName, ServiceGroup};
+use crate::registry::InstanceAction;
+use crate::server::NacosServer;
+use crate::service_info::{HostList, HostSelection, next_timestamp_ms};
+use crate::watches::WatchSubscription;
+
+/// The supported requests, each with the type of its response.
+const RESPONSE_TYPES: [(&str, &str); 12] = [
+    ("ServerCheckRequest", "ServerCheckResponse"),
+    ("HealthCheckRequest", "HealthCheckResponse"),
+    ("InstanceRequest", "InstanceResponse"),
+    ("PersistentInstanceRequest", "InstanceResponse"),
+    ("BatchInstanceRequest", "BatchInstanceResponse"),
+    ("SubscribeServiceRequest", "SubscribeServiceResponse"),
+    ("ServiceQueryRequest", "QueryServiceResponse"),
+    ("ServiceListRequest", "ServiceListResponse"),
+    ("ConfigQueryRequest", "ConfigQueryResponse"),
+    ("ConfigPublishRequest", "ConfigPublishResponse"),
+    ("ConfigRemoveRequest", "ConfigRemoveResponse"),
+    ("ConfigBatchListenRequest", "ConfigChangeBatchListenResponse"),
+];
+
+/// A response, with the fields that all have in common.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CallResponse<'a, T> {
+    result_code: u16,
+    error_code: u16,
+    success: bool,
+    request_id: &'a str,
+    #[serde(flatten)]
+    fields: T,
+}
+
+/// One call that is being handled.
+struct UnaryCall<'a> {
+    server: &'a NacosServer,
+    caller: NacosCaller,
+    json: Bytes,
+    request_id: String,
+    response_type: &'static str,
+}
+
+/// Handles one call. Always returns a response, which may report an error.
+pub(super) async fn answer(
+    server: &NacosServer,
+    address: IpAddr,
+    connection: &ClientConnection,
+    mut request: Payload,
+) -> Payload {
+    let (token, request_type, json) = (request.take_token(), request.metadata.type_name, request.body.json);
+    let known = RESPONSE_TYPES.iter().find(|(name, _)| *name == request_type);
+    let common = decode_flat::<CommonFields>("the request", &json);
+    let mut call = UnaryCall {
+        server,
+        caller: NacosCaller { token: None, address, connection: connection.clone() },
+        json,
+        request_id: common.as_ref().map_or("", |it| text(&it.request_id)).to_owned(),
+        response_type: known.map_or("ErrorResponse", |(_, response)| response),
+    };
+    let result = match (known, common) {
+        (None, _) => Err(Error::Unsupported(request_type)),
+        (Some(_), Err(error)) => Err(error),
+        (Some(_), Ok(_)) => server.unless_stopped(call.run(&request_type, &token)).await,
+    };
+    count_request("grpc", result.as_ref().err());
+    result.unwrap_or_else(|error| call.failure(&error))
+}
+
+impl UnaryCall<'_> {
+    async fn run(&mut self, request_type: &str, token: &str) -> Result<Payload, Error> {
+        let (api, connection) = (&self.server.api, self.caller.connection.id());
+        if request_type == "ServerCheckRequest" {
+            return Ok(self.success(json!({"connectionId": connection.to_string(), "supportAbilityNegotiation": true})));
+        }
+        let stream = self.server.streams.find(connection).await?;
+        if request_type == "HealthCheckRequest" {
+            return Ok(self.success(()));
+        }
+        // Unknown tokens are rejected before lists are decoded.
+        self.caller.token = api.parse_token(token)?;
+        api.authorize(self.caller.token.as_ref()).await?;
+        match request_type {
+            "InstanceRequest" => self.change_instance(None).await,
+            "PersistentInstanceRequest" => self.change_instance(Some(false)).await,
+            "BatchInstanceRequest" => self.register_batch().await,
+            "SubscribeServiceRequest" => self.subscribe(&stream).await,
+            "ServiceQueryRequest" => self.query_service().await,
+            "ServiceListRequest" => self.list_services().await,
+            "ConfigQueryRequest" => self.query_config().await,
+            "ConfigPublishRequest" => self.publish_config().await,
+            "ConfigRemoveRequest" => self.config_name()?.remove(api, &self.caller).await.map(|()| self.success(())),
+            "ConfigBatchListenRequest" => self.listen(&stream).await,
+            other => Err(Error::Unsupported(other.to_owned())),
+        }
+    }
+
+    async fn change_instance(&self, ephemeral: Option<bool>) -> Result<Payload, Error> {
+        let InstanceFields { operation, instance, .. } = decode_bounded("the request", &self.json)?;
+        let mut instance = instance.ok_or_else(|| Error::missing("instance"))?;
+        instance.ephemeral = ephemeral.or(instance.ephemeral);
+        let (registry, caller) = (&self.server.registry, &self.caller);
+        let service = &self.fields::<ServiceFields>()?.service()?;
+        match (operation.as_str(), instance.is_ephemeral()) {
+            ("registerInstance", true) => registry.register_on_connection(caller, service, &[instance]).await?,
+            ("deregisterInstance", true) => registry.deregister_on_connection(caller, service, &instance).await?,
+            ("registerInstance", false) => registry.change(caller, InstanceAction::Register, service, instance).await?,
+            ("deregisterInstance", false) => {
+                registry.change(caller, InstanceAction::Deregister, service, instance).await?
+            }
+            _ => return Err(Error::Invalid("type must be registerInstance or deregisterInstance".to_owned())),
+        }
+        Ok(self.success(json!({"type": operation})))
+    }
+
+    async fn register_batch(&self) -> Result<Payload, Error> {
+        let InstanceFields { operation, instances, .. } = decode_bounded("the request", &self.json)?;
+        if operation != "batchRegisterInstance" {
+            return Err(Error::Invalid("type must be batchRegisterInstance".to_owned()));
+        }
+        let (service, instances) =
+            (self.fields::<ServiceFields>()?.service()?, instances.ok_or_else(|| Error::missing("instances"))?);
+        self.server.registry.register_on_connection(&self.caller, &service, &instances).await?;
+        Ok(self.success(json!({"type": operation})))
+    }
+
+    /// A subscription stays even if its list cannot be read now, because not all clients repeat the request.
+    async fn subscribe(&self, stream: &NacosStream) -> Result<Payload, Error> {
+        let fields: ServiceFields = self.fields()?;
+        let selection =
+            HostSelection::new(&fields.service()?, &fields.service_name, &fields.group_name, text(&fields.clusters))?;
+        let subscribe = || self.server.services.subscribe(&selection.source, &self.caller);
+        let subject = PushSubject::Service(selection.clone());
+        if fields.subscribe == Some(true) {
+            stream.subscribe(subject, service_pushes(selection.clone(), subscribe().await?)).await?;
+        } else {
+            stream.unsubscribe(&subject);
+        }
+        self.respond_with_hosts(&selection, subscribe().await?).await
+    }
+
+    async fn query_service(&self) -> Result<Payload, Error> {
+        let fields: ServiceFields = self.fields()?;
+        let mut selection =
+            HostSelection::new(&fields.service()?, &fields.service_name, &fields.group_name, text(&fields.cluster))?;
+        selection.healthy_only = fields.healthy_only.unwrap_or(false);
+        self.respond_with_hosts(&selection, self.server.services.poll(&selection.source, &self.caller).await?).await
+    }
+
+    async fn respond_with_hosts(
+        &self,
+        selection: &HostSelection,
+        mut watch: WatchSubscription<HostList>,
+    ) -> Result<Payload, Error> {
+        let (hosts, timestamp_ms) = watch.current().await?;
+        Ok(self.success(ServiceInfoField { service_info: hosts.select(selection, timestamp_ms) }))
+    }
+
+    async fn list_services(&self) -> Result<Payload, Error> {
+        let ServiceFields { namespace, group_name, page_no, page_size, .. } = self.fields()?;
+        let (group, token) = (ServiceGroup::new(&namespace, &group_name)?, self.caller.token.as_ref());
+        let (count, names) = list_services(&self.server.api, token, &group, page_no, page_size).await?;
+        Ok(self.success(json!({"count": count, "serviceNames": names})))
+    }
+
+    async fn query_config(&self) -> Result<Payload, Error> {
+        let content = self.config_name()?.get(&self.server.api, &self.caller).await?;
+        Ok(self.success(json!({
+            "md5": content.md5(),
+            "content": content.text,
+            "contentType": "text",
+            "lastModified": next_timestamp_ms(),
+            "encryptedDataKey": "",
+        })))
+    }
+
+    async fn publish_config(&self) -> Result<Payload, Error> {
+        let fields: PublishFields = self.fields()?;
+        if fields.is_variant() {
+            return Err(Error::Invalid(
+                "tag and betaIps are not supported: a configuration has only one version".into(),
+            ));
+        }
+        self.config_name()?.publish(&self.server.api, &self.caller, fields.content, &fields.cas_md5).await?;
+        Ok(self.success(()))
+    }
+
+    /// Like [`UnaryCall::subscribe`], keeps the subscriptions even if the response is an error.
+    async fn listen(&self, stream: &NacosStream) -> Result<Payload, Error> {
+        let ListenFields { listen, config_listen_contexts } = decode_bounded("the request", &self.json)?;
+        let entries = limit_entries(config_listen_contexts.into_iter().map(|it| (it.name(), it.md5)))?;
+        if listen == Some(false) {
+            let names = entries.into_iter().filter_map(|(name, _)| name.ok());
+            names.for_each(|name| stream.unsubscribe(&PushSubject::Config(name)));
+            return Ok(self.success(json!({"changedConfigs": []})));
+        }
+        let subscribe = |name| async move { self.server.configs.subscribe(&name, &self.caller).await };
+        let mut listeners = ConfigListeners::subscribe(entries, subscribe).await;
+        let changed = listeners.changed().await;
+        for ListenedConfig { name, subscription, .. } in listeners.configs {
+            stream.subscribe(PushSubject::Config(name.clone()), config_pushes(name, subscription)).await?;
+        }
+        Ok(self.success(json!({"changedConfigs": changed?})))
+    }
+
+    /// Decodes a group of fields that has no lists or maps.
+    fn fields<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        decode_flat("the request", &self.json)
+    }
+
+    fn config_name(&self) -> Result<ConfigName, Error> {
+        self.fields::<ConfigNameFields>()?.name()
+    }
+
+    fn success(&self, fields: impl Serialize) -> Payload {
+        let request_id = self.request_id.as_str();
+        Payload::new(
+            self.response_type,
+            &CallResponse { result_code: 200, error_code: 0, success: true, request_id, fields },
+        )
+    }
+
+    /// Clients treat an `ErrorResponse` as a reason to retry, and the call's own response type as final.
+    fn failure(&self, error: &Error) -> Payload {
+        let (error_code, response_type) = match error {
+            Error::NotFound(_) if self.response_type == "ConfigQueryResponse" => (300, self.response_type),
+            Error::Denied(_) => (403, self.response_type),
+            Error::NoStream => (301, "ErrorResponse"),
+            Error::Unsupported(_) => (302, "ErrorResponse"),
+            Error::Invalid(_) => (400, "ErrorResponse"),
+            Error::NotFound(_) | Error::Failed(_) => (500, "ErrorResponse"),
+        };
+        let (request_id, mut fields) = (self.request_id.as_str(), json!({"message": error.to_string()}));
+        if response_type == "ServiceListResponse" {
+            // The Python client cannot decode the response without these.
+            (fields["count"], fields["serviceNames"]) = (json!(0), json!([]));
+        }
+        Payload::new(response_type, &CallResponse { result_code: 500, error_code, success: false, request_id, fields })
+    }
+}

@@ -1,0 +1,36 @@
+//! The interface to the agent that runs the Nacos server.
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::{Request, Response};
+use tribune_core::acl::TokenSecret;
+
+use crate::registry::{ForwardOutcome, ForwardedChange};
+
+/// The agent that runs the Nacos server.
+#[async_trait]
+pub trait NacosHost: Send + Sync + 'static {
+    /// Returns the name of the agent's node.
+    fn node_name(&self) -> &str;
+
+    /// Returns the token for requests that have none.
+    fn default_token(&self) -> Option<TokenSecret>;
+
+    /// Returns why the agent's configuration would reject a `PUT` of this API path from `client`, if it would.
+    fn write_refusal(&self, path: &str, client: IpAddr) -> Option<&'static str>;
+
+    /// Returns whether a node's agent has been failed for longer than applications have to move to another.
+    fn has_long_failed(&self, node: &str) -> bool;
+
+    /// Handles a request to the agent's HTTP API.
+    async fn call_api(&self, request: Request<Bytes>) -> Response<Bytes>;
+
+    /// Returns how many blocking queries the Nacos server may keep open.
+    fn watches_max(&self) -> usize;
+
+    /// On a server, passes a change to [`NacosServer::apply_forwarded`](crate::NacosServer::apply_forwarded) on all
+    /// other live servers. Returns the node names and outcomes of those that responded in time.
+    async fn forward(&self, change: &ForwardedChange) -> Vec<(String, ForwardOutcome)>;
+}

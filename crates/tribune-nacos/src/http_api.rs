@@ -1,0 +1,129 @@
+//! The HTTP API of Nacos 1, and the login that all versions use.
+
+mod listener;
+mod naming;
+mod parameters;
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http_body_util::Full;
+use serde::Serialize;
+use serde_json::json;
+use tribune_net::{ClientAddress, RequestBody, collect_body};
+
+use crate::agent_api::NacosCaller;
+use crate::error::{Error, count_request};
+use crate::names::ConfigName;
+use crate::registry::InstanceAction;
+use crate::server::{BODY_BYTES_MAX, BODY_TIMEOUT, NacosServer};
+use parameters::RequestParameters;
+
+/// Seconds after which clients log in again, as in Nacos. The token itself does not expire then.
+const LOGIN_TTL_SECONDS: u32 = 18_000;
+
+const LOGIN_PATHS: [&str; 3] = ["/nacos/v3/auth/user/login", "/nacos/v1/auth/users/login", "/nacos/v1/auth/login"];
+
+type HttpResponse = Response<Full<Bytes>>;
+
+pub(crate) async fn answer(server: &NacosServer, request: Request<RequestBody>) -> HttpResponse {
+    let result = server.unless_stopped(route(server, request)).await;
+    count_request("http", result.as_ref().err());
+    result.unwrap_or_else(|error| {
+        let mut response = text_response(error.to_string());
+        *response.status_mut() = match error {
+            Error::Invalid(_) => StatusCode::BAD_REQUEST,
+            Error::Denied(_) => StatusCode::FORBIDDEN,
+            Error::NotFound(_) | Error::Unsupported(_) => StatusCode::NOT_FOUND,
+            Error::NoStream | Error::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        response
+    })
+}
+
+async fn route(server: &NacosServer, request: Request<RequestBody>) -> Result<HttpResponse, Error> {
+    let (address, connection) = (client_address(&request), request.body().connection());
+    let (head, body) = request.into_parts();
+    let body =
+        collect_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(|error| Error::Invalid(error.to_string()))?;
+    let parameters = &RequestParameters::new(&head, &body)?;
+    drop(body);
+    let (method, path) = (head.method.as_str(), head.uri.path());
+    if method == "POST" && LOGIN_PATHS.contains(&path) {
+        return log_in(server, parameters).await;
+    }
+    let caller =
+        &NacosCaller { token: server.api.parse_token(parameters.text_or_header("accessToken"))?, address, connection };
+    let change = async |action| naming::change_instance(server, caller, action, parameters).await;
+    match (method, path.strip_prefix("/nacos/v1/").unwrap_or_default()) {
+        ("POST", "ns/instance") => change(InstanceAction::Register).await,
+        ("PUT", "ns/instance") => change(InstanceAction::Update).await,
+        ("DELETE", "ns/instance") => change(InstanceAction::Deregister).await,
+        ("PUT", "ns/instance/beat") => naming::beat(server, caller, parameters).await,
+        ("GET", "ns/instance/list") => naming::list_instances(server, caller, parameters).await,
+        ("GET", "ns/service/list") => naming::list_services(server, caller, parameters).await,
+        ("GET", "ns/operator/metrics") => json_response(&json!({"status": "UP"})),
+        ("GET", "cs/configs") => {
+            let content = config_name(parameters)?.get(&server.api, caller).await?;
+            let mut response = text_response(content.text);
+            response.headers_mut().insert(HeaderName::from_static("config-type"), HeaderValue::from_static("text"));
+            Ok(response)
+        }
+        ("POST", "cs/configs") => {
+            let (content, md5) = (parameters.text("content").to_owned(), parameters.text_or_header("casMd5"));
+            config_name(parameters)?.publish(&server.api, caller, content, md5).await?;
+            json_response(&true)
+        }
+        ("DELETE", "cs/configs") => {
+            config_name(parameters)?.remove(&server.api, caller).await?;
+            json_response(&true)
+        }
+        ("POST", "cs/configs/listener") => listener::listen(server, caller, parameters).await.map(text_response),
+        _ => Err(Error::Unsupported(format!("{method} {path}"))),
+    }
+}
+
+/// The password is the secret of a token, and also serves as the access token.
+async fn log_in(server: &NacosServer, parameters: &RequestParameters<'_>) -> Result<HttpResponse, Error> {
+    let token = server.api.parse_token(parameters.text("password"))?;
+    if server.api.has_access_control() {
+        let missing = || Error::Denied("the password must be the secret of an ACL token".to_owned());
+        server.api.authorize(Some(token.as_ref().ok_or_else(missing)?)).await?;
+    }
+    // Also without ACLs, because clients keep the token for hours and ACLs may be enabled meanwhile.
+    let token = parameters.get("password").unwrap_or("anonymous");
+    let username = parameters.text("username");
+    json_response(
+        &json!({"accessToken": token, "tokenTtl": LOGIN_TTL_SECONDS, "globalAdmin": false, "username": username}),
+    )
+}
+
+fn config_name(parameters: &RequestParameters<'_>) -> Result<ConfigName, Error> {
+    // Serving or replacing the main content instead would defeat the purpose of these variants.
+    if let Some(variant) = ["tag", "betaIps"].into_iter().find(|name| !parameters.text_or_header(name).is_empty()) {
+        return Err(Error::Invalid(format!("{variant} is not supported: a configuration has only one version")));
+    }
+    ConfigName::new(parameters.text("tenant"), parameters.text("group"), parameters.text("dataId"))
+}
+
+pub(crate) fn client_address<B>(request: &Request<B>) -> IpAddr {
+    request.extensions().get::<ClientAddress>().map_or(Ipv4Addr::UNSPECIFIED.into(), |client| client.0)
+}
+
+fn text_response(text: String) -> HttpResponse {
+    typed_response("text/plain;charset=UTF-8", text)
+}
+
+fn json_response(value: &impl Serialize) -> Result<HttpResponse, Error> {
+    let text = serde_json::to_string(value).map_err(|error| Error::Failed(error.to_string()))?;
+    Ok(typed_response("application/json;charset=UTF-8", text))
+}
+
+fn typed_response(content_type: &'static str, body: String) -> HttpResponse {
+    let mut response = Response::new(Full::from(body));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}

@@ -1,0 +1,239 @@
+//! An instance as a client sends it, and its registration in the catalog.
+
+use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tribune_core::ephemeral::{EPHEMERAL_KEY, is_ephemeral};
+use tribune_core::{
+    CheckDefinition, CheckId, CheckSpec, HealthStatus, InstanceId, ServiceInstance, ServiceName, ServiceWeights,
+};
+
+use crate::error::Error;
+use crate::names::{DEFAULT_CLUSTER, or_default};
+
+/// The metadata keys that hold an instance's other fields. Clients can neither set nor see them.
+pub(crate) const RESERVED_PREFIX: &str = "nacos-";
+pub(crate) const CLUSTER_KEY: &str = "nacos-cluster";
+pub(crate) const ENABLED_KEY: &str = "nacos-enabled";
+pub(crate) const WEIGHT_KEY: &str = "nacos-weight";
+
+/// The ID prefix of the check that excludes a disabled instance from DNS.
+pub(crate) const DISABLED_CHECK_PREFIX: &str = "nacos-disabled:";
+
+/// Maximum weight, as in Nacos.
+pub(crate) const WEIGHT_MAX: f64 = 10_000.0;
+
+/// Maximum total size of the keys and values in an instance's metadata, and maximum number of keys.
+const METADATA_BYTES_MAX: usize = 64 * 1024;
+const METADATA_KEYS_MAX: usize = 4096;
+
+/// Interval and timeout of a persistent instance's TCP check.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An instance as a client sends it. Absent fields have their default, or their current value in an update.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NacosInstance {
+    pub(crate) ip: Option<String>,
+    pub(crate) port: Option<u16>,
+    pub(crate) cluster_name: Option<String>,
+    pub(crate) weight: Option<f64>,
+    pub(crate) healthy: Option<bool>,
+    pub(crate) enabled: Option<bool>,
+    pub(crate) ephemeral: Option<bool>,
+    pub(crate) metadata: Option<BTreeMap<String, Option<String>>>,
+}
+
+/// An instance in the catalog's terms.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct InstanceRegistration {
+    pub(crate) instance: ServiceInstance,
+    pub(crate) checks: Vec<CheckSpec>,
+}
+
+impl NacosInstance {
+    pub(crate) fn is_ephemeral(&self) -> bool {
+        self.ephemeral.unwrap_or(true)
+    }
+
+    /// Returns the instance's ID, `<service>-<ip>-<port>-<cluster>`.
+    pub(crate) fn id(&self, service: &ServiceName) -> Result<InstanceId, Error> {
+        let ((ip, port), cluster) = (self.address()?, self.cluster());
+        if cluster.contains(',') {
+            return Err(Error::Invalid("clusterName must not contain a comma".to_owned()));
+        }
+        Ok(InstanceId::new(format!("{service}-{ip}-{port}-{cluster}"))?)
+    }
+
+    /// Fills in the fields that an update omits. An update cannot change whether the instance is ephemeral.
+    pub(crate) fn applied_to(&self, current: &ServiceInstance) -> Self {
+        let own = current.meta.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX));
+        let metadata = || own.map(|(key, value)| (key.to_string(), Some(value.to_string()))).collect();
+        Self {
+            weight: self.weight.or_else(|| current.meta.get(WEIGHT_KEY)?.parse().ok()),
+            enabled: self.enabled.or_else(|| current.meta.get(ENABLED_KEY)?.parse().ok()),
+            ephemeral: Some(is_ephemeral(current)),
+            metadata: Some(self.metadata.clone().unwrap_or_else(metadata)),
+            ..self.clone()
+        }
+    }
+
+    /// Validates the instance and converts it.
+    pub(crate) fn to_registration(&self, service: &ServiceName) -> Result<InstanceRegistration, Error> {
+        let (id, (ip, port), cluster) = (self.id(service)?, self.address()?, self.cluster());
+        let (weight, enabled) = (self.weight.unwrap_or(1.0), self.enabled.unwrap_or(true));
+        if !(0.0..=WEIGHT_MAX).contains(&weight) {
+            return Err(Error::Invalid(format!("weight must be between 0 and {WEIGHT_MAX}")));
+        }
+        let fields = [
+            (CLUSTER_KEY, cluster.to_owned()),
+            (ENABLED_KEY, enabled.to_string()),
+            (EPHEMERAL_KEY, self.is_ephemeral().to_string()),
+            (WEIGHT_KEY, weight.to_string()),
+        ];
+        let meta = self.checked_metadata()?.into_iter().chain(fields.iter().map(|(key, value)| (*key, value.as_str())));
+        let dns_weight = (weight.ceil() as u16).max(1);
+        let instance = ServiceInstance {
+            tags: (cluster != DEFAULT_CLUSTER).then(|| cluster.into()).into_iter().collect(),
+            address: ip.into(),
+            port,
+            meta: meta.map(|(key, value)| (key.into(), value.into())).collect(),
+            weights: ServiceWeights { passing: dns_weight, warning: dns_weight },
+            ..ServiceInstance::new(id.clone(), service.clone())
+        };
+        // Built in any case, so that a name that is too long for it is rejected before the instance has to be disabled.
+        let disabled = self.disabled_check(&id)?;
+        let checks = [Some(self.liveness_check(&id)?), (weight == 0.0 || !enabled).then_some(disabled)];
+        Ok(InstanceRegistration { instance, checks: checks.into_iter().flatten().collect() })
+    }
+
+    fn address(&self) -> Result<(&str, u16), Error> {
+        let ip = self.ip.as_deref().filter(|ip| !ip.is_empty()).ok_or_else(|| Error::missing("ip"))?;
+        if !ip.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_%[]".contains(&byte)) {
+            return Err(Error::Invalid("ip must be an IP address or a host name".to_owned()));
+        }
+        // Spring Cloud Alibaba puts IPv6 addresses in brackets.
+        let plain = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).filter(|ip| !ip.is_empty());
+        Ok((plain.unwrap_or(ip), self.port.ok_or_else(|| Error::missing("port"))?))
+    }
+
+    fn cluster(&self) -> &str {
+        or_default(self.cluster_name.as_deref().unwrap_or_default(), DEFAULT_CLUSTER)
+    }
+
+    fn checked_metadata(&self) -> Result<Vec<(&str, &str)>, Error> {
+        let entries = self.metadata.iter().flatten().filter_map(|(key, value)| Some((key.as_str(), value.as_deref()?)));
+        let entries: Vec<_> = entries.collect();
+        if entries.iter().any(|(key, _)| key.starts_with(RESERVED_PREFIX)) {
+            return Err(Error::Invalid(format!("metadata keys that start with {RESERVED_PREFIX} are reserved")));
+        }
+        let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if bytes > METADATA_BYTES_MAX || self.metadata.iter().flatten().count() > METADATA_KEYS_MAX {
+            let limits = format!("{METADATA_BYTES_MAX} bytes and {METADATA_KEYS_MAX} keys");
+            return Err(Error::Invalid(format!("metadata must have at most {limits}")));
+        }
+        Ok(entries)
+    }
+
+    fn liveness_check(&self, id: &InstanceId) -> Result<CheckSpec, Error> {
+        let mut check = CheckSpec::new(liveness_check_id(id)?, "Nacos instance", CheckDefinition::default());
+        if self.is_ephemeral() || self.healthy != Some(false) {
+            check.status = HealthStatus::Passing;
+        }
+        if !self.is_ephemeral() {
+            let (ip, port) = self.address()?;
+            let target = if ip.parse::<Ipv6Addr>().is_ok() { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") };
+            check.definition.tcp = target.into();
+            (check.definition.interval, check.definition.timeout) = (Some(PROBE_INTERVAL), Some(PROBE_INTERVAL));
+        }
+        Ok(check)
+    }
+
+    fn disabled_check(&self, id: &InstanceId) -> Result<CheckSpec, Error> {
+        // A saved check needs a definition. A TTL that nobody renews keeps it critical.
+        let ttl = (!self.is_ephemeral()).then_some(PROBE_INTERVAL);
+        let id = CheckId::new(format!("{DISABLED_CHECK_PREFIX}{id}"))?;
+        let check =
+            CheckSpec::new(id, "Nacos instance disabled", CheckDefinition { ttl, ..CheckDefinition::default() });
+        Ok(CheckSpec { notes: "The instance is disabled or has weight 0.".into(), ..check })
+    }
+}
+
+/// Returns the ID of the check that says whether an instance is alive.
+pub(crate) fn liveness_check_id(id: &InstanceId) -> Result<CheckId, Error> {
+    Ok(CheckId::new(format!("nacos:{id}"))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn convert(mut fields: Value) -> Result<InstanceRegistration, Error> {
+        for (key, value) in [("ip", json!("10.0.0.9")), ("port", json!(80))] {
+            fields.as_object_mut().unwrap().entry(key).or_insert(value);
+        }
+        serde_json::from_value::<NacosInstance>(fields).unwrap().to_registration(&ServiceName::new("web").unwrap())
+    }
+
+    #[test]
+    fn fields_become_tags_weights_and_metadata() {
+        let fields = json!({"clusterName": "east", "weight": 2.5, "metadata": {"a.b": "c", "none": null}});
+        let InstanceRegistration { instance, checks } = convert(fields).unwrap();
+        assert_eq!((instance.id.as_str(), &instance.tags[..]), ("web-10.0.0.9-80-east", &["east".into()][..]));
+        assert_eq!(instance.weights, ServiceWeights { passing: 3, warning: 3 });
+        let meta: Vec<String> = instance.meta.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        assert_eq!(
+            meta,
+            ["a.b=c", "nacos-cluster=east", "nacos-enabled=true", "nacos-ephemeral=true", "nacos-weight=2.5"]
+        );
+        assert_eq!(checks.iter().map(|it| it.status).collect::<Vec<_>>(), [HealthStatus::Passing]);
+    }
+
+    #[test]
+    fn an_instance_without_traffic_gets_a_critical_check() {
+        for fields in [json!({"weight": 0}), json!({"enabled": false}), json!({"enabled": false, "ephemeral": false})] {
+            let check = convert(fields).unwrap().checks.pop().unwrap();
+            assert_eq!(
+                (check.id.as_str(), check.status),
+                ("nacos-disabled:web-10.0.0.9-80-DEFAULT", HealthStatus::Critical)
+            );
+        }
+    }
+
+    #[test]
+    fn a_persistent_instance_is_probed() {
+        for ip in ["::1", "[::1]"] {
+            let checks = convert(json!({"ip": ip, "ephemeral": false})).unwrap().checks;
+            assert_eq!(checks[0].definition.tcp, "[::1]:80");
+        }
+    }
+
+    #[test]
+    fn invalid_fields_are_rejected() {
+        for fields in [
+            json!({"ip": ""}),
+            json!({"ip": "a b"}),
+            json!({"port": null}),
+            json!({"weight": -1}),
+            json!({"weight": 10_001}),
+            json!({"clusterName": "a,b"}),
+            json!({"clusterName": "x".repeat(490)}),
+            json!({"metadata": {"nacos-ephemeral": "false"}}),
+            json!({"metadata": {"a": "x".repeat(METADATA_BYTES_MAX)}}),
+        ] {
+            assert!(matches!(convert(fields.clone()), Err(Error::Invalid(_))), "{fields}");
+        }
+    }
+
+    #[test]
+    fn an_update_keeps_the_fields_that_it_omits() {
+        let current = convert(json!({"weight": 3, "ephemeral": false, "metadata": {"a": "b"}})).unwrap().instance;
+        let updated = NacosInstance { enabled: Some(false), ..NacosInstance::default() }.applied_to(&current);
+        let expected = json!({"weight": 3, "enabled": false, "ephemeral": false, "metadata": {"a": "b"}});
+        assert_eq!(updated, serde_json::from_value(expected).unwrap());
+    }
+}

@@ -1,0 +1,200 @@
+//! Maps Nacos names to service names and keys. Names are kept as the client spelled them, because clients use the
+//! names in a response as cache keys.
+
+use serde::Serialize;
+use tribune_core::reconcile::SERVER_INSTANCE;
+use tribune_core::{FoldedName, NAME_BYTES_MAX, ServiceName};
+
+use crate::error::Error;
+
+pub(crate) const DEFAULT_CLUSTER: &str = "DEFAULT";
+const DEFAULT_GROUP: &str = "DEFAULT_GROUP";
+const DEFAULT_NAMESPACE: &str = "public";
+
+/// What follows a namespace and a group in a catalog name.
+const NAMESPACE_END: &str = "--";
+const GROUP_END: &str = "__";
+
+/// A group in a namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct ServiceGroup {
+    /// The common prefix of the group's services in the catalog.
+    prefix: String,
+    name: String,
+}
+
+/// A service as a Nacos client names it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct NacosService {
+    group: ServiceGroup,
+    name: String,
+}
+
+/// Where the instances of a service come from. It is the same for all spellings of a name.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum ServiceSource {
+    Local(FoldedName),
+    Remote { service: FoldedName, datacenter: FoldedName },
+    PreparedQuery(FoldedName),
+}
+
+/// A configuration as a Nacos client names it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ConfigName {
+    pub(crate) tenant: String,
+    pub(crate) group: String,
+    pub(crate) data_id: String,
+}
+
+impl ServiceGroup {
+    pub(crate) fn new(namespace: &str, group: &str) -> Result<Self, Error> {
+        check_name("namespace", namespace)?;
+        check_name("groupName", group)?;
+        let name = or_default(group, DEFAULT_GROUP);
+        let parts = [(namespace, DEFAULT_NAMESPACE, NAMESPACE_END), (name, DEFAULT_GROUP, GROUP_END)];
+        let parts =
+            parts.into_iter().filter(|(part, default, _)| !part.is_empty() && !part.eq_ignore_ascii_case(default));
+        Ok(Self { prefix: parts.flat_map(|(part, _, end)| [part, end]).collect(), name: name.to_owned() })
+    }
+
+    /// Returns the Nacos name of a catalog service, if it belongs to this group.
+    pub(crate) fn member_name<'a>(&self, service: &'a str) -> Option<&'a str> {
+        let (prefix, name) = service.split_at_checked(self.prefix.len())?;
+        let is_member = FoldedName::new(prefix) == FoldedName::new(&self.prefix)
+            && !(name.is_empty() || name.contains(NAMESPACE_END) || name.contains(GROUP_END));
+        (is_member && service != SERVER_INSTANCE).then_some(name)
+    }
+}
+
+impl NacosService {
+    /// `service` is a plain name, or `<group>@@<service>`, which overrides `group`.
+    pub(crate) fn new(namespace: &str, group: &str, service: &str) -> Result<Self, Error> {
+        let (group, name) = service.split_once("@@").unwrap_or((group, service));
+        if name.is_empty() {
+            return Err(Error::missing("serviceName"));
+        }
+        let service = Self { group: ServiceGroup::new(namespace, group)?, name: name.to_owned() };
+        ServiceName::new(service.in_catalog(name))?;
+        Ok(service)
+    }
+
+    pub(crate) fn group(&self) -> &str {
+        &self.group.name
+    }
+
+    /// Returns `<group>@@<service>`.
+    pub(crate) fn grouped_name(&self) -> String {
+        format!("{}@@{}", self.group.name, self.name)
+    }
+
+    pub(crate) fn source(&self) -> ServiceSource {
+        let labels: Vec<&str> = self.name.rsplitn(4, '.').collect();
+        match labels[..] {
+            ["consul", datacenter, "service", service] if !datacenter.is_empty() && !service.is_empty() => {
+                ServiceSource::Remote {
+                    service: FoldedName::new(&self.in_catalog(service)),
+                    datacenter: FoldedName::new(datacenter),
+                }
+            }
+            _ => match self.name.strip_suffix(".query.consul").filter(|query| !query.is_empty()) {
+                Some(query) => ServiceSource::PreparedQuery(FoldedName::new(query)),
+                None => ServiceSource::Local(FoldedName::new(&self.in_catalog(&self.name))),
+            },
+        }
+    }
+
+    /// Returns the catalog name under which instances are registered.
+    pub(crate) fn writable_name(&self) -> Result<ServiceName, Error> {
+        match self.source() {
+            ServiceSource::Local(_) => Ok(ServiceName::new(self.in_catalog(&self.name))?),
+            _ => Err(Error::Invalid(format!("{} is read-only: it names another datacenter or a query", self.name))),
+        }
+    }
+
+    fn in_catalog(&self, name: &str) -> String {
+        format!("{}{name}", self.group.prefix)
+    }
+}
+
+impl ConfigName {
+    pub(crate) fn new(tenant: &str, group: &str, data_id: &str) -> Result<Self, Error> {
+        if data_id.is_empty() {
+            return Err(Error::missing("dataId"));
+        }
+        for (field, text) in [("tenant", tenant), ("group", group), ("dataId", data_id)] {
+            check_name(field, text)?;
+            if text.contains('/') || matches!(text, "." | "..") {
+                return Err(Error::Invalid(format!("{field} must not contain a slash, or be . or ..")));
+            }
+        }
+        Ok(Self { tenant: tenant.to_owned(), group: group.to_owned(), data_id: data_id.to_owned() })
+    }
+
+    /// Returns the parts of the key that holds the content.
+    pub(crate) fn key_parts(&self) -> [&str; 4] {
+        ["nacos", or_default(&self.tenant, DEFAULT_NAMESPACE), or_default(&self.group, DEFAULT_GROUP), &self.data_id]
+    }
+}
+
+pub(crate) fn or_default<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
+/// Rejects a name that is too long or has control characters.
+pub(crate) fn check_name(field: &str, text: &str) -> Result<(), Error> {
+    if text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
+        return Err(Error::Invalid(format!(
+            "{field} must have at most {NAME_BYTES_MAX} bytes and no control characters"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_map_to_catalog_names() {
+        let local = |name: &str| ServiceSource::Local(FoldedName::new(name));
+        let remote = ServiceSource::Remote { service: FoldedName::new("dev--a.b"), datacenter: FoldedName::new("dc2") };
+        for (namespace, group, service, expected) in [
+            ("", "", "web", local("web")),
+            ("public", "default_GROUP", "Web", local("web")),
+            ("", "pay", "web", local("pay__web")),
+            ("dev", "", "web", local("dev--web")),
+            ("dev", "other", "pay@@web", local("dev--pay__web")),
+            ("", "", "providers:a.b.C::", local("providers:a.b.C::")),
+            ("dev", "", "a.b.service.dc2.consul", remote),
+            ("dev", "pay", "near.query.consul", ServiceSource::PreparedQuery(FoldedName::new("near"))),
+        ] {
+            assert_eq!(NacosService::new(namespace, group, service).unwrap().source(), expected);
+        }
+        for service in ["", "pay@@", "a\nb", &"x".repeat(513)] {
+            assert!(NacosService::new("", "", service).is_err(), "{service:?}");
+        }
+        assert!(NacosService::new("", "", "web.service.dc2.consul").unwrap().writable_name().is_err());
+    }
+
+    #[test]
+    fn a_group_lists_only_its_own_services() {
+        let catalog = ["consul", "web", "pay__api", "DEV--db", "dev--", "dev--pay__cart", "é"];
+        let list = |namespace, group| {
+            let group = ServiceGroup::new(namespace, group).unwrap();
+            catalog.iter().filter_map(|name| group.member_name(name)).collect::<Vec<_>>()
+        };
+        assert_eq!(list("", ""), ["web", "é"]);
+        assert_eq!(list("", "pay"), ["api"]);
+        assert_eq!(list("dev", ""), ["db"]);
+        assert_eq!(list("dev", "pay"), ["cart"]);
+    }
+
+    #[test]
+    fn a_configuration_cannot_name_another_key() {
+        assert_eq!(ConfigName::new("", "", "a").unwrap().key_parts().join("/"), "nacos/public/DEFAULT_GROUP/a");
+        for (tenant, group, data_id) in [("a/b", "g", "d"), ("..", "g", "d"), ("t", ".", "d"), ("t", "g", "")] {
+            assert!(ConfigName::new(tenant, group, data_id).is_err());
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! The Nacos server of one agent: the state that both ports share, and its background work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Full;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tribune_core::Authorizer;
+use tribune_local::LocalAgent;
+use tribune_net::RequestBody;
+
+use crate::agent_api::AgentApi;
+use crate::error::Error;
+use crate::grpc_api::{self, OpenStreams};
+use crate::host::NacosHost;
+use crate::http_api;
+use crate::names::{ConfigName, ServiceSource};
+use crate::registry::{ForwardOutcome, ForwardedChange, InstanceRegistry};
+use crate::watch_quota::WatchQuota;
+use crate::watches::SharedWatches;
+
+/// Clients add this to the HTTP port to get the gRPC port.
+pub const GRPC_PORT_OFFSET: u16 = 1000;
+
+/// Maximum size of a request body: a configuration of the default maximum size, even if every byte is escaped.
+pub(crate) const BODY_BYTES_MAX: usize = 4 << 20;
+/// Timeout for receiving a request body.
+pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The step in which heartbeat timeouts advance.
+const TICK: Duration = Duration::from_millis(500);
+
+/// Serves the Nacos protocols for one agent.
+pub struct NacosServer {
+    pub(crate) api: AgentApi,
+    pub(crate) registry: InstanceRegistry,
+    pub(crate) services: SharedWatches<ServiceSource>,
+    pub(crate) configs: SharedWatches<ConfigName>,
+    pub(crate) streams: OpenStreams,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+}
+
+/// The current load of a Nacos server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NacosStats {
+    /// Number of gRPC clients.
+    pub connections: usize,
+    /// Number of ephemeral instances that this agent holds.
+    pub ephemeral_instances: usize,
+    /// Number of services and configurations that clients follow, counted once per token.
+    pub watches: usize,
+}
+
+impl NacosServer {
+    /// Creates a server. When `stop` is cancelled it disconnects its clients, but leaves their instances registered.
+    pub fn new(
+        host: Arc<dyn NacosHost>,
+        authorizer: Arc<dyn Authorizer>,
+        agent: LocalAgent,
+        stop: CancellationToken,
+    ) -> Self {
+        let quota = WatchQuota::new(host.watches_max());
+        let (api, tasks) = (AgentApi::new(host, authorizer), TaskTracker::new());
+        Self {
+            registry: InstanceRegistry::new(api.clone(), agent),
+            services: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
+            configs: SharedWatches::new(api.clone(), quota.clone(), tasks.clone(), stop.clone()),
+            streams: OpenStreams::default(),
+            api,
+            tasks,
+            stop,
+        }
+    }
+
+    /// Expires instances and idle watches until the server is stopped, then waits for its tasks.
+    pub async fn run(&self) {
+        // Steps are counted instead of measured, so that a pause of this process does not count against clients.
+        while self.stop.run_until_cancelled(sleep(TICK)).await.is_some() {
+            self.registry.expire_heartbeats(TICK);
+            self.services.release_idle();
+            self.configs.release_idle();
+        }
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Handles a request on the HTTP port.
+    pub async fn answer_http(&self, request: Request<RequestBody>) -> Response<Full<Bytes>> {
+        http_api::answer(self, request).await
+    }
+
+    /// Handles a request on the gRPC port.
+    pub async fn answer_grpc(self: &Arc<Self>, request: Request<RequestBody>) -> Response<tonic::body::Body> {
+        grpc_api::answer(self, request).await
+    }
+
+    /// Applies a change from another server if this one holds the instance. The change is authorized again.
+    pub async fn apply_forwarded(&self, change: &ForwardedChange) -> ForwardOutcome {
+        // After the stop, another server must take the instance over.
+        if self.stop.is_cancelled() { ForwardOutcome::NotHeld } else { self.registry.apply_forwarded(change).await }
+    }
+
+    /// Fails a request as soon as the server stops. The Python client never listens for changes again if it reconnects
+    /// while such a request is pending.
+    pub(crate) async fn unless_stopped<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.stop.run_until_cancelled(request).await.unwrap_or_else(|| Err(Error::stopping()))
+    }
+
+    /// Returns the current load.
+    pub fn stats(&self) -> NacosStats {
+        NacosStats {
+            connections: self.streams.count(),
+            ephemeral_instances: self.registry.ephemeral_count(),
+            watches: self.services.count() + self.configs.count(),
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Shared watches. All clients that follow one subject with one token share one blocking query, which also authorizes
+//! each result. A watch ends with its last subscriber.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tribune_core::Authority;
+use tribune_core::acl::TokenSecret;
+use tribune_net::{ClientConnection, MemoryReservation};
+
+use crate::agent_api::{AgentApi, NacosCaller};
+use crate::error::Error;
+use crate::service_info::next_timestamp_ms;
+use crate::watch_quota::{WatchPermit, WatchQuota};
+
+/// Approximate memory of a watch without its value, charged to the client that started it.
+const WATCH_BYTES: usize = 8 * 1024;
+/// Approximate memory of a subscription, charged to its client.
+const SUBSCRIPTION_BYTES: usize = 1024;
+
+/// Minimum interval between reads that return no new index. After errors it grows to the maximum.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// How long a watch is kept for clients that poll. Java clients poll at least once a minute.
+const LINGER_TIME: Duration = Duration::from_secs(65);
+/// The watches that are kept for that may use the quota divided by this.
+const LINGER_DIVISOR: usize = 8;
+
+/// Something that clients can follow.
+pub(crate) trait FollowedSubject: Clone + Eq + Hash + Send + Sync + 'static {
+    type Value: PartialEq + Send + Sync;
+
+    /// Fails if the caller certainly may not read the subject. Each read is authorized by the API as well.
+    fn check_access(&self, authority: &Authority) -> Result<(), Error>;
+
+    /// Returns how much of the quota a watch takes.
+    fn cost(&self) -> usize {
+        1
+    }
+
+    /// Reads the latest value, or, with `after`, waits for one that is newer than that reading.
+    fn read(
+        &self,
+        api: &AgentApi,
+        token: Option<&TokenSecret>,
+        after: Option<WatchPosition>,
+    ) -> impl Future<Output = Result<(Self::Value, WatchPosition), Error>> + Send;
+
+    /// Returns the approximate size of a value in memory.
+    fn bytes(value: &Self::Value) -> usize;
+}
+
+/// Where a blocking query continues.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WatchPosition {
+    pub(crate) index: u64,
+    /// Whether the value can change without the index, so that the query must not wait long.
+    pub(crate) depends_on_time: bool,
+}
+
+/// The watches of one kind of subject.
+pub(crate) struct SharedWatches<S: FollowedSubject> {
+    api: AgentApi,
+    running: Arc<Mutex<RunningWatches<S>>>,
+    /// Subscribers that stand in for polling clients between their requests.
+    lingering: moka::sync::Cache<WatchKey<S>, watch::Receiver<WatchState<S::Value>>>,
+    quota: WatchQuota,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+type WatchKey<S> = (S, Option<TokenSecret>);
+type RunningWatches<S> = HashMap<WatchKey<S>, watch::Sender<WatchState<<S as FollowedSubject>::Value>>>;
+
+struct WatchState<V> {
+    /// `None` until the first read has returned.
+    result: Option<Result<Arc<V>, Error>>,
+    /// Later than every timestamp that was returned with an earlier result.
+    earliest_ms: u64,
+}
+
+/// One client's interest in a subject. A slow client sees only the latest value.
+pub(crate) struct WatchSubscription<V> {
+    states: watch::Receiver<WatchState<V>>,
+    _memory: MemoryReservation,
+}
+
+impl<S: FollowedSubject> SharedWatches<S> {
+    pub(crate) fn new(api: AgentApi, quota: WatchQuota, tasks: TaskTracker, stop: CancellationToken) -> Self {
+        let lingering = moka::sync::Cache::builder()
+            .weigher(|(subject, _): &WatchKey<S>, _| subject.cost() as u32)
+            .max_capacity((api.host.watches_max() / LINGER_DIVISOR) as u64)
+            .time_to_idle(LINGER_TIME)
+            .build();
+        Self { api, running: Arc::default(), lingering, quota, tasks, stop }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.running.lock().len()
+    }
+
+    /// Ends the watches that nobody polls any more.
+    pub(crate) fn release_idle(&self) {
+        self.lingering.run_pending_tasks();
+    }
+
+    /// Follows a subject. Fails if the caller may not read it, or has exhausted its memory budget or its quota.
+    pub(crate) async fn subscribe(
+        &self,
+        subject: &S,
+        caller: &NacosCaller,
+    ) -> Result<WatchSubscription<S::Value>, Error> {
+        subject.check_access(&self.api.authorize(caller.token.as_ref()).await?)?;
+        let exceeded = || Error::Failed("your address has exceeded this agent's per-client memory limit".to_owned());
+        let memory = caller.connection.try_reserve(SUBSCRIPTION_BYTES).ok_or_else(exceeded)?;
+        let (key, mut running) = ((subject.clone(), caller.token.clone()), self.running.lock());
+        if let Some(states) = running.get(&key) {
+            return Ok(WatchSubscription { states: states.subscribe(), _memory: memory });
+        }
+        let (sender, states) = watch::channel(WatchState { result: None, earliest_ms: 0 });
+        let task = WatchTask {
+            _permit: self.quota.try_acquire(caller.address, subject.cost())?,
+            api: self.api.clone(),
+            key: key.clone(),
+            states: sender.clone(),
+            payer: caller.connection.clone(),
+        };
+        running.insert(key, sender);
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task.run(self.running.clone())));
+        Ok(WatchSubscription { states, _memory: memory })
+    }
+
+    /// Like [`SharedWatches::subscribe`], but keeps the watch for the client's next request.
+    pub(crate) async fn poll(&self, subject: &S, caller: &NacosCaller) -> Result<WatchSubscription<S::Value>, Error> {
+        let subscription = self.subscribe(subject, caller).await?;
+        self.lingering.get_with((subject.clone(), caller.token.clone()), || subscription.states.clone());
+        Ok(subscription)
+    }
+}
+
+impl<V> WatchSubscription<V> {
+    /// Returns the current value, once there is one, with a wall-clock timestamp in milliseconds. A newer value always
+    /// has a later timestamp.
+    pub(crate) async fn current(&mut self) -> Result<(Arc<V>, u64), Error> {
+        let state = self.states.wait_for(|state| state.result.is_some()).await.map_err(|_| Error::stopping())?;
+        // Read the clock while the state is locked, so that no newer result can be published in between.
+        Ok((state.result.clone().ok_or_else(Error::stopping)??, next_timestamp_ms().max(state.earliest_ms)))
+    }
+
+    /// Waits until the result differs from the one that [`WatchSubscription::current`] last returned.
+    pub(crate) async fn changed(&mut self) {
+        if self.states.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// The task behind one watch.
+struct WatchTask<S: FollowedSubject> {
+    api: AgentApi,
+    key: WatchKey<S>,
+    states: watch::Sender<WatchState<S::Value>>,
+    /// The connection whose memory budget covers the watch.
+    payer: ClientConnection,
+    _permit: WatchPermit,
+}
+
+impl<S: FollowedSubject> WatchTask<S> {
+    async fn run(self, running: Arc<Mutex<RunningWatches<S>>>) {
+        let unused = async {
+            loop {
+                self.states.closed().await;
+                // Clients subscribe under this lock.
+                let mut running = running.lock();
+                if self.states.is_closed() {
+                    return drop(running.remove(&self.key));
+                }
+            }
+        };
+        tokio::select! {
+            () = unused => {}
+            () = self.follow() => {}
+        }
+    }
+
+    async fn follow(&self) {
+        let (subject, token) = &self.key;
+        let (mut position, mut backoff) = (None::<WatchPosition>, POLL_INTERVAL);
+        let mut _memory = self.payer.reserve(WATCH_BYTES);
+        loop {
+            let (begun, after) = (Instant::now(), position.take());
+            match (subject.read(&self.api, token.as_ref(), after).await, after) {
+                // The server that responded is behind, or has failed. The leader decides what clients see.
+                (Ok((_, next)), Some(after)) if next.index < after.index => {}
+                (Err(Error::Failed(_)), Some(_)) => {}
+                (Ok((value, next)), _) => {
+                    _memory = self.payer.reserve(WATCH_BYTES + S::bytes(&value));
+                    self.publish(Ok(Arc::new(value)));
+                    (position, backoff) = (Some(next), POLL_INTERVAL);
+                    if after.is_none_or(|after| next.index > after.index) {
+                        continue;
+                    }
+                }
+                (Err(error), _) => {
+                    self.publish(Err(error));
+                    sleep(backoff).await;
+                    backoff = POLL_INTERVAL_MAX.min(2 * backoff);
+                }
+            }
+            sleep_until(begun + POLL_INTERVAL).await;
+        }
+    }
+
+    fn publish(&self, result: Result<Arc<S::Value>, Error>) {
+        self.states.send_if_modified(|state| {
+            let is_new = state.result.as_ref() != Some(&result);
+            if is_new {
+                *state =
+                    WatchState { result: Some(result), earliest_ms: next_timestamp_ms().max(state.earliest_ms) + 1 };
+            }
+            is_new
+        });
+    }
+}

@@ -1,0 +1,126 @@
+//! Login, ACLs and the rules that the Nacos ports share with the HTTP API.
+
+use serde_json::json;
+use tribune_integration::{Member, Request, eventually};
+
+use super::grpc_client::instance_request;
+use super::*;
+
+const READ_NODES: &str = r#"node_prefix "" { policy = "read" }"#;
+const USE_WEB: &str = r#"
+    service "web" { policy = "write" }
+    service "MixedCase" { policy = "read" }
+    key_prefix "nacos/public/" { policy = "read" }"#;
+
+#[test]
+fn requests_need_the_permissions_of_their_v1_equivalents() {
+    let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
+    let (server, agent) = (federation.dc(0).node(0), federation.dc(0).node(1));
+    let token = server.token("web", &format!("{USE_WEB} {READ_NODES}")).unwrap();
+    let without_nodes = server.token("no-nodes", USE_WEB).unwrap();
+    let query = json!({"Name": "servers", "Service": {"Service": "consul"}}).to_string();
+    assert_response(&Request::new("POST", "/v1/query").body(query).send(server.http()).unwrap(), 200, "ID");
+    for node in [server, agent] {
+        let log_in = |password| send(node, "POST", "auth/users/login?username=any", &[("password", password)]);
+        assert_eq!(log_in(&token).json().unwrap()["accessToken"], token);
+        assert_eq!([log_in("wrong").status, log_in("").status], [403, 403]);
+
+        let client = GrpcClient::connect(node, &token);
+        client.register("web", 80);
+        assert_eq!(client.call("ConfigQueryRequest", json!({"dataId": "a"}))["errorCode"], 300);
+        for (kind, fields) in [
+            ("InstanceRequest", instance_request("registerInstance", "db", 80)),
+            ("InstanceRequest", instance_request("registerInstance", "WEB", 80)),
+            ("InstanceRequest", instance_request("deregisterInstance", "db", 80)),
+            ("SubscribeServiceRequest", json!({"serviceName": "consul", "subscribe": true})),
+            ("ServiceQueryRequest", json!({"serviceName": "absent"})),
+            ("ConfigQueryRequest", json!({"tenant": "dev", "dataId": "a"})),
+            ("ConfigPublishRequest", json!({"dataId": "a", "content": "x"})),
+            ("ConfigRemoveRequest", json!({"dataId": "a"})),
+            ("ConfigBatchListenRequest", json!({"configListenContexts": [{"tenant": "dev", "dataId": "a"}]})),
+        ] {
+            let response = client.call(kind, fields);
+            assert!(response["errorCode"] == 403 && response["kind"] != "ErrorResponse", "{kind}: {response}");
+        }
+        assert_eq!(node.json("/v1/agent/self").unwrap()["Stats"]["nacos"]["watches"], "0");
+        assert_eq!(
+            client.call("ServiceQueryRequest", json!({"serviceName": "servers.query.consul"}))["errorCode"],
+            403
+        );
+        client.subscribe("MixedCase");
+        let beat = "ns/instance/beat?serviceName=db&ip=10.0.0.9&port=80";
+        assert_response(&send(node, "PUT", beat, &[("accessToken", &token)]), 403, "service:write");
+        assert_response(&send(node, "PUT", beat, &[("accessToken", "wrong")]), 403, "ACL not found");
+
+        wait_for_list(node, &format!("web&accessToken={token}"), &[80]);
+        let list = format!("ns/instance/list?serviceName=web&accessToken={without_nodes}");
+        assert_response(&send(node, "GET", &list, &[]), 403, "their nodes");
+        assert!(!node.log().contains(&token));
+        drop(client);
+        wait_for_catalog(server, "web", 0);
+    }
+}
+
+#[test]
+fn a_subscriber_gets_pushes_only_while_it_may_read() {
+    let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
+    let (server, agent) = (federation.dc(0).node(0), federation.dc(0).node(1));
+    let token = server.token("web", &format!("{USE_WEB} {READ_NODES}")).unwrap();
+    let policy = server.json("/v1/acl/policy/name/web").unwrap()["ID"].as_str().unwrap().to_owned();
+    let set_rules =
+        |rules: &str| server.put(&format!("/v1/acl/policy/{policy}"), &json!({"Name": "web", "Rules": rules}));
+    let application = GrpcClient::connect(server, "");
+    application.register("web", 1);
+    let subscribers = [server, agent].map(|node| GrpcClient::connect(node, &token));
+    for subscriber in &subscribers {
+        subscriber.subscribe("web");
+        subscriber.wait_for_push("web", &[1]);
+    }
+    let seen = subscribers.each_ref().map(|it| it.lists("web").len());
+
+    set_rules(READ_NODES).unwrap();
+    let is_denied = |it: &GrpcClient| it.call("ServiceQueryRequest", json!({"serviceName": "web"}))["errorCode"] == 403;
+    eventually("the revocation applies", LIMIT, || Ok(subscribers.iter().all(is_denied))).unwrap();
+    for port in [2, 3] {
+        application.register("web", port);
+        wait_for_list(agent, "web", &[port.into()]);
+    }
+    set_rules(&format!("{USE_WEB} {READ_NODES}")).unwrap();
+    for (subscriber, seen) in subscribers.iter().zip(seen) {
+        subscriber.wait_for_push("web", &[3]);
+        assert_eq!(subscriber.lists("web")[seen..], [[3]]);
+    }
+}
+
+#[test]
+fn the_http_configuration_also_restricts_nacos_clients() {
+    let node = start_node(json!({"http_config": {"allow_write_http_from": ["192.0.2.0/24"]}}));
+    let instance = "ns/instance?serviceName=web&ip=10.0.0.9&port=80";
+    for (method, target) in [("POST", instance), ("DELETE", instance), ("POST", "cs/configs?dataId=a&content=x")] {
+        assert_response(&send(&node, method, target, &[]), 403, "Access is restricted");
+    }
+    let client = GrpcClient::connect(&node, "");
+    assert_eq!(client.call("InstanceRequest", instance_request("registerInstance", "web", 80))["errorCode"], 403);
+    client.subscribe("web");
+
+    let login = Request::new("POST", "/nacos/v1/auth/login?password=for-later");
+    assert_response(&login.send(address(&node)).unwrap(), 200, r#""accessToken":"for-later""#);
+    let from_page = login.header("Origin", "https://example.com").send(address(&node)).unwrap();
+    assert_response(&from_page, 403, "may not write");
+}
+
+#[test]
+fn one_client_cannot_use_up_the_watches_of_a_client_agent() {
+    let federation = start_datacenters(vec![Member::new("dc1", 1, 1)]);
+    let agent = federation.dc(0).node(1);
+    let client = GrpcClient::connect(agent, "");
+    let subscribe =
+        |name: &str| client.call("SubscribeServiceRequest", json!({"serviceName": name, "subscribe": true}));
+    ["web", "WEB", "default_group@@Web"]
+        .into_iter()
+        .for_each(|name| assert_eq!(subscribe(name)["serviceInfo"]["name"], name));
+    assert_eq!(agent.json("/v1/agent/self").unwrap()["Stats"]["nacos"]["watches"], "1");
+    let is_refused = |number| subscribe(&format!("q{number}.query.consul")).to_string().contains("follows too many");
+    assert_eq!((0..300).position(is_refused), Some(256));
+    assert_eq!(subscribe("web")["success"], true);
+}
