@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [deny, docs, faults, federation, upgrades, packages, simulations, fuzz]
+        script: [deny, docs, faults, federation, nacos, upgrades, packages, simulations, fuzz]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.
@@ -39,4 +39,8 @@ jobs:
         with:
           # .ci/upgrades builds older commits.
           fetch-depth: 0
+      - if: matrix.script == 'nacos'
+        uses: actions/setup-go@v5
+        with:
+          go-version: stable
       - run: .ci/${{ matrix.script }}

@@ -4,6 +4,7 @@ mod browser;
 mod dig;
 mod haproxy;
 mod monitoring;
+mod nacos;
 mod patroni;
 mod prometheus;
 mod python;
