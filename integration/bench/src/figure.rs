@@ -7,6 +7,7 @@ mod http;
 mod install;
 mod kv;
 mod memory;
+mod nacos;
 mod register;
 mod renew;
 mod restart;
@@ -21,6 +22,7 @@ use tribune_integration::TestCluster;
 
 pub(crate) use dns::question as srv_question;
 pub(crate) use memory::{Baseline, PER_INSTANCE, RAW};
+pub(crate) use nacos::run as nacos;
 pub(crate) use register::{CATALOG_MANY, LOAD_BYTES, LOAD_RATE};
 pub(crate) use restart::{LIMIT as RESTART_LIMIT, SERVING, once as restart};
 pub(crate) use wan::{Distance, INSTANCES as WAN_INSTANCES, round as wan};
@@ -47,6 +49,8 @@ pub(crate) enum Figure {
     Memory,
     /// Resident memory per blocked watcher.
     Parked,
+    /// Nacos: the cost of idle gRPC clients, and pushes compared with HTTP watchers.
+    Nacos,
     /// Time from `kill -9` and restart to the first correct response.
     Restart,
     /// Three servers: registrations, KV puts, consistent reads at the leader and at a follower.
@@ -93,9 +97,14 @@ impl Figure {
             // These two depend on the server's life cycle and run between the rounds.
             Self::Memory | Self::Restart => Ok(Readings::new()),
             // These start their own servers.
-            Self::Parked | Self::Cluster | Self::Renew | Self::Failover | Self::Install | Self::Wan | Self::WanIdle => {
-                Ok(Readings::new())
-            }
+            Self::Parked
+            | Self::Nacos
+            | Self::Cluster
+            | Self::Renew
+            | Self::Failover
+            | Self::Install
+            | Self::Wan
+            | Self::WanIdle => Ok(Readings::new()),
         }
     }
 
@@ -104,7 +113,7 @@ impl Figure {
 
     /// Returns whether this benchmark runs on the single servers.
     pub(crate) fn is_single(self) -> bool {
-        !matches!(self, Self::Parked | Self::Wan | Self::WanIdle) && !Self::CLUSTERED.contains(&self)
+        !matches!(self, Self::Parked | Self::Nacos | Self::Wan | Self::WanIdle) && !Self::CLUSTERED.contains(&self)
     }
 
     /// Runs one round of this benchmark on three servers. `instances` is the size of the data set that a wiped server

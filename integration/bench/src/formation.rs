@@ -21,6 +21,15 @@ impl Bench {
         }
     }
 
+    /// Runs the Nacos benchmarks, which have no counterpart in a peer.
+    pub(crate) async fn nacos(&mut self, program: &Program) {
+        if self.arguments.only.contains(&Figure::Nacos) {
+            self.progress.say(format!("{}: measuring Nacos clients, for about three minutes", program.label));
+            let readings = figure::nacos(program, self.arguments.rounds).await;
+            self.note("Nacos", 0, &program.label, readings);
+        }
+    }
+
     /// Runs the three-server benchmarks, alternating between one cluster per binary.
     pub(crate) async fn clustered(&mut self, programs: &[Program]) -> Result<()> {
         let wanted: Vec<_> =

@@ -50,8 +50,8 @@ struct Arguments {
     /// Compare Tribune with ACLs and 100 rules against Tribune without ACLs
     #[arg(long, conflicts_with = "peer")]
     access_control: bool,
-    /// Benchmarks to run; also available: parked (fresh server), cluster, renew, failover, install (three servers),
-    /// wan (two datacenters) and wan-idle (many datacenters)
+    /// Benchmarks to run; also available: parked, nacos (fresh server), cluster, renew, failover, install (three
+    /// servers), wan (two datacenters) and wan-idle (many datacenters)
     #[arg(long, value_delimiter = ',', default_value = "dns,http,register,kv,watch,memory,restart")]
     only: Vec<Figure>,
     /// Numbers of registered instances to measure at, in ascending order
@@ -203,6 +203,7 @@ impl Bench {
         // The remaining benchmarks start their own servers, and these would interfere.
         self.servers.clear();
         self.parked(programs).await;
+        self.nacos(&programs[0]).await;
         self.clustered(programs).await?;
         self.federated(programs).await?;
         self.idle(programs);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 use tempfile::TempDir;
-use tribune_integration::end_program;
+use tribune_integration::{end_program, merge_json};
 
 use crate::access;
 use crate::wire::{Connection, Response, request};
@@ -79,9 +79,16 @@ impl Program {
 impl Server {
     /// Starts the binary on free loopback ports with an empty data directory and waits until it accepts writes.
     pub(crate) async fn start(program: &Program) -> Result<Self> {
+        Self::start_with(program, &json!({})).await
+    }
+
+    /// Like [`Server::start`], with `extra` merged into the configuration.
+    pub(crate) async fn start_with(program: &Program, extra: &serde_json::Value) -> Result<Self> {
         let folder = TempDir::with_prefix("tribune-bench-")?;
         let ports = Ports::free()?;
-        fs::write(folder.path().join("agent.json"), ports.configuration(program.access_control).to_string())?;
+        let mut configuration = ports.configuration(program.access_control);
+        merge_json(&mut configuration, extra);
+        fs::write(folder.path().join("agent.json"), configuration.to_string())?;
         let child = spawn(program, folder.path())?;
         let mut server = Self { program: program.clone(), folder, ports, child };
         server.wait_until("a leader", START_LIMIT, "/v1/status/leader", |answer| answer.body.len() > 2).await?;

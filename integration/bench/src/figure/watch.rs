@@ -19,14 +19,14 @@ use crate::server::{Program, Server};
 use crate::wire::{Connection, request};
 
 /// First numbers of the watched and the unrelated instances, chosen to avoid the data set's nodes.
-const WATCHED_FROM: usize = 9_000_000;
+pub(super) const WATCHED_FROM: usize = 9_000_000;
 const OTHERS_FROM: usize = 9_100_000;
 /// Number of changes to other services while the watchers are blocked.
 const DISTURBANCES: u16 = 100;
 /// Maximum number of connections being opened at once, because both servers have a finite listen backlog.
 const OPENING: usize = 128;
 /// The round fails if a watcher has not received the change within this time.
-const WAKE_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const WAKE_LIMIT: Duration = Duration::from_secs(30);
 const BLOCK_LIMIT: Duration = Duration::from_secs(60);
 /// A server that uses less CPU time than this in half a second is assumed to have received every query.
 const IDLE: Duration = Duration::from_millis(40);
@@ -106,7 +106,7 @@ async fn park_watchers(
     Ok((group, watching))
 }
 
-async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
+pub(super) async fn measure_group(server: &Server, watchers: usize) -> Result<(f64, f64)> {
     let (group, mut watching) = park_watchers(server, watchers).await?;
     let mut writer = Connection::open(server.http()).await?;
     for turn in 0..DISTURBANCES {
@@ -157,7 +157,7 @@ async fn watch(
 }
 
 /// Waits until the server is idle, which is the only external sign that the queries are blocked.
-async fn until_idle(server: &Server) -> Result<()> {
+pub(super) async fn until_idle(server: &Server) -> Result<()> {
     loop {
         let before = process::processor_time(server.pid())?;
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -167,7 +167,7 @@ async fn until_idle(server: &Server) -> Result<()> {
     }
 }
 
-async fn change(writer: &mut Connection, service: &str, number: usize, port: u16) -> Result<()> {
+pub(super) async fn change(writer: &mut Connection, service: &str, number: usize, port: u16) -> Result<()> {
     let body = registration(service, number, port);
     let answer = writer.send(&request("PUT", "/v1/catalog/register", &body)).await?;
     ensure!(answer.status == 200, "registration returned {}", answer.status);
