@@ -1,4 +1,5 @@
-//! A minimal client for the gRPC API of Nacos. It shares no code with the server, and can send what real clients do not.
+//! A minimal client for the gRPC API of Nacos. It shares no code with the server, and can send what real clients do
+//! not.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

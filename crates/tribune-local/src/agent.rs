@@ -145,6 +145,14 @@ impl LocalAgent {
         self.state.update_registry(|registry, now| registry.remove_ephemeral(&id.folded(), now));
     }
 
+    /// Waits until the sync has tried to send all earlier changes. Without a leader that can take indefinitely.
+    pub async fn wait_for_sync(&self) {
+        let (begun, mut ended) = (self.state.round_begun.load(Ordering::SeqCst), self.state.round_ended.subscribe());
+        self.state.sync_wanted.notify_one();
+        // `self.state` owns the sender, so the channel cannot close.
+        let _ = ended.wait_for(|ended| *ended > begun).await;
+    }
+
     /// Registers a node check or a service check.
     pub async fn register_check(&self, spec: CheckSpec) -> Result<(), Error> {
         let kind = self.state.validate_check(&spec, RegistrationOrigin::Api)?;

@@ -52,6 +52,9 @@ pub(crate) struct AgentState {
     pub(crate) sync_wanted: Notify,
     /// Makes the next round of the sync a full sync.
     pub(crate) full_sync_wanted: AtomicBool,
+    /// The numbers of the sync's last round that has begun, and of the last that has ended.
+    pub(crate) round_begun: AtomicU64,
+    pub(crate) round_ended: watch::Sender<u64>,
     pub(crate) pause_count: AtomicUsize,
     /// Set when a catalog write fails, so that the sync schedules a retry.
     pub(crate) sync_failed: AtomicBool,
@@ -116,6 +119,8 @@ impl AgentState {
             timers_changed: Notify::new(),
             sync_wanted: Notify::new(),
             full_sync_wanted: AtomicBool::new(false),
+            round_begun: AtomicU64::new(0),
+            round_ended: watch::Sender::new(0),
             pause_count: AtomicUsize::new(0),
             sync_failed: AtomicBool::new(false),
             syncs: AtomicU64::new(0),

@@ -331,8 +331,10 @@ pub(crate) async fn run_sync(state: &AgentState, stop: CancellationToken) {
         }
         let is_wanted = state.full_sync_wanted.swap(false, Ordering::AcqRel);
         let begun = Instant::now();
+        let number = state.round_begun.fetch_add(1, Ordering::SeqCst) + 1;
         let round = run_round(state, is_wanted || full_at <= begun);
         let Some(synced) = stop.run_until_cancelled(round).await else { return };
+        state.round_ended.send_replace(number);
         match synced {
             Ok(false) => {}
             Ok(true) => {

@@ -32,6 +32,9 @@ const BATCH_MAX: usize = 1024;
 /// Maximum number of instances of one connection. They are removed under one lock when it closes.
 const CONNECTION_INSTANCES_MAX: usize = 4096;
 
+/// How long a response waits until the change is in the catalog, so that callers can normally read it back.
+const SYNC_WAIT: Duration = Duration::from_millis(500);
+
 /// How long a takeover waits for the instance's previous settings.
 const TAKEOVER_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -124,18 +127,30 @@ impl InstanceRegistry {
         let name = service.writable_name()?;
         let authority = self.authorize(caller, REGISTER_PATH, &name).await?;
         let registrations = instances.iter().map(|it| it.to_registration(&name)).collect::<Result<Vec<_>, _>>()?;
+        self.replace_claimed(caller.connection.id(), &authority, &name, registrations)?;
+        self.wait_for_catalog().await;
+        Ok(())
+    }
+
+    fn replace_claimed(
+        &self,
+        connection: u64,
+        authority: &Authority,
+        service: &ServiceName,
+        registrations: Vec<InstanceRegistration>,
+    ) -> Result<(), Error> {
         let mut claims = self.claims.lock();
-        if !claims.is_open(caller.connection.id()) {
+        if !claims.is_open(connection) {
             return Err(Error::NoStream);
         }
-        if claims.count_others(caller.connection.id(), &name.folded()) + instances.len() > CONNECTION_INSTANCES_MAX {
+        if claims.count_others(connection, &service.folded()) + registrations.len() > CONNECTION_INSTANCES_MAX {
             return Err(Error::Invalid(format!("a connection can have at most {CONNECTION_INSTANCES_MAX} instances")));
         }
-        registrations.iter().try_for_each(|it| self.check_replacement(&authority, it))?;
+        registrations.iter().try_for_each(|it| self.check_replacement(authority, it))?;
         // Claim the instances even if one fails below, so that those before it are removed with the connection.
         let ids = registrations.iter().map(|it| it.instance.id.clone()).collect();
-        let unclaimed = claims.replace(caller.connection.id(), name.folded(), ids);
-        let registered = registrations.into_iter().try_for_each(|it| self.put_ephemeral(&mut claims, &authority, it));
+        let unclaimed = claims.replace(connection, service.folded(), ids);
+        let registered = registrations.into_iter().try_for_each(|it| self.put_ephemeral(&mut claims, authority, it));
         unclaimed.iter().for_each(|id| self.agent.deregister_ephemeral(id));
         registered
     }
@@ -150,10 +165,13 @@ impl InstanceRegistry {
         let name = service.writable_name()?;
         let id = instance.id(&name)?;
         self.authorize(caller, DEREGISTER_PATH, &name).await?;
-        let mut claims = self.claims.lock();
-        if claims.deregister(caller.connection.id(), &name.folded(), &id) {
-            self.agent.deregister_ephemeral(&id);
+        {
+            let mut claims = self.claims.lock();
+            if claims.deregister(caller.connection.id(), &name.folded(), &id) {
+                self.agent.deregister_ephemeral(&id);
+            }
         }
+        self.wait_for_catalog().await;
         Ok(())
     }
 
@@ -214,7 +232,8 @@ impl InstanceRegistry {
         self.agent.snapshot().service(id.as_str()).is_some_and(|it| it.instance.meta.get(EPHEMERAL_KEY).is_some())
     }
 
-    /// Copies what an operator may have changed from the catalog, because a heartbeat must not enable a drained instance.
+    /// Copies what an operator may have changed from the catalog, because a heartbeat must not enable a drained
+    /// instance.
     async fn restore_settings(&self, change: &mut ForwardedChange, id: &InstanceId) {
         let Ok(Ok(entries)) = timeout(TAKEOVER_READ_TIMEOUT, self.catalog_entries(change, id, "stale")).await else {
             return;
@@ -286,12 +305,19 @@ impl InstanceRegistry {
 
     async fn apply(&self, authority: &Authority, change: &ForwardedChange) -> Result<(), Error> {
         if change.action == InstanceAction::Deregister {
-            return self.remove(&change.instance.id(&change.service)?).await;
+            self.remove(&change.instance.id(&change.service)?).await?;
+        } else if let Some(InstanceRegistration { instance, checks }) = self.apply_in_memory(authority, change)? {
+            self.agent.with_token(authority.secret().cloned()).register_service(instance, checks, true).await?;
         }
-        let Some(InstanceRegistration { instance, checks }) = self.apply_in_memory(authority, change)? else {
-            return Ok(());
-        };
-        Ok(self.agent.with_token(authority.secret().cloned()).register_service(instance, checks, true).await?)
+        if !matches!(change.action, InstanceAction::Heartbeat | InstanceAction::HeartbeatOrRegister) {
+            self.wait_for_catalog().await;
+        }
+        Ok(())
+    }
+
+    async fn wait_for_catalog(&self) {
+        // After the timeout, the sync continues in the background.
+        let _ = timeout(SYNC_WAIT, self.agent.wait_for_sync()).await;
     }
 
     /// Applies a change other than a deregistration, or returns the persistent instance that has to be saved for it.

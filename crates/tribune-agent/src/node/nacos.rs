@@ -101,8 +101,8 @@ impl NacosFrontend {
         );
     }
 
-    /// Stops the server and gives its clients time to register with other agents. A node that leaves is removed from the
-    /// catalog at once, together with its instances.
+    /// Stops the server and gives its clients time to register with other agents. A node that leaves is removed from
+    /// the catalog at once, together with its instances.
     pub(crate) async fn hand_over(&self) {
         let instances = self.server.stats().ephemeral_instances;
         self.stop.cancel();

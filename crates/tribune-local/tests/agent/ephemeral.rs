@@ -63,11 +63,11 @@ async fn a_service_that_returns_at_once_loses_its_failing_checks() {
     let catalog = Datacenter::new();
     let (agent, running) = start(memory(), &catalog).await;
     agent.register_ephemeral(&ephemeral("web"), vec![check("off", CheckDefinition::default())]).unwrap();
-    sleep(Duration::from_secs(1)).await;
+    agent.wait_for_sync().await;
     assert_eq!(catalog.status("off"), Some(HealthStatus::Critical));
     agent.deregister_ephemeral(&service("web").id);
     agent.register_ephemeral(&ephemeral("web"), vec![]).unwrap();
-    sleep(Duration::from_secs(1)).await;
+    agent.wait_for_sync().await;
     assert_eq!((catalog.has_service("web"), catalog.status("off")), (true, None));
     running.stop().await;
 }

@@ -27,8 +27,8 @@ const STREAM_WAIT: Duration = Duration::from_secs(1);
 
 /// A client is disconnected after this many steps without a request or an acknowledgement, 20 seconds as in Nacos.
 /// Steps are counted instead of measured, so that a pause of this process does not count against the client.
-const IDLE_STEPS_MAX: u32 = 20;
-const IDLE_STEP: Duration = Duration::from_secs(1);
+const IDLE_STEPS_MAX: u32 = 10;
+const IDLE_STEP: Duration = Duration::from_secs(2);
 
 /// Maximum number of new subscriptions that wait for the client to read its earlier pushes.
 const PENDING_SUBSCRIPTIONS_MAX: usize = 32;
@@ -128,8 +128,8 @@ impl NacosStream {
     }
 }
 
-/// Opens the stream of a connection and returns its pushes. When the server ends them, it does so with an error, because
-/// the Python client does not reconnect otherwise.
+/// Opens the stream of a connection and returns its pushes. When the server ends them, it does so with an error,
+/// because the Python client does not reconnect otherwise.
 pub(super) fn open(
     server: &Arc<NacosServer>,
     connection: u64,
