@@ -1,5 +1,5 @@
-//! Nacos benchmarks: the cost of idle gRPC clients, and the time until a change reaches the last subscriber compared with
-//! the last HTTP watcher.
+//! Nacos benchmarks: the cost of idle gRPC clients, and the time until a change reaches the last subscriber compared
+//! with the last HTTP watcher.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -75,8 +75,9 @@ async fn measure_idle_clients(program: &Program) -> Result<Readings> {
             }
         });
     }
-    let has_all = |body: &[u8]| memchr::memmem::find_iter(body, b"\"nacos:").count() == usize::from(CLIENTS);
-    server.wait_until("all instances", START_LIMIT, "/v1/health/state/passing", |it| has_all(&it.body)).await?;
+    let last = format!("/v1/health/service/s{}", (CLIENTS - 1) / 10);
+    let is_complete = |body: &[u8]| memchr::memmem::find_iter(body, b"\"nacos:").count() == 10;
+    server.wait_until("the last instances", START_LIMIT, &last, |it| is_complete(&it.body)).await?;
     let (index, cpu) = (statistic(&server, "raft", "last_log_index").await?, process::processor_time(server.pid())?);
     tokio::time::sleep(IDLE_TIME).await;
     let cpu = process::processor_time(server.pid())? - cpu;
