@@ -32,6 +32,10 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the leader leaves the shift to a live server, which requests it once the log has caught up.
 const HANDOVER_MAX: Duration = Duration::from_secs(15);
 
+/// How long the leader leaves the shift to a server that gossip lists as failed. When a partition heals, the server's
+/// tag can arrive before it has refuted its failure.
+const REFUTATION_MAX: Duration = Duration::from_secs(5);
+
 /// Minimum interval between shifts for other servers, which limits how fast forged tags could use up the indexes.
 const SHIFT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -114,7 +118,7 @@ impl RunningNode {
             }
             ceilings.retain(|_, (ceiling, _)| *ceiling > index && ProvisionalRange::is_plausible(*ceiling, index));
             let is_alive = |id: &str| members.iter().any(|it| it.id == id && it.status == MemberStatus::Alive);
-            let due = ceilings.iter().filter(|(id, (_, since))| !is_alive(id) || since.elapsed() >= HANDOVER_MAX);
+            let due = ceilings.iter().filter(|(id, (_, since))| is_shift_due(is_alive(id), since.elapsed()));
             let may_shift = cluster.is_leader && Instant::now() >= next_shift;
             let Some(ceiling) = due.map(|(_, known)| known.0).max().filter(|_| may_shift) else { continue };
             drop(members);
@@ -127,6 +131,12 @@ impl RunningNode {
             }
         }
     }
+}
+
+/// Returns whether the leader shifts the index for a server whose catalog it has known of for this long. Watchers then
+/// move to the log, where they see older data unless the agents have synced.
+fn is_shift_due(is_alive: bool, known_for: Duration) -> bool {
+    known_for >= if is_alive { HANDOVER_MAX } else { REFUTATION_MAX }
 }
 
 /// Sets the gauges of a server's provisional catalog.
@@ -148,5 +158,16 @@ async fn announce_status(server: &ServerAgent) {
             (announced, announced_at) = (status, Instant::now());
         }
         sleep(CHECK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tag_that_arrives_before_its_server_is_alive_causes_no_shift() {
+        let due_after = |is_alive| (0..).find(|seconds| is_shift_due(is_alive, Duration::from_secs(*seconds)));
+        assert_eq!([due_after(false), due_after(true)], [Some(5), Some(15)]);
     }
 }
