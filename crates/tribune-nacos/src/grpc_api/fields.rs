@@ -1,7 +1,8 @@
 //! The fields of requests, in groups that are decoded separately. `null` counts as absent, and unknown fields are
 //! ignored.
 
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
+use tribune_api::decode::or_default;
 
 use crate::error::Error;
 use crate::instance::NacosInstance;
@@ -97,8 +98,4 @@ impl PublishFields {
 
 pub(super) fn text(field: &Option<String>) -> &str {
     field.as_deref().unwrap_or_default()
-}
-
-fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
-    Ok(Option::deserialize(input)?.unwrap_or_default())
 }
