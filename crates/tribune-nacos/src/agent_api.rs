@@ -127,7 +127,9 @@ impl AgentApi {
             StatusCode::OK | StatusCode::NOT_FOUND => Ok(ApiResponse(response)),
             StatusCode::FORBIDDEN => Err(Error::Denied(reason())),
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => Err(Error::Invalid(reason())),
-            status if status.is_redirection() => Err(Error::Invalid("this name cannot be part of a URL path".into())),
+            status if status.is_redirection() => {
+                Err(Error::Invalid("this name is not a valid URL path; remove slashes and dot segments".into()))
+            }
             _ => Err(Error::Failed(reason())),
         }
     }

@@ -55,7 +55,7 @@ impl ConfigName {
         if content.is_empty() {
             return Err(Error::missing("content"));
         }
-        let conflict = || Error::Failed("the configuration has changed: its MD5 differs from casMd5".to_owned());
+        let conflict = || Error::Failed("casMd5 does not match the configuration; read it again and retry".to_owned());
         let mut target = self.path();
         if !expected_md5.is_empty() {
             let response = api.get(&format!("{target}?consistent"), caller.token.as_ref()).await?;

@@ -277,7 +277,9 @@ impl InstanceRegistry {
         let snapshot = self.agent.snapshot();
         let Some(held) = snapshot.service(id.as_str()).map(|it| &it.instance) else { return Ok(None) };
         if held.name.folded() != service.folded() || held.meta.get(EPHEMERAL_KEY).is_none() {
-            return Err(Error::Invalid(format!("ID {id} belongs to another registration on this agent")));
+            return Err(Error::Invalid(format!(
+                "ID {id} belongs to another registration on this agent; deregister that first"
+            )));
         }
         // A rule grants access only to the spelling that it names.
         authority.require(Resource::Service, held.name.as_str(), Access::Write)?;
@@ -294,7 +296,10 @@ impl InstanceRegistry {
         }
         let mut existing = new.checks.iter().filter_map(|check| snapshot.check(check.id.as_str()));
         match existing.find(|check| check.spec.service_id.as_ref().is_none_or(|owner| owner.folded() != id.folded())) {
-            Some(check) => Err(Error::Invalid(format!("check {} belongs to another registration", check.spec.id))),
+            Some(check) => Err(Error::Invalid(format!(
+                "check {} belongs to another registration; deregister it first",
+                check.spec.id
+            ))),
             None => Ok(()),
         }
     }

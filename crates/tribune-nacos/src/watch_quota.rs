@@ -34,9 +34,8 @@ impl WatchQuota {
     pub(crate) fn try_acquire(&self, client: IpAddr, cost: usize) -> Result<WatchPermit, Error> {
         let (client, mut usage) = (client_network(client), self.0.lock());
         if usage.by_client.get(&client).unwrap_or(&0) + cost >= usage.free {
-            return Err(Error::Failed(
-                "your address follows too many services and configurations on this agent".into(),
-            ));
+            let reason = "your address has too many watches on this agent; unsubscribe from some, or use another agent";
+            return Err(Error::Failed(reason.to_owned()));
         }
         usage.free -= cost;
         *usage.by_client.entry(client).or_default() += cost;

@@ -119,7 +119,11 @@ impl<S: FollowedSubject> SharedWatches<S> {
         caller: &NacosCaller,
     ) -> Result<WatchSubscription<S::Value>, Error> {
         subject.check_access(&self.api.authorize(caller.token.as_ref()).await?)?;
-        let exceeded = || Error::Failed("your address has exceeded this agent's per-client memory limit".to_owned());
+        let exceeded = || {
+            Error::Failed(
+                "per-client memory limit exceeded; unsubscribe from some services or configurations".to_owned(),
+            )
+        };
         let memory = caller.connection.try_reserve(SUBSCRIPTION_BYTES).ok_or_else(exceeded)?;
         let (key, mut running) = ((subject.clone(), caller.token.clone()), self.running.lock());
         if let Some(states) = running.get(&key) {

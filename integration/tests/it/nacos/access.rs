@@ -120,7 +120,7 @@ fn one_client_cannot_use_up_the_watches_of_a_client_agent() {
         .into_iter()
         .for_each(|name| assert_eq!(subscribe(name)["serviceInfo"]["name"], name));
     assert_eq!(agent.json("/v1/agent/self").unwrap()["Stats"]["nacos"]["watches"], "1");
-    let is_refused = |number| subscribe(&format!("q{number}.query.consul")).to_string().contains("follows too many");
+    let is_refused = |number| subscribe(&format!("q{number}.query.consul")).to_string().contains("too many watches");
     assert_eq!((0..300).position(is_refused), Some(256));
     assert_eq!(subscribe("web")["success"], true);
 }
