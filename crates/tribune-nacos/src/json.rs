@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 
 /// Maximum number of commas, and therefore of list items and fields. An item of three bytes can take over a hundred in
-/// memory, so the size of a request does not limit that well. A full batch of instances has about 40,000.
+/// memory, so the size of a request does not limit that well. This allows 128 per instance in a full batch.
 const COMMAS_MAX: usize = 128 * 1024;
 
 /// Decodes a value that has lists or maps. `what` names it in errors.

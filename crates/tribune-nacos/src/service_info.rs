@@ -14,8 +14,8 @@ use crate::error::Error;
 use crate::instance::{CLUSTER_KEY, DISABLED_CHECK_PREFIX, ENABLED_KEY, RESERVED_PREFIX, WEIGHT_KEY, WEIGHT_MAX};
 use crate::names::{DEFAULT_CLUSTER, NacosService, ServiceSource, check_name, or_default};
 
-/// How far timestamps may run ahead of the clock to stay distinct. Clients take longer than this to fail over to
-/// another agent, whose lists they would otherwise discard.
+/// How far timestamps may run ahead of the clock to stay distinct. After a failover, a client discards the new
+/// agent's lists until that agent's clock has passed its last timestamp.
 const CLOCK_LEAD_MS_MAX: u64 = 50;
 
 /// The enabled instances of a service, shared by all its subscribers.

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_that_arrives_before_its_server_is_alive_causes_no_shift() {
+    fn the_shift_is_delayed_for_failed_and_live_servers() {
         let due_after = |is_alive| (0..).find(|seconds| is_shift_due(is_alive, Duration::from_secs(*seconds)));
         assert_eq!([due_after(false), due_after(true)], [Some(5), Some(15)]);
     }

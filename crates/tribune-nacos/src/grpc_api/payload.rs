@@ -7,7 +7,7 @@ use serde::Serialize;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-/// Initial size of a stream's two buffers. tonic's default of 8 KiB would be a third of an idle client's memory.
+/// Initial size of a stream's two buffers. Every idle client holds them, and tonic's default is 8 KiB each.
 const BUFFER_BYTES: usize = 512;
 /// Size above which tonic sends what it has encoded, instead of adding further pushes.
 const BATCH_BYTES: usize = 32 * 1024;
