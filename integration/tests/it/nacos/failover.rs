@@ -121,6 +121,21 @@ fn a_client_agent_without_data_returns_an_error_instead_of_an_empty_list() {
 }
 
 #[test]
+fn a_remote_service_stays_listed_while_its_datacenter_is_down() {
+    const NAME: &str = "billing.service.dc2.consul";
+    let mut federation = start_datacenters(vec![Member::new("dc1", 1, 1), Member::new("dc2", 1, 0)]);
+    federation.dc(1).node(0).put("/v1/agent/service/register", &json!({"Name": "billing", "Port": 81})).unwrap();
+    wait_for_list(federation.dc(0).node(0), NAME, &[81]);
+    federation.dc_mut(1).kill(0).unwrap();
+    assert_ne!(federation.dc(0).get(0, "/v1/health/service/billing?dc=dc2").unwrap().status, 200);
+    // The server has a watch already, and the client agent starts one now.
+    for node in [0, 1] {
+        let response = GrpcClient::connect(federation.dc(0).node(node), "").subscribe(NAME);
+        assert_eq!(healthy_ports(&response["serviceInfo"]), [81]);
+    }
+}
+
+#[test]
 fn a_pending_call_fails_when_the_agent_stops() {
     let settings = ClusterSettings {
         servers: 1,
