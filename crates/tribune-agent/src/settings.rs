@@ -152,7 +152,7 @@ impl Settings {
     pub fn origin(&self) -> OriginAgent {
         let translates_addresses = self.cluster.translate_wan_addrs;
         let settings = EntrySettings { translates_addresses, is_pretty: self.is_dev, ..self.entry };
-        OriginAgent { node: self.identity.name.clone(), datacenter: self.datacenter.clone(), settings }
+        OriginAgent { node: self.identity.name.clone(), datacenter: self.datacenter.clone(), settings, writer: None }
     }
 
     /// Returns the name, default and description of every key that has an effect.

@@ -4,7 +4,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use tribune_core::{Change, ChangeKind, ChangedValue, Check, HealthStatus, Index, Timestamp};
+use tribune_core::{Change, ChangeAuthor, ChangeKind, ChangedValue, Check, HealthStatus, Index, Timestamp};
 
 use crate::error::ApiError;
 use crate::query_parameters::QueryParameters;
@@ -89,7 +89,7 @@ pub struct PastChangeBody {
     /// The key's flags.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flags: Option<u64>,
-    /// The value in base64; omitted if long.
+    /// The key's value, or the ACL object's definition as text, in base64; omitted if long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// Length of the value in bytes.
@@ -116,6 +116,49 @@ pub struct PastChangeBody {
     /// The remote datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
+    /// The kind of ACL object: `token`, `policy`, `role`, `auth-method`, `binding-rule` or `admission`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub object: Option<String>,
+    /// The ACL object's ID: for a token, its accessor ID.
+    #[serde(rename = "ObjectID", skip_serializing_if = "Option::is_none")]
+    pub object_id: Option<String>,
+    /// The ACL object's name or description.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub object_name: Option<String>,
+    /// The client that requested the change. Requires `acl:read`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub author: Option<AuthorBody>,
+}
+
+/// The client that requested a change. Unknown fields are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AuthorBody {
+    /// The accessor ID of its token.
+    #[serde(rename = "AccessorID")]
+    pub accessor_id: String,
+    /// The token's description at the time of the change.
+    pub description: String,
+    /// The address of its connection.
+    pub address: String,
+    /// The agent that received the request.
+    pub agent: String,
+    /// That agent's datacenter.
+    pub datacenter: String,
+}
+
+impl From<&ChangeAuthor> for AuthorBody {
+    fn from(author: &ChangeAuthor) -> Self {
+        let agent = author.agent.as_ref().map(|(node, datacenter)| (node.to_string(), datacenter.to_string()));
+        let (agent, datacenter) = agent.unwrap_or_default();
+        Self {
+            accessor_id: author.accessor.as_ref().map(ToString::to_string).unwrap_or_default(),
+            description: author.description.to_string(),
+            address: author.address.map(|address| address.to_string()).unwrap_or_default(),
+            agent,
+            datacenter,
+        }
+    }
 }
 
 impl PastChangeBody {
@@ -159,11 +202,14 @@ impl PastChangeBody {
                 what: what.as_str().to_owned(),
                 session: session.as_ref().map(ToString::to_string),
                 flags: Some(*flags),
-                value: encode_value(value.as_ref()),
-                value_bytes: value.as_ref().map(|value| value.length),
-                previous: encode_value(previous.as_ref()),
-                previous_bytes: previous.as_ref().map(|value| value.length),
-                ..base
+                ..base.with_values(value.as_ref(), previous.as_ref())
+            },
+            Change::Acl { object, id, name, what, value, previous } => Self {
+                what: what.as_str().to_owned(),
+                object: Some(object.to_string()),
+                object_id: Some(id.to_string()),
+                object_name: non_empty(name),
+                ..base.with_values(value.as_ref(), previous.as_ref())
             },
             Change::Session { session, name, ended, .. } => Self {
                 what: if ended.is_some() { "ended" } else { "began" }.to_owned(),
@@ -178,6 +224,16 @@ impl PastChangeBody {
                 datacenter: Some(datacenter.to_string()),
                 ..base
             },
+        }
+    }
+
+    fn with_values(self, value: Option<&ChangedValue>, previous: Option<&ChangedValue>) -> Self {
+        Self {
+            value: encode_value(value),
+            value_bytes: value.map(|value| value.length),
+            previous: encode_value(previous),
+            previous_bytes: previous.map(|value| value.length),
+            ..self
         }
     }
 

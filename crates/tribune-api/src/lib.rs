@@ -53,6 +53,7 @@ pub mod summary;
 pub mod txn;
 
 pub mod address_translation;
+pub mod failure_cause;
 pub mod render;
 
 pub mod filter_fields;

@@ -1,8 +1,9 @@
 //! The origin of a request: the agent that received it from the client, and the settings that this agent applies.
 //!
 //! Nodes send it along with every request that they forward, so that the response does not depend on which server
-//! handles the request. The client's address is not part of it: that travels in `X-Forwarded-For`.
+//! handles the request.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,10 @@ pub struct OriginAgent {
     pub datacenter: DatacenterName,
     /// The agent's settings.
     pub settings: EntrySettings,
+    /// For a write, the address of the client's connection to the agent. Unlike `X-Forwarded-For`, which selects the
+    /// nearest instances of a read, the client cannot choose it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<IpAddr>,
 }
 
 /// The settings that are taken from the agent at which a request entered, not from the server that handles it. A

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::ser::{SerializeMap, SerializeStruct};
 use serde::{Serialize, Serializer};
-use tribune_core::check::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX};
+use tribune_core::check::is_maintenance_check;
 use tribune_core::state::{CheckView, InstanceView, NodeView, ServiceView};
 use tribune_core::{
     Check, CheckDefinition, HealthStatus, Node, SecretUrl, ServiceAddress, ServiceInstance, SmallMap, Versioned,
@@ -332,7 +332,7 @@ pub fn content_hash(service: &ServiceInstance) -> Result<String, ApiError> {
 pub fn aggregate_status<'a>(checks: impl Iterator<Item = &'a Check>) -> (&'static str, u16) {
     let mut worst = HealthStatus::Passing;
     for check in checks {
-        if check.id.as_str() == NODE_MAINTENANCE || check.id.as_str().starts_with(SERVICE_MAINTENANCE_PREFIX) {
+        if is_maintenance_check(check.id.as_str()) {
             return ("maintenance", 503);
         }
         worst = worst.max(check.status);

@@ -1,6 +1,11 @@
 //! One-line summaries of services, instances and nodes, for overviews.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
+
+/// The status of a node or instance that an operator has taken out of service.
+pub const MAINTENANCE: &str = "maintenance";
 
 /// A service in the body of `/v1/tribune/services`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,10 +19,13 @@ pub struct ServiceSummary {
     pub passing: usize,
     /// Number of instances whose worst check is warning.
     pub warning: usize,
-    /// Number of instances with a critical check.
+    /// Number of instances with a critical check that are not in maintenance.
     pub critical: usize,
-    /// Earliest time at which a currently non-passing check entered its status, in RFC 3339 format. Absent if all
-    /// checks pass or if that time predates the responding server's history.
+    /// Number of instances that are in maintenance, or whose node is, whatever their other checks report.
+    pub maintenance: usize,
+    /// Earliest time at which a currently non-passing check entered its status, in RFC 3339 format. Instances in
+    /// maintenance count only if no other is unhealthy. Absent if all checks pass or if that time predates the
+    /// responding server's history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
@@ -25,8 +33,55 @@ pub struct ServiceSummary {
 impl ServiceSummary {
     /// Returns the total number of instances.
     pub fn instances(&self) -> usize {
-        self.passing + self.warning + self.critical
+        self.passing + self.warning + self.critical + self.maintenance
     }
+}
+
+/// A service in the body of `/v1/tribune/services?brief`: a [`ServiceSummary`] with only its name and the counts that
+/// are not zero.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BriefService<'a> {
+    /// The service name.
+    #[serde(borrow)]
+    pub name: Cow<'a, str>,
+    /// See [`ServiceSummary::passing`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub passing: usize,
+    /// See [`ServiceSummary::warning`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub warning: usize,
+    /// See [`ServiceSummary::critical`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub critical: usize,
+    /// See [`ServiceSummary::maintenance`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub maintenance: usize,
+}
+
+impl<'a> From<&'a ServiceSummary> for BriefService<'a> {
+    fn from(summary: &'a ServiceSummary) -> Self {
+        let ServiceSummary { passing, warning, critical, maintenance, .. } = *summary;
+        Self { name: Cow::Borrowed(&summary.name), passing, warning, critical, maintenance }
+    }
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
+}
+
+/// The body of `/v1/tribune/search`. Each list has at most `limit` entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SearchBody {
+    /// The services that match by name or tag.
+    pub services: Vec<ServiceSummary>,
+    /// The nodes that match by name or address.
+    pub nodes: Vec<NodeSummary>,
+    /// The instances that match by ID or address, unless their service or their node's address matches too.
+    pub instances: Vec<InstanceSummary>,
+    /// The keys that match by name.
+    pub keys: Vec<String>,
 }
 
 /// An instance in the body of `/v1/tribune/instances`.
@@ -44,7 +99,7 @@ pub struct InstanceSummary {
     pub address: String,
     /// The instance's port, or 0.
     pub port: u16,
-    /// The worst status among the checks of the instance and its node: `passing`, `warning` or `critical`.
+    /// The worst status among the checks of the instance and its node (`passing`, `warning` or `critical`), or `maintenance`.
     pub status: String,
 }
 
@@ -56,11 +111,12 @@ pub struct NodeSummary {
     pub node: String,
     /// The node's address.
     pub address: String,
-    /// The worst of all checks on it: `passing`, `warning` or `critical`.
+    /// The worst of all checks on it (`passing`, `warning` or `critical`), except those of instances in maintenance. It is
+    /// `maintenance` if the node is in maintenance, or if nothing else is wrong and one of its instances is.
     pub status: String,
     /// Number of instances on the node.
     pub instances: usize,
-    /// Number of critical checks on the node.
+    /// Number of critical checks on the node, except those of instances or nodes in maintenance.
     pub critical: usize,
     /// See [`ServiceSummary::since`].
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -4,11 +4,13 @@
 //! outcome and are not stored here.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::acl::{Access, AclId, Resource};
 use crate::authority::Authority;
 use crate::ids::{CheckId, DatacenterName, InstanceId, NodeName, ServiceName};
 use crate::kv::{KvKey, KvValue};
@@ -18,6 +20,9 @@ use crate::session::SessionId;
 /// Maximum length of a value included in a change. Typical configuration values are shorter, and longer ones would
 /// evict everything else from a bounded history.
 pub const CHANGE_VALUE_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum length of a token's description in a change, in bytes. Every change made with the token repeats it.
+pub(crate) const CHANGE_NAME_BYTES_MAX: usize = 128;
 
 /// A user-visible change to the state.
 ///
@@ -64,7 +69,7 @@ pub enum Change {
         from: Option<HealthStatus>,
         /// The new status, or `None` if the check was removed.
         to: Option<HealthStatus>,
-        /// The check's output after the change, or its last output.
+        /// The check's output after the change, or its last output. For maintenance mode, the reason.
         output: Arc<str>,
     },
     /// A key was written, removed, locked or unlocked.
@@ -107,6 +112,35 @@ pub enum Change {
         /// Whether the datacenter became unreachable.
         is_cut: bool,
     },
+    /// An ACL object was added, changed or removed. It is described as text, which never contains a secret.
+    Acl {
+        /// The kind of object: `token`, `policy`, `role`, `auth-method`, `binding-rule` or `admission`.
+        object: SmolStr,
+        /// The object's public ID: for a token, its accessor ID.
+        id: SmolStr,
+        /// The object's name, or its description if it has none.
+        name: SmolStr,
+        /// The kind of change.
+        what: RecordChange,
+        /// The new definition, or `None` if the object was removed.
+        value: Option<ChangedValue>,
+        /// The previous definition, or `None` if the object is new.
+        previous: Option<ChangedValue>,
+    },
+}
+
+/// The client that requested a change. It travels next to the command and has no effect on the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChangeAuthor {
+    /// The accessor ID of the client's token, or `None` if it presented none.
+    pub accessor: Option<AclId>,
+    /// The token's description at the time of the change. Each server looks it up, so it is empty in the log.
+    pub description: SmolStr,
+    /// The address of the client's connection, if it used the HTTP API over TCP.
+    pub address: Option<IpAddr>,
+    /// The agent that received the request, and its datacenter.
+    pub agent: Option<(NodeName, DatacenterName)>,
 }
 
 /// The kind of change to a catalog record.
@@ -156,7 +190,7 @@ impl KeyChange {
     }
 }
 
-/// The value of a key before or after a change.
+/// The value of a key, or the definition of an ACL object, before or after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedValue {
     /// Length of the value in bytes.
@@ -216,12 +250,22 @@ pub enum ChangeKind {
     Leader,
     /// [`Change::DatacenterLink`].
     DatacenterLink,
+    /// [`Change::Acl`].
+    Acl,
 }
 
 impl ChangeKind {
     /// All kinds.
-    pub const ALL: [Self; 7] =
-        [Self::Node, Self::Instance, Self::Check, Self::Key, Self::Session, Self::Leader, Self::DatacenterLink];
+    pub const ALL: [Self; 8] = [
+        Self::Node,
+        Self::Instance,
+        Self::Check,
+        Self::Key,
+        Self::Session,
+        Self::Leader,
+        Self::DatacenterLink,
+        Self::Acl,
+    ];
 
     /// Returns the name used in the API.
     pub fn as_str(self) -> &'static str {
@@ -233,6 +277,7 @@ impl ChangeKind {
             Self::Session => "session",
             Self::Leader => "leader",
             Self::DatacenterLink => "datacenter",
+            Self::Acl => "acl",
         }
     }
 }
@@ -248,6 +293,7 @@ impl Change {
             Self::Session { .. } => ChangeKind::Session,
             Self::Leader { .. } => ChangeKind::Leader,
             Self::DatacenterLink { .. } => ChangeKind::DatacenterLink,
+            Self::Acl { .. } => ChangeKind::Acl,
         }
     }
 
@@ -259,7 +305,7 @@ impl Change {
             | Self::Check { node, .. }
             | Self::Session { node, .. } => Some(node),
             Self::Leader { node, .. } => node.as_ref(),
-            Self::Key { .. } | Self::DatacenterLink { .. } => None,
+            Self::Key { .. } | Self::DatacenterLink { .. } | Self::Acl { .. } => None,
         }
     }
 
@@ -272,7 +318,8 @@ impl Change {
             | Self::Key { .. }
             | Self::Session { .. }
             | Self::Leader { .. }
-            | Self::DatacenterLink { .. } => None,
+            | Self::DatacenterLink { .. }
+            | Self::Acl { .. } => None,
         }
     }
 
@@ -285,7 +332,8 @@ impl Change {
             | Self::Check { .. }
             | Self::Session { .. }
             | Self::Leader { .. }
-            | Self::DatacenterLink { .. } => None,
+            | Self::DatacenterLink { .. }
+            | Self::Acl { .. } => None,
         }
     }
 
@@ -297,6 +345,7 @@ impl Change {
             Self::Leader { node, .. } => node.as_ref().is_none_or(|node| authority.may_read_node(node)),
             // `/v1/catalog/datacenters` lists the datacenters to every caller.
             Self::DatacenterLink { .. } => true,
+            Self::Acl { .. } => authority.allows(Resource::Acl, "", Access::Read),
             Self::Node { node, .. } | Self::Instance { node, .. } | Self::Check { node, .. } => {
                 authority.may_read_node(node)
                     && self.service().is_none_or(|service| authority.may_read_service(service))
@@ -308,7 +357,7 @@ impl Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::{AccessLevel, DefaultPolicy, Resource, Rights, Rule, TokenSecret};
+    use crate::acl::{AccessLevel, DefaultPolicy, Rights, Rule, TokenSecret};
     use crate::authority::TokenAuthority;
 
     #[test]

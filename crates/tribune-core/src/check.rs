@@ -19,7 +19,7 @@ mod state_machine;
 pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};
-pub use reserved::ReservedCheck;
+pub use reserved::{ReservedCheck, is_maintenance_check};
 pub use spec::{
     CheckKind, CheckSpec, HostCheck, HostResource, INTERVAL_MIN, InvalidCheck, NODE_MAINTENANCE,
     SERVICE_MAINTENANCE_PREFIX,

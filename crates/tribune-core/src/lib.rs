@@ -68,7 +68,9 @@ pub use access::{
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};
 pub use call_error::CallError;
-pub use change::{CHANGE_VALUE_BYTES_MAX, Change, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd};
+pub use change::{
+    CHANGE_VALUE_BYTES_MAX, Change, ChangeAuthor, ChangeKind, ChangedValue, KeyChange, RecordChange, SessionEnd,
+};
 pub use check::{CheckKind, CheckMachine, CheckSpec, InvalidCheck};
 pub use client_network::client_network;
 pub use command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};

@@ -2,9 +2,10 @@
 //! dropped and the history has a gap.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
-use tribune_core::{Change, Index, Timestamp};
+use tribune_core::{Change, ChangeAuthor, Index, Timestamp};
 
 use crate::record::change_weight;
 
@@ -18,8 +19,19 @@ pub struct AppliedChanges {
     pub through: Index,
     /// When the batch was applied.
     pub time: Timestamp,
-    /// The entries that changed the state, with their changes.
-    pub entries: Vec<(Index, Vec<Change>)>,
+    /// The entries that changed the state.
+    pub entries: Vec<AppliedEntry>,
+}
+
+/// The changes from one log entry.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AppliedEntry {
+    /// The index of the entry.
+    pub index: Index,
+    /// The client that requested the entry, if there was one.
+    pub author: Option<Arc<ChangeAuthor>>,
+    /// What the entry changed.
+    pub changes: Vec<Change>,
 }
 
 /// An input to the recorder.
@@ -35,7 +47,7 @@ pub(crate) enum HistoryEvent {
 impl HistoryEvent {
     fn weight(&self) -> usize {
         match self {
-            Self::Applied(batch) => batch.entries.iter().flat_map(|(_, changes)| changes).map(change_weight).sum(),
+            Self::Applied(batch) => batch.entries.iter().flat_map(|entry| &entry.changes).map(change_weight).sum(),
             Self::Replaced(..) | Self::Checkpoint => 0,
         }
     }
@@ -102,7 +114,7 @@ mod tests {
         let key = KvKey::new("large").unwrap();
         let value = Some((&KvValue::from(vec![7; 16 << 10])).into());
         let change = Change::Key { key, what: KeyChange::Written, session: None, flags: 0, value, previous: None };
-        let entries = vec![(Index(index), vec![change; 1024])];
+        let entries = vec![AppliedEntry { index: Index(index), author: None, changes: vec![change; 1024] }];
         HistoryEvent::Applied(AppliedChanges { through: Index(index), time: Timestamp(0), entries })
     }
 

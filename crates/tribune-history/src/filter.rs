@@ -1,7 +1,8 @@
 //! Filtering of changes by query conditions and ACLs.
 
 use smol_str::SmolStr;
-use tribune_core::{Authority, Change, ChangeKind, FoldedName, KvKey, Timestamp};
+use tribune_core::acl::{Access, AclId, Resource};
+use tribune_core::{Authority, Change, ChangeAuthor, ChangeKind, FoldedName, KvKey, Timestamp};
 
 use crate::bloom_filter::{BloomFilter, MentionedName};
 
@@ -12,14 +13,27 @@ pub struct HistoryFilter {
     pub authority: Authority,
     /// The kinds of change to include. Empty means all.
     pub kinds: Vec<ChangeKind>,
-    /// Only changes on this node.
-    pub node: Option<FoldedName>,
+    /// Only changes on one of these nodes. Empty means any change.
+    pub nodes: Vec<FoldedName>,
+    /// Whether to omit the changes of instances and of their checks.
+    pub omits_services: bool,
     /// Only changes to this service's instances or checks.
     pub service: Option<FoldedName>,
     /// Only changes to these keys.
     pub key: Option<KeySelection>,
     /// Only changes at or after this time.
     pub not_before: Option<Timestamp>,
+    /// Only changes by these authors. Matches nothing if the caller may not see authors.
+    pub author: Option<AuthorSelection>,
+}
+
+/// The authors whose changes to include.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AuthorSelection {
+    /// Any client, as opposed to health checks and the servers themselves.
+    Any,
+    /// Clients with this token.
+    Token(AclId),
 }
 
 /// A single key or a key prefix.
@@ -34,16 +48,41 @@ pub enum KeySelection {
 impl HistoryFilter {
     /// Creates a filter that matches every change visible to the caller.
     pub fn everything(authority: Authority) -> Self {
-        Self { authority, kinds: Vec::new(), node: None, service: None, key: None, not_before: None }
+        Self {
+            authority,
+            kinds: Vec::new(),
+            nodes: Vec::new(),
+            omits_services: false,
+            service: None,
+            key: None,
+            not_before: None,
+            author: None,
+        }
     }
 
     /// Returns whether a change matches and is visible to the caller.
     pub fn matches(&self, change: &Change) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&change.kind()))
-            && self.node.as_ref().is_none_or(|node| change.node().is_some_and(|on| on.folded() == *node))
+            && (self.nodes.is_empty() || change.node().is_some_and(|on| self.nodes.contains(&on.folded())))
+            && !(self.omits_services && change.service().is_some())
             && self.service.as_ref().is_none_or(|service| change.service().is_some_and(|of| of.folded() == *service))
             && self.key.as_ref().is_none_or(|wanted| change.key().is_some_and(|key| wanted.contains(key)))
             && change.is_visible_to(&self.authority)
+    }
+
+    /// Returns whether the caller may see who made a change, which reveals tokens and client addresses.
+    pub(crate) fn shows_authors(&self) -> bool {
+        self.authority.allows(Resource::Acl, "", Access::Read)
+    }
+
+    /// Returns whether the author of a change matches.
+    pub(crate) fn matches_author(&self, author: Option<&ChangeAuthor>) -> bool {
+        let Some(wanted) = &self.author else { return true };
+        self.shows_authors()
+            && author.is_some_and(|author| match wanted {
+                AuthorSelection::Any => true,
+                AuthorSelection::Token(accessor) => author.accessor.as_ref() == Some(accessor),
+            })
     }
 
     /// Returns whether a segment with these names may contain a match.
@@ -53,11 +92,11 @@ impl HistoryFilter {
             Some(KeySelection::Below(_)) => Some(MentionedName::kind(ChangeKind::Key)),
             None => None,
         };
-        let node = self.node.as_ref().map(|node| MentionedName::node(node.as_str()));
         let service = self.service.as_ref().map(|service| MentionedName::service(service.as_str()));
         let is_held = |name: MentionedName| names.may_hold(name);
         (self.kinds.is_empty() || self.kinds.iter().copied().map(MentionedName::kind).any(is_held))
-            && [key, node, service].into_iter().flatten().all(is_held)
+            && (self.nodes.is_empty() || self.nodes.iter().any(|node| is_held(MentionedName::node(node.as_str()))))
+            && [key, service].into_iter().flatten().all(is_held)
     }
 }
 

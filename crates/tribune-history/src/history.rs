@@ -111,7 +111,7 @@ impl History {
     pub fn record(&self, mut batch: AppliedChanges) {
         // After a restart, log replay would fill the queue with changes that are already recorded.
         let end = self.end().index;
-        batch.entries.retain(|(index, _)| *index >= end);
+        batch.entries.retain(|entry| entry.index >= end);
         self.hand_over(HistoryEvent::Applied(batch));
     }
 

@@ -33,9 +33,9 @@ mod page;
 
 mod history;
 
-pub use batch_queue::AppliedChanges;
+pub use batch_queue::{AppliedChanges, AppliedEntry};
 pub use cursor::{HistoryCursor, InvalidCursor};
-pub use filter::{HistoryFilter, KeySelection};
+pub use filter::{AuthorSelection, HistoryFilter, KeySelection};
 pub use history::{History, HistoryConfig};
 pub use page::{HistoryPage, HistoryReadError, PastChange, PastEvent};
 pub use status_times::StatusSince;

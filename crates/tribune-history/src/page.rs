@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use tribune_core::{Change, Index, Timestamp};
+use tribune_core::{Change, ChangeAuthor, Index, Timestamp};
 
 use crate::cursor::HistoryCursor;
 use crate::filter::HistoryFilter;
@@ -29,6 +29,8 @@ pub struct PastChange {
     pub time: Timestamp,
     /// The event.
     pub event: PastEvent,
+    /// The client that requested the change, if there was one and the caller may see it.
+    pub author: Option<Arc<ChangeAuthor>>,
 }
 
 /// An entry in the history.
@@ -212,7 +214,7 @@ impl<'a> PageBuilder<'a> {
                 HistoryRecord::Changes(entry) if !self.is_too_old(entry.time) => entry,
                 HistoryRecord::Gap { at, time } if !self.is_too_old(*time) => {
                     let (cursor, index, time) = (*at, Index(0), *time);
-                    self.changes.push(PastChange { cursor, index, time, event: PastEvent::Gap });
+                    self.changes.push(PastChange { cursor, index, time, event: PastEvent::Gap, author: None });
                     continue;
                 }
                 _ => continue,
@@ -230,7 +232,7 @@ impl<'a> PageBuilder<'a> {
     /// Adds a change if it matches the filter.
     fn add_change(&mut self, entry: &EntryChanges, place: usize) -> bool {
         let change = &entry.changes[place];
-        if !self.filter.matches(change) {
+        if !self.filter.matches_author(entry.author.as_deref()) || !self.filter.matches(change) {
             return false;
         }
         self.bytes += change_weight(change);
@@ -239,6 +241,7 @@ impl<'a> PageBuilder<'a> {
             index: entry.from.index,
             time: entry.time,
             event: PastEvent::Change(change.clone()),
+            author: entry.author.clone().filter(|_| self.filter.shows_authors()),
         });
         true
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tribune_core::{Change, ChangedValue, Timestamp};
+use tribune_core::{Change, ChangeAuthor, ChangedValue, Timestamp};
 
 use crate::cursor::HistoryCursor;
 
@@ -42,6 +42,9 @@ pub(crate) struct EntryChanges {
     /// When the entry was applied here.
     pub(crate) time: Timestamp,
     pub(crate) changes: Vec<Change>,
+    /// The client that requested the entry. Earlier versions do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) author: Option<Arc<ChangeAuthor>>,
 }
 
 impl HistoryRecord {
@@ -75,6 +78,7 @@ impl EntryChanges {
     pub(crate) fn split(
         from: HistoryCursor,
         time: Timestamp,
+        author: Option<Arc<ChangeAuthor>>,
         changes: Vec<Change>,
     ) -> impl Iterator<Item = HistoryRecord> {
         let (count, mut rest) = (changes.len(), changes.into_iter().skip(from.ordinal as usize));
@@ -85,7 +89,7 @@ impl EntryChanges {
                 return None;
             }
             let is_last = from.ordinal as usize + changes.len() == count;
-            let record = HistoryRecord::Changes(Self { from, is_last, time, changes });
+            let record = HistoryRecord::Changes(Self { from, is_last, time, changes, author: author.clone() });
             from = record.end();
             Some(record)
         })
@@ -111,6 +115,7 @@ pub(crate) fn change_weight(change: &Change) -> usize {
     let content = match change {
         Change::Check { output, .. } => output.len(),
         Change::Key { key, value, previous, .. } => key.as_str().len() + length(value) + length(previous),
+        Change::Acl { value, previous, .. } => length(value) + length(previous),
         Change::Node { .. }
         | Change::Instance { .. }
         | Change::Session { .. }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tracing::warn;
-use tribune_core::{Change, Index, State, Timestamp};
+use tribune_core::{Index, State, Timestamp};
 
-use crate::batch_queue::{AppliedChanges, HistoryEvent};
+use crate::batch_queue::{AppliedChanges, AppliedEntry, HistoryEvent};
 use crate::cursor::HistoryCursor;
 use crate::history::HistoryConfig;
 use crate::record::{EntryChanges, HistoryRecord};
@@ -183,19 +183,19 @@ impl Recorder {
     }
 
     fn record_batch(&mut self, batch: AppliedChanges) {
-        for (index, changes) in batch.entries {
-            self.record_entry(index, batch.time, changes);
+        for entry in batch.entries {
+            self.record_entry(entry, batch.time);
         }
         self.timeline.end = self.timeline.end.max(HistoryCursor::behind(batch.through));
         self.remove_outdated(batch.time);
     }
 
-    fn record_entry(&mut self, index: Index, time: Timestamp, changes: Vec<Change>) {
+    fn record_entry(&mut self, AppliedEntry { index, author, changes }: AppliedEntry, time: Timestamp) {
         let from = self.timeline.end.max(HistoryCursor { index, ordinal: 0 });
         if from.index > index {
             return;
         }
-        for record in EntryChanges::split(from, time, changes) {
+        for record in EntryChanges::split(from, time, author, changes) {
             if let HistoryRecord::Changes(entry) = &record {
                 entry.changes.iter().for_each(|change| self.timeline.status_times.follow(change, time));
             }

@@ -83,7 +83,8 @@ impl StatusTimes {
             | Change::Key { .. }
             | Change::Session { .. }
             | Change::Leader { .. }
-            | Change::DatacenterLink { .. } => {}
+            | Change::DatacenterLink { .. }
+            | Change::Acl { .. } => {}
         }
     }
 

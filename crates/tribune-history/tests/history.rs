@@ -12,8 +12,8 @@ use tribune_core::{
     NodeName, Registration, ServiceInstance, ServiceName, State, Timestamp, Versioned,
 };
 use tribune_history::{
-    AppliedChanges, History, HistoryConfig, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection,
-    PastChange, PastEvent, StatusSince,
+    AppliedChanges, AppliedEntry, History, HistoryConfig, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError,
+    KeySelection, PastChange, PastEvent, StatusSince,
 };
 
 const HOUR: u64 = 3_600_000;
@@ -53,7 +53,8 @@ impl Server {
             for (index, command) in batch {
                 changes.through = Index(*index);
                 changes.time = Timestamp(HOUR + index);
-                changes.entries.push((Index(*index), self.state.apply(Index(*index), command).changes));
+                let applied = self.state.apply(Index(*index), command).changes;
+                changes.entries.push(AppliedEntry { index: Index(*index), author: None, changes: applied });
             }
             self.published.store(Arc::new(self.state.clone()));
             self.history.record(changes);
@@ -183,7 +184,7 @@ fn no_amount_of_what_is_applied_again_makes_a_gap() {
     let (key, value) = (KvKey::new("large").unwrap(), Some((&KvValue::from(vec![7; 16 << 10])).into()));
     let change = Change::Key { key, what: KeyChange::Written, session: None, flags: 0, value, previous: None };
     let heavy = |index| {
-        let entries = vec![(Index(index), vec![change.clone(); 8192])];
+        let entries = vec![AppliedEntry { index: Index(index), author: None, changes: vec![change.clone(); 8192] }];
         AppliedChanges { through: Index(index), time: Timestamp(HOUR), entries }
     };
     let batches: Vec<_> = (1..20).map(heavy).collect();
@@ -296,7 +297,7 @@ fn questions_find_what_they_ask_for_in_old_files_too() {
     };
     let folded = |name| ServiceName::new(name).unwrap().folded();
     assert_eq!(matching(&HistoryFilter { service: Some(folded("SINGLE")), ..everything() }), 2);
-    assert_eq!(matching(&HistoryFilter { node: Some(folded("rare")), ..everything() }), 3);
+    assert_eq!(matching(&HistoryFilter { nodes: vec![folded("rare")], ..everything() }), 3);
     assert!(matching(&HistoryFilter { kinds: vec![tribune_core::ChangeKind::Node], ..everything() }) == 4);
     let key = KeySelection::One(KvKey::new("none").unwrap());
     assert_eq!(matching(&HistoryFilter { key: Some(key), ..everything() }), 0);
@@ -380,14 +381,15 @@ fn sixty_thousand_changes_a_second_pass_through() {
     let commands = turning(30_000);
     let mut batches = Vec::new();
     for (at, commands) in commands.chunks(300).enumerate() {
-        let entries = commands
-            .iter()
-            .zip(at as u64 * 300 + 1..)
-            .map(|(command, index)| (Index(index), server.state.apply(Index(index), command).changes));
+        let entries = commands.iter().zip(at as u64 * 300 + 1..).map(|(command, index)| AppliedEntry {
+            index: Index(index),
+            author: None,
+            changes: server.state.apply(Index(index), command).changes,
+        });
         let entries: Vec<_> = entries.collect();
-        batches.push(AppliedChanges { through: entries.last().unwrap().0, time: Timestamp(HOUR), entries });
+        batches.push(AppliedChanges { through: entries.last().unwrap().index, time: Timestamp(HOUR), entries });
     }
-    let count: usize = batches.iter().flat_map(|batch| &batch.entries).map(|(_, changes)| changes.len()).sum();
+    let count: usize = batches.iter().flat_map(|batch| &batch.entries).map(|entry| entry.changes.len()).sum();
     let begun = std::time::Instant::now();
     batches.into_iter().for_each(|batch| server.history.record(batch));
     let handed_over = begun.elapsed();

@@ -53,7 +53,7 @@ impl<T: ?Sized + Send + Sync> FromRequestParts<Guarded<T>> for Authorized<T> {
     async fn from_request_parts(parts: &mut Parts, Guarded(state): &Guarded<T>) -> Result<Self, Error> {
         let service = ServiceContext::of(&parts.extensions);
         let client = service.rendering_client(&parts.extensions);
-        let origin = Arc::clone(service.origin_of(&parts.extensions));
+        let origin = service.origin_with_writer(&parts.method, &parts.extensions);
         let nobody = || ApiError::server_error("internal error: the request reached its handler without authorization");
         let authority = parts.extensions.get().cloned().ok_or_else(nobody)?;
         Ok(Self { state: Arc::clone(state), authority, origin, client })

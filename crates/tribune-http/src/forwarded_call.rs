@@ -52,7 +52,7 @@ impl<S: Send + Sync> FromRequest<S> for ForwardedCall {
         });
         let (method, headers) = (request.method().clone(), headers.collect());
         let path_and_query = request.uri().path().to_owned();
-        let origin = Arc::clone(ServiceContext::of(request.extensions()).origin_of(request.extensions()));
+        let origin = ServiceContext::of(request.extensions()).origin_with_writer(&method, request.extensions());
         // Handlers that need the query reject an invalid one themselves.
         let received_query = QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
         let body = Bytes::from_request(request, state).await?;

@@ -98,7 +98,7 @@ impl HttpService {
         F: Future<Output = Response>,
     {
         let (entered_here, origin) =
-            (has_entered_here(&request), Arc::clone(self.context.origin_of(request.extensions())));
+            (has_entered_here(&request), self.context.origin_with_writer(request.method(), request.extensions()));
         let limit = BodyLimit::of(&routed_path(request.uri().path()), &origin.settings);
         request.extensions_mut().insert(origin);
         let mut response = match limit.check_announced_length(request.body()) {
@@ -287,7 +287,7 @@ mod tests {
             .route("/v1/kv/{*key}", get(named("kv")).put(named("put")))
             .route("/v1/kv/a/b/{*key}", get(named("deep")));
         let (node, datacenter) = (NodeName::new("n1").unwrap(), DatacenterName::new("dc1").unwrap());
-        let own = OriginAgent { node, datacenter, settings: Default::default() };
+        let own = OriginAgent { node, datacenter, settings: Default::default(), writer: None };
         Arc::new(HttpService::new(routes, Arc::new(own), Vec::new()))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::ANONYMOUS_TOKEN;
-use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, FeatureLevel, State};
+use tribune_core::{Authority, ChangeAuthor, Command, CommandOutcome, DatacenterName, FeatureLevel, State};
 
 use crate::error::Error;
 use crate::extract::Authorized;
@@ -47,7 +47,22 @@ impl Authorized<ServerContext> {
 
     /// Proposes a command and waits until it is applied or rejected.
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
-        Ok(self.dc.replica.propose(&self.authority, command).await?)
+        Ok(self.dc.replica.propose_by(Some(self.author()), &self.authority, command).await?)
+    }
+
+    /// Proposes a command that the handler has authorized by other means than the caller's permissions.
+    pub(crate) async fn propose_unrestricted(&self, command: Command) -> Result<CommandOutcome, Error> {
+        Ok(self.dc.replica.propose_by(Some(self.author()), &Authority::Unrestricted, command).await?)
+    }
+
+    /// Returns the caller as the history names it.
+    pub(crate) fn author(&self) -> ChangeAuthor {
+        ChangeAuthor {
+            accessor: if let Authority::Token(token) = &self.authority { token.accessor.clone() } else { None },
+            address: self.origin.writer,
+            agent: Some((self.origin.node.clone(), self.origin.datacenter.clone())),
+            ..ChangeAuthor::default()
+        }
     }
 
     /// Returns the state from which to render a committed write. Never fails, because a client agent would retry the

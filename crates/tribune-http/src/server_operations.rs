@@ -45,8 +45,9 @@ pub trait ServerOperations: Send + Sync + 'static {
     /// Returns the access to the services of other datacenters, or `None` if this server cannot federate.
     fn remote_catalogs(&self) -> Option<Arc<dyn RemoteCatalogs>>;
 
-    /// Returns the status of all datacenters, after checking the links that have been quiet for a few seconds.
-    async fn federation_status(&self) -> FederationStatus;
+    /// Returns the status of all datacenters, and checks the links that have been quiet for a few seconds. If `waits`,
+    /// the status includes the results of those checks.
+    async fn federation_status(&self, waits: bool) -> FederationStatus;
 
     /// Returns the status of ACL replication, or `None` in the primary datacenter or if ACLs are disabled. Leader only.
     fn acl_replication(&self) -> Option<AclReplicationStatus>;

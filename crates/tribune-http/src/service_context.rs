@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use http::Extensions;
+use http::{Extensions, Method};
 use tribune_api::OriginAgent;
 use tribune_core::{Authorizer, NoAccessControl};
 use tribune_net::ClientAddress;
@@ -38,6 +38,16 @@ impl ServiceContext {
     /// Returns the agent at which a request entered.
     pub(crate) fn origin_of<'a>(&'a self, request: &'a Extensions) -> &'a Arc<OriginAgent> {
         request.get().unwrap_or(&self.own)
+    }
+
+    /// Returns the origin of a request. For a write that enters here, it includes the client's address.
+    pub(crate) fn origin_with_writer(&self, method: &Method, request: &Extensions) -> Arc<OriginAgent> {
+        match (request.get::<Arc<OriginAgent>>(), request.get::<ClientAddress>()) {
+            (None, Some(ClientAddress(address))) if method != Method::GET => {
+                Arc::new(OriginAgent { writer: Some(address.to_canonical()), ..OriginAgent::clone(&self.own) })
+            }
+            (origin, _) => Arc::clone(origin.unwrap_or(&self.own)),
+        }
     }
 
     /// Returns this node's name, for the ACL rules that protect the agent's own endpoints.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use tribune_core::Command;
 
 use crate::restore::RestoreStep;
-use crate::types::{Entry, LogId, LogProposal, Membership, ServerNode, StoredMembership, Vote, log_id};
+use crate::types::{Entry, LogId, LogProposal, Membership, ProposalAuthor, ServerNode, StoredMembership, Vote, log_id};
 
 pub(crate) use positional::Positional;
 
@@ -162,6 +162,8 @@ pub(crate) struct EntryRecord {
     term: u64,
     index: u64,
     payload: PayloadRecord,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    author: ProposalAuthor,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -180,12 +182,13 @@ impl From<&Entry> for EntryRecord {
     fn from(entry: &Entry) -> Self {
         let payload = match &entry.payload {
             EntryPayload::Blank => PayloadRecord::Blank,
-            EntryPayload::Normal(LogProposal::Command(command)) => PayloadRecord::Command(command.clone()),
-            EntryPayload::Normal(LogProposal::Restore(step)) => PayloadRecord::Restore(step.clone()),
+            EntryPayload::Normal(LogProposal::Command(command, _)) => PayloadRecord::Command(command.clone()),
+            EntryPayload::Normal(LogProposal::Restore(step, _)) => PayloadRecord::Restore(step.clone()),
             EntryPayload::Membership(membership) => PayloadRecord::Members(membership.into()),
         };
         let LogIdRecord { term, index } = (&entry.log_id).into();
-        Self { term, index, payload }
+        let author = if let EntryPayload::Normal(proposal) = &entry.payload { proposal.author().clone() } else { None };
+        Self { term, index, payload, author }
     }
 }
 
@@ -193,9 +196,9 @@ impl EntryRecord {
     pub(crate) fn into_entry(self) -> Result<Entry, CodecError> {
         let payload = match self.payload {
             PayloadRecord::Blank => EntryPayload::Blank,
-            PayloadRecord::Command(command) => EntryPayload::Normal(LogProposal::Command(command)),
+            PayloadRecord::Command(command) => EntryPayload::Normal(LogProposal::Command(command, self.author)),
             PayloadRecord::Members(members) => EntryPayload::Membership(members.try_into()?),
-            PayloadRecord::Restore(step) => EntryPayload::Normal(LogProposal::Restore(step)),
+            PayloadRecord::Restore(step) => EntryPayload::Normal(LogProposal::Restore(step, self.author)),
         };
         Ok(Entry { log_id: log_id(self.term, self.index), payload })
     }

@@ -13,7 +13,7 @@ use openraft::RaftMetrics;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use tribune_core::{Change, Index, NodeName, State, Timestamp};
-use tribune_history::{AppliedChanges, History, HistoryConfig};
+use tribune_history::{AppliedChanges, AppliedEntry, History, HistoryConfig};
 
 use crate::blocking_pool::BlockingPool;
 use crate::types::TypeConfig;
@@ -67,7 +67,7 @@ impl HistoryFeed {
     }
 
     /// Records the changes made by a batch.
-    pub(crate) fn record(&self, through: Index, entries: Vec<(Index, Vec<Change>)>) {
+    pub(crate) fn record(&self, through: Index, entries: Vec<AppliedEntry>) {
         if !self.is_replay.load(Ordering::Acquire) {
             self.history.record(AppliedChanges { through, time: now(), entries });
         }

@@ -117,10 +117,10 @@ fn replay_log(snapshot: Option<Snapshot>, entries: Vec<Entry>) -> Result<(Option
         let index = state.index_at(position);
         staging.drop_overtaken(term, position);
         match entry.payload {
-            EntryPayload::Normal(LogProposal::Command(command)) => {
+            EntryPayload::Normal(LogProposal::Command(command, _)) => {
                 state.apply(index, &command);
             }
-            EntryPayload::Normal(LogProposal::Restore(step)) => {
+            EntryPayload::Normal(LogProposal::Restore(step, _)) => {
                 state.advance_index(index);
                 if let StagingOutcome::Complete(restore) = staging.take_step(&step, term, position)
                     && let Ok(restored) = restore.replace_state(&state, position)

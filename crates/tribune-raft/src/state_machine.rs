@@ -14,6 +14,7 @@ use openraft::storage::{ApplyResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 use tribune_core::{Change, CommandOutcome, Index, State, Topic};
+use tribune_history::AppliedEntry;
 
 use crate::blocking_pool::BlockingPool;
 use crate::faults::{Fault, Lapse};
@@ -23,7 +24,9 @@ use crate::snapshot::file::SnapshotReadError;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore};
 use crate::state_hashes::StateHashes;
 use crate::telemetry::applying::ApplyMetrics;
-use crate::types::{ApplyResult, Entry, LogId, LogProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{
+    ApplyResult, Entry, LogId, LogProposal, ProposalAuthor, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+};
 use crate::visible_index::VisibleIndex;
 use crate::watches::TopicWatches;
 
@@ -87,21 +90,22 @@ impl StateMachine {
         }
         self.staging.drop_overtaken(term, position);
         let reply = match entry.payload {
-            EntryPayload::Normal(LogProposal::Command(_)) if self.lapse.happens() => {
+            EntryPayload::Normal(LogProposal::Command(..)) if self.lapse.happens() => {
                 self.state.advance_index(index);
                 ApplyResult::Outcome(CommandOutcome::Applied)
             }
-            EntryPayload::Normal(LogProposal::Command(command)) => {
-                let begun = Instant::now();
+            EntryPayload::Normal(LogProposal::Command(command, author)) => {
+                let (begun, author) = (Instant::now(), self.describe_author(author));
                 let effect = self.state.apply(index, &command);
                 self.metrics.record_command(&command, begun.elapsed());
                 batch.topics.extend(effect.touched);
                 // An index shift also changes the index of every absent record.
                 batch.all_topics |= self.state.index() != index;
-                batch.add_changes(index, effect.changes);
+                batch.add_changes(index, author, effect.changes);
                 ApplyResult::Outcome(effect.outcome)
             }
-            EntryPayload::Normal(LogProposal::Restore(step)) => {
+            EntryPayload::Normal(LogProposal::Restore(step, author)) => {
+                let author = self.describe_author(author);
                 self.state.advance_index(index);
                 match self.staging.take_step(&step, term, position) {
                     StagingOutcome::Gathered => ApplyResult::Restored(Ok(())),
@@ -116,7 +120,7 @@ impl StateMachine {
                         ApplyResult::Restored(made.map_err(|error| error.to_string()).map(|(changes, state)| {
                             self.state = state;
                             batch.all_topics = true;
-                            batch.add_changes(self.state.index(), changes);
+                            batch.add_changes(self.state.index(), author, changes);
                         }))
                     }
                 }
@@ -124,7 +128,7 @@ impl StateMachine {
             EntryPayload::Blank => {
                 self.state.advance_index(index);
                 let elected = self.history.as_ref().map(|history| history.leader_change(term));
-                batch.add_changes(index, elected.into_iter().collect());
+                batch.add_changes(index, None, elected.into_iter().collect());
                 ApplyResult::Nothing
             }
             EntryPayload::Membership(membership) => {
@@ -138,6 +142,11 @@ impl StateMachine {
             self.hashes.hash_if_due(position, &self.state);
         }
         Ok(reply)
+    }
+
+    /// Adds the description of the author's token. Call it before applying the entry, which may delete that token.
+    fn describe_author(&self, author: ProposalAuthor) -> ProposalAuthor {
+        author.map(|it| if it.accessor.is_some() { Arc::new(self.state.acl().describe_author(&it)) } else { it })
     }
 
     /// Publishes the state, then its term and index.
@@ -197,13 +206,13 @@ struct BatchEffects {
     /// The whole state was replaced, or its index was shifted.
     all_topics: bool,
     /// Changes for the history, by entry.
-    changes: Vec<(Index, Vec<Change>)>,
+    changes: Vec<AppliedEntry>,
 }
 
 impl BatchEffects {
-    fn add_changes(&mut self, index: Index, changes: Vec<Change>) {
+    fn add_changes(&mut self, index: Index, author: ProposalAuthor, changes: Vec<Change>) {
         if !changes.is_empty() {
-            self.changes.push((index, changes));
+            self.changes.push(AppliedEntry { index, author, changes });
         }
     }
 }

@@ -11,7 +11,7 @@ use openraft::{EntryPayload, OptionalSend, RaftTypeConfig, alias};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
-use tribune_core::{Command, CommandOutcome, NodeName, State};
+use tribune_core::{ChangeAuthor, Command, CommandOutcome, NodeName, State};
 
 use crate::config::ServerInfo;
 use crate::disk_space::WritePermit;
@@ -79,20 +79,67 @@ pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Arc<State>>;
 pub(crate) type CommittedLeaderId = alias::CommittedLeaderIdOf<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// The payload of a log entry. Shared, because log, tail and state machine all hold it.
+/// The payload of a log entry, and the client that requested it. Shared, because log, tail and state machine all hold
+/// it.
+///
+/// The author is not serialized with it. Records and calls carry the author in an optional field, which earlier versions
+/// skip, so it needs no feature level.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(from = "ProposalRecord", into = "ProposalRecord")]
 pub(crate) enum LogProposal {
     /// A change to the state.
-    Command(Arc<Command>),
+    Command(Arc<Command>, ProposalAuthor),
     /// A step of a restore, which replaces the whole state.
+    Restore(Arc<RestoreStep>, ProposalAuthor),
+}
+
+/// `None` for the proposals that servers make by themselves.
+pub(crate) type ProposalAuthor = Option<Arc<ChangeAuthor>>;
+
+/// The wire format of a [`LogProposal`].
+#[derive(Serialize, Deserialize)]
+enum ProposalRecord {
+    Command(Arc<Command>),
     Restore(Arc<RestoreStep>),
+}
+
+impl From<LogProposal> for ProposalRecord {
+    fn from(proposal: LogProposal) -> Self {
+        match proposal {
+            LogProposal::Command(command, _) => Self::Command(command),
+            LogProposal::Restore(step, _) => Self::Restore(step),
+        }
+    }
+}
+
+impl From<ProposalRecord> for LogProposal {
+    fn from(record: ProposalRecord) -> Self {
+        match record {
+            ProposalRecord::Command(command) => Self::Command(command, None),
+            ProposalRecord::Restore(step) => Self::Restore(step, None),
+        }
+    }
+}
+
+impl LogProposal {
+    pub(crate) fn author(&self) -> &ProposalAuthor {
+        let (Self::Command(_, author) | Self::Restore(_, author)) = self;
+        author
+    }
+
+    pub(crate) fn with_author(self, author: ProposalAuthor) -> Self {
+        match self {
+            Self::Command(command, _) => Self::Command(command, author),
+            Self::Restore(step, _) => Self::Restore(step, author),
+        }
+    }
 }
 
 impl fmt::Display for LogProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Command(_) => "command",
-            Self::Restore(_) => "restore",
+            Self::Command(..) => "command",
+            Self::Restore(..) => "restore",
         })
     }
 }

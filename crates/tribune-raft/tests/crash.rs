@@ -156,7 +156,7 @@ fn entries(random: &mut SplitMix64, term: u64, first: u64) -> Vec<Entry> {
     let entry = |index, length: u64| {
         let node = NodeName::new("n".repeat(1 + length as usize)).unwrap();
         let command = Command::Deregister(Deregistration { node, target: DeregistrationTarget::Node });
-        let payload = openraft::EntryPayload::Normal(LogProposal::Command(Arc::new(command)));
+        let payload = openraft::EntryPayload::Normal(LogProposal::Command(Arc::new(command), None));
         Entry { log_id: log_id(term, index), payload }
     };
     (first..=first + random.next_u64() % 4).map(|index| entry(index, random.next_u64() % 400)).collect()

@@ -116,14 +116,14 @@ impl ServerOperations for RunningNode {
         Some(Arc::new(self.federation()?.mirror.clone()))
     }
 
-    async fn federation_status(&self) -> FederationStatus {
+    async fn federation_status(&self, waits: bool) -> FederationStatus {
         let Some(federation) = self.federation() else {
             let settings = self.settings.load();
             let mut status = local_status(settings.datacenter.clone(), &self.parts.lan_pool, &self.record.id);
             status.join_failure = (!settings.cluster.wan.retry_join.is_empty()).then(|| NO_FEDERATION.to_owned());
             return status;
         };
-        federation.links.check().await;
+        federation.links.check(waits).await;
         federation.status()
     }
 

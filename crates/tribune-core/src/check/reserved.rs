@@ -16,6 +16,11 @@ pub enum ReservedCheck {
     ServiceMaintenance(FoldedName),
 }
 
+/// Returns whether a check with this ID stands for the maintenance mode of a node or instance.
+pub fn is_maintenance_check(id: &str) -> bool {
+    id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+}
+
 impl ReservedCheck {
     /// Returns the meaning of a check id, or `None` for an ordinary id.
     pub fn of(id: &str) -> Option<Self> {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::OUTPUT_BYTES_DEFAULT;
+use super::is_maintenance_check;
 use crate::duration::GoDuration;
 use crate::ids::{CheckId, InstanceId};
 use crate::model::{Check, CheckDefinition, HealthStatus};
@@ -236,7 +237,7 @@ impl CheckSpec {
             Some(kind) => Ok(kind),
             None if alias => Ok(CheckKind::Alias),
             None if ttl => Ok(CheckKind::Ttl),
-            None if self.is_maintenance() => Ok(CheckKind::Maintenance),
+            None if is_maintenance_check(self.id.as_str()) => Ok(CheckKind::Maintenance),
             None => Err(InvalidCheck::MissingTtl),
         }
     }
@@ -276,11 +277,6 @@ impl CheckSpec {
     /// Returns whether this is an alias check that names a target node.
     pub fn watches_other_node(&self) -> bool {
         !self.definition.alias_node.is_empty()
-    }
-
-    fn is_maintenance(&self) -> bool {
-        let id = self.id.as_str();
-        id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
     }
 
     fn validate_thresholds(&self) -> Result<(), InvalidCheck> {

@@ -1,5 +1,6 @@
 //! The ACL tables of the state and the rules that they grant to a token.
 
+mod audit;
 mod explanation;
 mod federation;
 mod origin;
@@ -30,7 +31,7 @@ pub use resolution::{TokenReference, TokenRevoked};
 /// The table of all ACL objects.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AclTable {
-    objects: PersistentMap<AclKey, Arc<Versioned<AclObject>>>,
+    pub(super) objects: PersistentMap<AclKey, Arc<Versioned<AclObject>>>,
     /// Policies and roles by kind and name.
     names: PersistentMap<(NamedKind, FoldedName), AclId>,
     /// Tokens by the hash of their secret, so that lookup time reveals nothing about stored secrets.
@@ -332,6 +333,7 @@ impl StateChange<'_> {
             return;
         }
         let created = old.map_or(self.index, |old| old.created);
+        self.recorder.record_acl(&self.state.acl, old.map(|old| &old.value), Some(object));
         self.state.acl.insert_object(Versioned { value: object.clone(), created, modified: self.index });
         if object.has_global_secret() {
             self.state.acl.secrets_hashed = Index(0);
@@ -363,6 +365,7 @@ impl StateChange<'_> {
         if let AclKey::Token(accessor) = key {
             self.remove_admissions_by(accessor);
         }
+        self.recorder.record_acl(&self.state.acl, self.state.acl.object(key).map(|old| &old.value), None);
         if self.state.acl.remove_object(key) {
             self.touched.insert(Topic::Acl);
         }

@@ -1,11 +1,16 @@
 //! Records change events while a command is applied, when both the old and the new record are available.
 
-use crate::change::{Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
+use std::sync::Arc;
+
+use crate::acl::AclObject;
+use crate::change::{CHANGE_NAME_BYTES_MAX, Change, ChangedValue, KeyChange, RecordChange, SessionEnd};
+use crate::check::is_maintenance_check;
 use crate::ids::InstanceId;
-use crate::kv::{KvEntry, KvKey};
+use crate::kv::{KvEntry, KvKey, KvValue};
 use crate::model::{Check, HealthStatus, Node, ServiceInstance};
 use crate::session::Session;
 
+use super::acl::AclTable;
 use super::tables::{InstanceRow, NodeRow};
 
 /// The changes of one command so far. The default recorder is a no-op.
@@ -61,7 +66,11 @@ impl ChangeRecorder {
                 owner: owner.map(|owner| (owner.id.clone(), owner.name.clone())),
                 from,
                 to,
-                output: check.output.clone(),
+                output: if is_maintenance_check(check.id.as_str()) {
+                    Arc::from(&*check.notes)
+                } else {
+                    check.output.clone()
+                },
             }
         });
     }
@@ -118,6 +127,27 @@ impl ChangeRecorder {
     pub(super) fn record_session(&mut self, session: &Session, ended: Option<SessionEnd>) {
         let Session { id, name, node, .. } = session;
         self.record(|| Change::Session { session: id.clone(), name: name.clone(), node: node.clone(), ended });
+    }
+
+    /// Records a changed ACL object. `table` supplies the names of the policies and roles that it links to.
+    pub(super) fn record_acl(&mut self, table: &AclTable, old: Option<&AclObject>, new: Option<&AclObject>) {
+        let Some(object) = new.or(old) else { return };
+        let definition = |object| ChangedValue::from(&KvValue::from(table.definition_text(object).into_bytes()));
+        self.record(|| {
+            let (kind, id, name) = object.public_names();
+            Change::Acl {
+                object: kind.into(),
+                id: id.into(),
+                name: name[..name.floor_char_boundary(CHANGE_NAME_BYTES_MAX)].into(),
+                what: match (old, new) {
+                    (None, _) => RecordChange::Added,
+                    (_, None) => RecordChange::Removed,
+                    _ => RecordChange::Changed,
+                },
+                value: new.map(definition),
+                previous: old.map(definition),
+            }
+        });
     }
 
     /// Discards the changes of a key that was never visible.

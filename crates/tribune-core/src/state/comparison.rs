@@ -46,6 +46,17 @@ impl State {
                 DiffItem::Remove(_, old) => recorder.record_session(&old.value, Some(SessionEnd::Restored)),
             }
         }
+        // These come last, so that the other changes have the same cursors on servers of earlier versions.
+        for object in old.acl.objects.diff(&self.acl.objects) {
+            match object {
+                DiffItem::Add(_, new) => recorder.record_acl(&self.acl, None, Some(&new.value)),
+                DiffItem::Update { old: (_, old), new: (_, new) } if old.value != new.value => {
+                    recorder.record_acl(&self.acl, Some(&old.value), Some(&new.value));
+                }
+                DiffItem::Update { .. } => {}
+                DiffItem::Remove(_, removed) => recorder.record_acl(&old.acl, Some(&removed.value), None),
+            }
+        }
         recorder.into_changes()
     }
 }

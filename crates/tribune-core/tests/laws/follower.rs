@@ -89,7 +89,7 @@ impl Follower {
                 Some(_) => assert!(self.sessions.remove(session), "{change:?}"),
             },
             Change::Leader { .. } => panic!("no command elects anybody"),
-            Change::DatacenterLink { .. } => {}
+            Change::DatacenterLink { .. } | Change::Acl { .. } => {}
         }
     }
 }

@@ -89,7 +89,7 @@ async fn list_service_datacenters(
 
 /// Responds from this server's own view, so that it works without a leader.
 async fn describe_federation(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    let status = context.server.federation_status().await;
+    let status = context.server.federation_status(!query.has_flag("no-wait")).await;
     // Checking a quiet link can take seconds, during which the token may have changed.
     let authority = context.dc.authorizer.renew(&context.authority).await?;
     let disclosure = match authority.allows(Resource::Operator, "", Access::Read) {

@@ -9,7 +9,7 @@ use axum::routing::{delete, put};
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, AclChange, AclKey, Resource};
 use tribune_core::federation::{ALL_DATACENTERS, ClusterId, FederationChange, Promotion};
-use tribune_core::{Authority, Command, DatacenterName, State, Timestamp};
+use tribune_core::{Command, DatacenterName, State, Timestamp};
 
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, PathTail, Query};
@@ -94,7 +94,7 @@ async fn remove_datacenter(
     if context.is_primary() && state.acl().admission(&datacenter).is_some() {
         // This follows from the removal, so it needs no permission of its own.
         let withdrawal = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Admission(datacenter)])));
-        context.dc.replica.propose(&Authority::Unrestricted, withdrawal).await?;
+        context.propose_unrestricted(withdrawal).await?;
     }
     Ok(json::to_vec(&true, query.layout)?.into())
 }

@@ -14,10 +14,11 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, sleep_until};
 use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
 use tribune_api::{ApiError, Layout, json};
-use tribune_core::acl::{Access, Resource};
+use tribune_core::acl::{Access, AclId, Resource};
 use tribune_core::{Authority, ChangeKind, FoldedName, HealthStatus, KvKey, ReadConsistency, reauthorize_after};
 use tribune_history::{
-    HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection, PastChange, PastEvent, StatusSince,
+    AuthorSelection, HistoryCursor, HistoryFilter, HistoryPage, HistoryReadError, KeySelection, PastChange, PastEvent,
+    StatusSince,
 };
 
 use crate::error::Error;
@@ -36,6 +37,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// Number of changes that a stream reads at a time.
 const STREAM_PAGE: usize = 100;
+
+/// Maximum number of nodes in a filter. Each change is compared with all of them.
+const NODES_MAX: usize = 128;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/history", get(read_history)).route("/v1/tribune/since", get(list_since))
@@ -87,6 +91,10 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
         (None, Some(prefix)) => Some(KeySelection::Below(prefix.into())),
         (None, None) => None,
     };
+    let nodes: Vec<_> = query.get_all("node").filter(|node| !node.is_empty()).map(FoldedName::new).collect();
+    if nodes.len() > NODES_MAX {
+        return Err(ApiError::bad_request(format!("Cannot specify ?node more than {NODES_MAX} times")).into());
+    }
     let mut kinds = query.parse_change_kinds()?;
     let listed = match &key {
         Some(KeySelection::One(_)) => None,
@@ -107,11 +115,25 @@ fn parse_filter(context: &ServerContext, caller: &Authority, query: &Query) -> R
     Ok(HistoryFilter {
         authority: caller.clone(),
         kinds,
-        node: folded("node"),
+        nodes,
+        omits_services: query.has_flag("node-level"),
+        author: parse_author(caller, query)?,
         service: folded("service"),
         key,
         not_before: query.parse_since(SystemTime::now().into())?,
     })
+}
+
+/// Parses `?author`: `any`, or the accessor ID of a token.
+fn parse_author(caller: &Authority, query: &Query) -> Result<Option<AuthorSelection>, Error> {
+    let Some(author) = query.get_non_empty("author") else { return Ok(None) };
+    caller.require(Resource::Acl, "", Access::Read)?;
+    if author == "any" {
+        return Ok(Some(AuthorSelection::Any));
+    }
+    let accessor =
+        AclId::new(author).map_err(|_| ApiError::bad_request("Invalid author: must be an accessor ID or \"any\""))?;
+    Ok(Some(AuthorSelection::Token(accessor)))
 }
 
 fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> Result<Response, Error> {
@@ -135,7 +157,10 @@ fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> 
 fn to_body(past: &PastChange) -> PastChangeBody {
     let cursor = past.cursor.to_string();
     match &past.event {
-        PastEvent::Change(change) => PastChangeBody::new(cursor, past.index, past.time, change),
+        PastEvent::Change(change) => PastChangeBody {
+            author: past.author.as_deref().map(Into::into),
+            ..PastChangeBody::new(cursor, past.index, past.time, change)
+        },
         PastEvent::Gap => PastChangeBody::gap(cursor, past.time),
     }
 }

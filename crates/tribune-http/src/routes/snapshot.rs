@@ -74,7 +74,7 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
         hash_global_secrets(&mut records, state.feature_level());
     }
-    context.dc.replica.admin().restore_state(records).await?;
+    context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
 }
 

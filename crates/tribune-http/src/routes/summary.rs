@@ -1,14 +1,17 @@
-//! Handlers for `/v1/tribune/services`, `/v1/tribune/nodes` and `/v1/tribune/instances`: one-line summaries for
-//! overviews.
+//! Handlers for `/v1/tribune/services`, `/v1/tribune/nodes`, `/v1/tribune/instances` and `/v1/tribune/search`:
+//! one-line summaries for overviews.
+
+use std::collections::BTreeSet;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use tribune_api::json;
-use tribune_api::summary::{InstanceSummary, NodeSummary};
+use tribune_api::summary::{BriefService, InstanceSummary, MAINTENANCE, NodeSummary, SearchBody};
 use tribune_api::timestamp::format_rfc3339;
-use tribune_core::state::{InstanceView, NodeView};
-use tribune_core::{HealthStatus, ReadConsistency, Topic};
+use tribune_api::{ApiError, Layout, headers, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::state::{InstanceView, NodeView, View};
+use tribune_core::{Check, HealthStatus, InstanceId, ReadConsistency, Topic, Versioned};
 use tribune_history::History;
 
 use crate::error::Error;
@@ -16,7 +19,7 @@ use crate::extract::{Authorized, Guarded, Query};
 use crate::read::blocking::mark_provisional;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::datacenter_read::DatacenterRead;
-use crate::read::summary_cache::failing_since;
+use crate::read::summary_cache::{failing_since, is_maintenance, summarize_service};
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 
@@ -25,15 +28,25 @@ pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
         .route("/v1/tribune/services", get(list_services))
         .route("/v1/tribune/nodes", get(list_nodes))
         .route("/v1/tribune/instances", get(find_instances))
+        .route("/v1/tribune/search", get(search))
 }
 
 async fn list_services(read: DatacenterRead) -> Result<Response, Error> {
-    let dc = read.context.dc.clone();
-    read.respond(CacheableQuery::new("/v1/tribune/services", "", Topic::Catalog), move |view, layout| {
+    let (dc, is_brief) = (read.context.dc.clone(), read.query.has_flag("brief"));
+    let query = CacheableQuery::new("/v1/tribune/services", if is_brief { "brief" } else { "" }, Topic::Catalog);
+    let render = move |view: View<'_>, layout| {
         let summaries = dc.summary_cache.summarize(view, dc.replica.history());
-        json::list_to_vec(summaries.iter().map(|(_, summary)| &**summary), layout)
-    })
-    .await
+        match is_brief {
+            true => json::list_to_vec(summaries.iter().map(|(_, summary)| BriefService::from(&**summary)), layout),
+            false => json::list_to_vec(summaries.iter().map(|(_, summary)| &**summary), layout),
+        }
+    };
+    let mut response = read.respond(query, render).await?;
+    // Other datacenters poll the brief form. With an index, their caches would fetch it after every change.
+    if is_brief {
+        response.headers_mut().remove(headers::INDEX);
+    }
+    Ok(response)
 }
 
 async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
@@ -46,46 +59,113 @@ async fn list_nodes(read: DatacenterRead) -> Result<Response, Error> {
 
 /// Finds instances by a substring of their ID or a prefix of their address, with or without the port.
 async fn find_instances(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
+    respond_with_matches(&context, &query, |view, wanted, limit, layout| {
+        json::list_to_vec(matching_instances(view, wanted).take(limit), layout)
+    })
+    .await
+}
+
+/// Finds services, nodes, instances and keys, ignoring case.
+async fn search(context: Authorized<ServerContext>, query: Query) -> Result<Response, Error> {
+    let history = context.dc.replica.history().clone();
+    let lists_keys = !context.dc.config.requires_key_list || context.authority.allows(Resource::Key, "", Access::List);
+    respond_with_matches(&context, &query, move |view, wanted, limit, layout| {
+        let holds = |text: &str| text.to_lowercase().contains(wanted);
+        let services = view.services().filter(|it| holds(it.name().as_str()) || it.tags().any(|tag| holds(tag)));
+        let nodes =
+            view.nodes().filter(|it| holds(it.name().as_str()) || has_address(&it.node().value.address, wanted));
+        let is_at = |node: NodeView<'_>| node.node().value.address.starts_with(wanted);
+        let instances = matching_instances(view, wanted)
+            .filter(|it| !holds(&it.service) && !view.node(&it.node).is_some_and(is_at));
+        let keys = view.keys_under("").map(|entry| entry.value.key.as_str()).filter(|key| holds(key));
+        let body = SearchBody {
+            services: services.take(limit).map(|service| summarize_service(view, &service, &history)).collect(),
+            nodes: nodes.take(limit).map(|node| summarize_node(&node, &history)).collect(),
+            instances: instances.take(limit).collect(),
+            keys: keys.take(if lists_keys { limit } else { 0 }).map(str::to_owned).collect(),
+        };
+        json::to_vec(&body, layout)
+    })
+    .await
+}
+
+/// Calls `find` in the rendering pool with a stale state, `?matching` in lowercase, and `?limit`.
+async fn respond_with_matches(
+    context: &Authorized<ServerContext>,
+    query: &Query,
+    find: impl FnOnce(View<'_>, &str, usize, Layout) -> Result<Vec<u8>, ApiError> + Send + 'static,
+) -> Result<Response, Error> {
     query.refuse_unsupported()?;
     let wanted = query.get_non_empty("matching").unwrap_or_default().to_lowercase();
     let (limit, layout) = (query.parse_change_limit()?, query.layout);
     let state = context.dc.discovery.read_state(ReadConsistency::Stale).await?;
     let (authority, is_provisional) = (context.authority.clone(), state.is_provisional());
-    let find = move || {
-        let view = state.view(&authority);
-        let found =
-            view.nodes().flat_map(|node| node.instances().map(|it| summarize_instance(&it)).collect::<Vec<_>>());
-        let found = found.filter(|it| {
-            let address = || format!("{}:{}", it.address, it.port).to_lowercase();
-            it.service_id.to_lowercase().contains(&wanted) || address().starts_with(&wanted)
-        });
-        json::list_to_vec(found.take(limit), layout)
-    };
-    let mut response = JsonBody::from(context.client.run_in_pool(find).await??).into_response();
+    let found = context.client.run_in_pool(move || find(state.view(&authority), &wanted, limit, layout));
+    let mut response = JsonBody::from(found.await??).into_response();
     mark_provisional(response.headers_mut(), is_provisional);
     Ok(response)
 }
 
+fn matching_instances<'a>(view: View<'a>, wanted: &'a str) -> impl Iterator<Item = InstanceSummary> + 'a {
+    view.nodes().flat_map(|node| node.instances()).map(|it| summarize_instance(&it)).filter(move |it| {
+        let address = || format!("{}:{}", it.address, it.port).to_lowercase();
+        it.service_id.to_lowercase().contains(wanted) || address().starts_with(wanted)
+    })
+}
+
+/// Returns whether `typed` is a prefix of `address`. Input with a port must match the whole host.
+fn has_address(address: &str, typed: &str) -> bool {
+    let is_host = |(host, _): (&str, &str)| host.trim_matches(['[', ']']) == address;
+    address.starts_with(typed) || typed.rsplit_once(':').is_some_and(is_host)
+}
+
 fn summarize_instance(instance: &InstanceView<'_>) -> InstanceSummary {
     let service = &instance.service.value;
+    let is_planned = instance.node_checks().chain(instance.own_checks()).any(is_maintenance);
     InstanceSummary {
         service: service.name.to_string(),
         service_id: service.id.to_string(),
         node: instance.node.value.name.to_string(),
         address: instance.address().to_owned(),
         port: service.port,
-        status: instance.status().as_str().to_owned(),
+        status: if is_planned { MAINTENANCE } else { instance.status().as_str() }.to_owned(),
     }
 }
 
 fn summarize_node(node: &NodeView<'_>, history: &History) -> NodeSummary {
     let checks = || node.checks().map(|it| it.check);
+    let owner = |check: &Versioned<Check>| check.value.service_id.as_ref().map(InstanceId::folded);
+    let in_maintenance: BTreeSet<_> = checks().filter(|check| is_maintenance(check)).map(owner).collect();
+    let is_expected = |check| in_maintenance.contains(&None) || in_maintenance.contains(&owner(check));
+    let failing: Vec<_> =
+        checks().filter(|check| check.value.status != HealthStatus::Passing && !is_expected(*check)).collect();
+    let (status, since) = match failing.iter().map(|check| check.value.status).max() {
+        Some(worst) => (worst.as_str(), failing_since(failing.iter().copied(), node.name(), history)),
+        None if in_maintenance.is_empty() => (HealthStatus::Passing.as_str(), None),
+        None => (MAINTENANCE, failing_since(checks().filter(|check| is_maintenance(check)), node.name(), history)),
+    };
     NodeSummary {
         node: node.name().to_string(),
         address: node.node().value.address.to_string(),
-        status: checks().map(|check| check.value.status).max().unwrap_or(HealthStatus::Passing).as_str().to_owned(),
+        status: status.to_owned(),
         instances: node.instances().count(),
-        critical: checks().filter(|check| check.value.status == HealthStatus::Critical).count(),
-        since: failing_since(checks(), node.name(), history).map(format_rfc3339),
+        critical: failing.iter().filter(|check| check.value.status == HealthStatus::Critical).count(),
+        since: since.map(format_rfc3339),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_matches_by_prefix_or_with_any_port() {
+        for typed in ["10.0.2", "10.0.2.7", "10.0.2.7:8000"] {
+            assert!(has_address("10.0.2.7", typed), "{typed}");
+        }
+        for typed in ["0.2.7", "10.0.2.70", "10.0.2:8000"] {
+            assert!(!has_address("10.0.2.7", typed), "{typed}");
+        }
+        assert!(has_address("fd00::7", "fd00:") && has_address("fd00::7", "[fd00::7]:8000"));
     }
 }

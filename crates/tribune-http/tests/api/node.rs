@@ -200,7 +200,7 @@ impl TestNode {
         let mut config = DatacenterApiConfig::new(DatacenterName::new("dc1").unwrap(), 7);
         config.acl_resolved_by = name.to_string();
         change(&mut config);
-        let own = Arc::new(OriginAgent { node: name.clone(), datacenter: config.name.clone(), settings });
+        let own = Arc::new(OriginAgent { node: name.clone(), datacenter: config.name.clone(), settings, writer: None });
         let others = Arc::new(Others::default());
         let node = AgentApiConfig { name, waits: config.waits, seed: 7 };
         let authorizer = authorizer(&replica);

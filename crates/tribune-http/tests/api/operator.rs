@@ -102,7 +102,7 @@ impl ServerOperations for Others {
         self.catalogs.lock().unwrap().clone()
     }
 
-    async fn federation_status(&self) -> FederationStatus {
+    async fn federation_status(&self, _: bool) -> FederationStatus {
         let local = DatacenterStatus {
             entry: DatacenterEntry::new(DatacenterName::new("dc1").unwrap()),
             state: LinkState::Local,
@@ -327,7 +327,10 @@ async fn what_fails_is_listed_with_the_time_it_turned() {
     assert_eq!(names, ["b", "c"], "the worst comes first");
     let mut services = node.get("/v1/tribune/services").await.json();
     assert!(services[0].as_object_mut().unwrap().remove("Since").is_some());
-    assert_eq!(services, json!([{"Name": "web", "Tags": ["x", "y"], "Passing": 1, "Warning": 1, "Critical": 1}]));
+    assert_eq!(
+        services,
+        json!([{"Name": "web", "Tags": ["x", "y"], "Passing": 1, "Warning": 1, "Critical": 1, "Maintenance": 0}])
+    );
     let nodes = node.get("/v1/tribune/nodes").await.json();
     let since = &nodes[1]["Since"];
     let (seconds, _) = failing[0]["Since"].as_str().unwrap().split_at("2026-12-20T10:00:00".len());

@@ -13,7 +13,8 @@ use crate::node::{Answer, TestNode};
 
 async fn get_from(node: &TestNode, (agent, datacenter): (&str, &str), settings: EntrySettings, uri: &str) -> Answer {
     let (agent, datacenter) = (NodeName::new(agent).unwrap(), DatacenterName::new(datacenter).unwrap());
-    node.ask(Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings })), "").await
+    node.ask(Request::get(uri).extension(Arc::new(OriginAgent { node: agent, datacenter, settings, writer: None })), "")
+        .await
 }
 
 #[tokio::test]

@@ -6,14 +6,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tribune_core::state::{ProvisionalRange, RestoreMark, SnapshotRecord};
-use tribune_core::{Authority, Command, FeatureLevel, Index, ReadConsistency, State};
+use tribune_core::{Authority, ChangeAuthor, Command, FeatureLevel, Index, ReadConsistency, State};
 
 use super::{ClusterAdmin, ClusterAdminError};
 use crate::cluster::ClusterServer;
 use crate::error::Error;
 use crate::restore::{RESTORE_BYTES_MAX, RestoreStep};
 use crate::snapshot::file;
-use crate::types::{ApplyResult, LogProposal, SnapshotMeta};
+use crate::types::{ApplyResult, LogProposal, ProposalAuthor, SnapshotMeta};
 
 /// Margin by which indexes jump past a restored state that comes from a longer log, without provisional catalogs. The
 /// source datacenter kept running after the backup, and clients hold indexes from that period. Covers two days at 100
@@ -48,6 +48,15 @@ impl ClusterAdmin {
     /// their modify index, and other objects keep their saved indexes. Indexes in a state from a longer log are all
     /// lower than subsequent indexes. On any error except `Unknown`, the state is unchanged.
     pub async fn restore_state(&self, records: Vec<SnapshotRecord>) -> Result<(), ClusterAdminError> {
+        self.restore_state_by(None, records).await
+    }
+
+    /// Like [`Self::restore_state`], and has the history name `author` for the changes.
+    pub async fn restore_state_by(
+        &self,
+        author: Option<ChangeAuthor>,
+        records: Vec<SnapshotRecord>,
+    ) -> Result<(), ClusterAdminError> {
         self.raise_feature_level(&records).await?;
         let mark = self.prepare_mark(&records).await?;
         let (offload, index) = (self.0.0.offload, self.0.state().index());
@@ -59,14 +68,14 @@ impl ClusterAdmin {
                 "the state has {length} bytes, at most {RESTORE_BYTES_MAX} can be restored"
             )));
         }
-        self.propose_step(RestoreStep::Begin { id: id.clone() }).await?;
+        self.propose_step(RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
         for bytes in pieces {
             let next = offset + bytes.len() as u64;
-            self.propose_step(RestoreStep::Piece { id: id.clone(), offset, bytes }).await?;
+            self.propose_step(RestoreStep::Piece { id: id.clone(), offset, bytes }, None).await?;
             offset = next;
         }
-        self.propose_step(RestoreStep::End { id, length, mark }).await
+        self.propose_step(RestoreStep::End { id, length, mark }, author.map(Arc::new)).await
     }
 
     /// Raises the feature level to that of the saved state, because all servers must support its features before
@@ -107,17 +116,18 @@ impl ClusterAdmin {
         }
     }
 
-    async fn propose_step(&self, step: RestoreStep) -> Result<(), ClusterAdminError> {
+    async fn propose_step(&self, step: RestoreStep, author: ProposalAuthor) -> Result<(), ClusterAdminError> {
         let is_end = matches!(step, RestoreStep::End { .. });
-        let (_, reply) = self.0.write_entry(None, None, LogProposal::Restore(Arc::new(step))).await.map_err(
-            |error| match error {
-                // Earlier steps have no effect until the final step is proposed.
-                Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
-                    "the restore was interrupted and nothing was changed; try again: {reason}"
-                )),
-                other => other.into(),
-            },
-        )?;
+        let (_, reply) =
+            self.0.write_entry(None, None, LogProposal::Restore(Arc::new(step), author)).await.map_err(|error| {
+                match error {
+                    // Earlier steps have no effect until the final step is proposed.
+                    Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(
+                        "the restore was interrupted and nothing was changed; try again: {reason}"
+                    )),
+                    other => other.into(),
+                }
+            })?;
         match reply {
             ApplyResult::Restored(Ok(())) => Ok(()),
             ApplyResult::Restored(Err(reason)) => {

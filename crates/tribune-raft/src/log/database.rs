@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn an_entry_that_raises_the_feature_level_is_short_enough_to_be_decoded() {
-        let raise = LogProposal::Command(Command::RaiseFeatureLevel(FeatureLevel::CURRENT).into());
+        let raise = LogProposal::Command(Command::RaiseFeatureLevel(FeatureLevel::CURRENT).into(), None);
         let entry = Entry { log_id: log_id(u64::MAX, u64::MAX), payload: EntryPayload::Normal(raise) };
         assert!(codec::encode(&EntryRecord::from(&entry)).unwrap().len() <= LEVEL_ENTRY_BYTES_MAX);
     }

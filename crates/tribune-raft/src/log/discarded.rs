@@ -19,7 +19,7 @@ pub(super) struct DiscardedCommands(HashMap<usize, (Weak<Command>, LogId)>);
 impl DiscardedCommands {
     pub(super) fn of<'a>(entries: impl Iterator<Item = &'a Entry>) -> Self {
         let commands = entries.filter_map(|entry| match &entry.payload {
-            EntryPayload::Normal(LogProposal::Command(command)) => {
+            EntryPayload::Normal(LogProposal::Command(command, _)) => {
                 Some((Arc::as_ptr(command).addr(), (Arc::downgrade(command), entry.log_id)))
             }
             _ => None,

@@ -6,10 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::time::Instant;
 use tribune_core::acl::{Access, Resource};
+use tribune_core::check::is_maintenance_check;
 use tribune_core::state::TokenReference;
 use tribune_core::{
-    AgentCommand, Authority, CallError, Catalog, Command, CommandOutcome, FeatureLevel, Index, ReadConsistency,
-    Registration, State, Topic,
+    AgentCommand, Authority, CallError, Catalog, ChangeAuthor, Check, Command, CommandOutcome, FeatureLevel, Index,
+    ReadConsistency, Registration, State, Topic,
 };
 
 use super::Replica;
@@ -67,7 +68,7 @@ impl Catalog for Replica {
             }
             _ => None,
         };
-        match (self.propose(authority, command.into()).await, failing) {
+        match (self.propose_by(registration_author(&command, authority), authority, command.into()).await, failing) {
             (Err(Error::Denied(_)), Some(failing)) if may_degrade(&self.state(), authority, &failing) => {
                 Ok(self.degrade(authority, failing).await?)
             }
@@ -95,6 +96,16 @@ impl Replica {
             outcome => outcome,
         }
     }
+}
+
+/// Returns the author of an agent's registration of a service or of maintenance mode: the token that registered it. A
+/// check result has no author, and the token of a removal is not that of the client that requested it.
+fn registration_author(command: &AgentCommand, authority: &Authority) -> Option<ChangeAuthor> {
+    let (AgentCommand::Register(registration), Authority::Token(token)) = (command, authority) else { return None };
+    let is_maintenance = |check: &Check| is_maintenance_check(check.id.as_str());
+    let is_requested = registration.service.is_some() || registration.checks.iter().all(is_maintenance);
+    let accessor = token.accessor.clone().filter(|_| is_requested)?;
+    Some(ChangeAuthor { accessor: Some(accessor), ..ChangeAuthor::default() })
 }
 
 /// Returns whether an agent may write these checks without a token for their services: it needs write access to their

@@ -112,7 +112,7 @@ impl SyncTarget for DiscoveryCatalog {
             return Err(CallError::Refused("a provisional catalog accepts only services and checks".to_owned()));
         }
         let command = Arc::new(Command::from(command));
-        encoded_length(&LogProposal::Command(command.clone()))?;
+        encoded_length(&LogProposal::Command(command.clone(), None))?;
         let edit = self.0.edit_provisional(|catalog| apply_permitted(catalog, authority, &command)).await;
         edit?.ok_or_else(no_provisional_error)
     }

@@ -28,8 +28,8 @@ impl Replica {
         proposal: &LogProposal,
     ) -> Result<Option<(LogProposal, WritePermit)>, ProposeAttempt> {
         let needed = match proposal {
-            LogProposal::Command(command) => command.feature_level(),
-            LogProposal::Restore(step) => step.feature_level(),
+            LogProposal::Command(command, _) => command.feature_level(),
+            LogProposal::Restore(step, _) => step.feature_level(),
         };
         if needed == FeatureLevel::FIRST || needed <= self.state().feature_level() {
             return Ok(None);
@@ -40,12 +40,12 @@ impl Replica {
             let held_back_by = common.held_back_by.join(", ");
             return Err(ProposeAttempt::Failed(Error::NotUnderstood { needed, held_back_by }));
         }
-        if let LogProposal::Command(command) = proposal
+        if let LogProposal::Command(command, _) = proposal
             && matches!(**command, Command::RaiseFeatureLevel(_))
         {
             return Ok(None);
         }
-        let raise = LogProposal::Command(Arc::new(Command::RaiseFeatureLevel(needed)));
+        let raise = LogProposal::Command(Arc::new(Command::RaiseFeatureLevel(needed)), None);
         let permit = self.acquire_permit(&raise).map_err(ProposeAttempt::Failed)?;
         Ok(Some((raise, permit)))
     }

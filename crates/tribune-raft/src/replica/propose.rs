@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use tribune_core::state::{TokenReference, TokenRevoked};
 use tribune_core::{
-    Authority, CallError, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
+    Authority, CallError, ChangeAuthor, Command, CommandOutcome, CommandRefusal, ReadConsistency, SessionRefusal, State,
 };
 
 use super::Replica;
@@ -22,7 +22,7 @@ use crate::disk_space::WritePermit;
 use crate::error::Error;
 use crate::faults::Fault;
 use crate::transport::RaftMethod;
-use crate::types::{ApplyResult, CommittedLeaderId, LogProposal, ProposalResponder, TypeConfig};
+use crate::types::{ApplyResult, CommittedLeaderId, LogProposal, ProposalAuthor, ProposalResponder, TypeConfig};
 use crate::wire::{PROPOSAL_BYTES_MAX, ProposeCall, ProposeReply};
 
 /// Maximum number of pending proposals. At typical rates this is a fraction of a second of work; more would only add
@@ -51,7 +51,17 @@ impl Replica {
     /// No-op and rejected changes do not enter the log; that decision uses a quorum-confirmed state. Every error except
     /// `Unknown` means that nothing was written.
     pub async fn propose(&self, authority: &Authority, command: Command) -> Result<CommandOutcome, Error> {
-        self.propose_in_term(None, authority, command).await
+        self.propose_by(None, authority, command).await
+    }
+
+    /// Like [`Replica::propose`], and has the history of every server name `author` for the changes.
+    pub async fn propose_by(
+        &self,
+        author: Option<ChangeAuthor>,
+        authority: &Authority,
+        command: Command,
+    ) -> Result<CommandOutcome, Error> {
+        self.propose_in_term(None, author.map(Arc::new), authority, command).await
     }
 
     /// Proposes a change that this server decided as the leader of `term`. It enters the log in that term or never, and
@@ -62,13 +72,14 @@ impl Replica {
         authority: &Authority,
         command: Command,
     ) -> Result<CommandOutcome, Error> {
-        self.propose_in_term(Some(term), authority, command).await
+        self.propose_in_term(Some(term), None, authority, command).await
     }
 
     /// Boxed so that the future is compiled in this crate.
     fn propose_in_term<'a>(
         &'a self,
         term: Option<u64>,
+        author: ProposalAuthor,
         authority: &'a Authority,
         command: Command,
     ) -> BoxFuture<'a, Result<CommandOutcome, Error>> {
@@ -77,7 +88,7 @@ impl Replica {
                 return Ok(outcome);
             }
             self.check_running()?;
-            let proposal = LogProposal::Command(Arc::new(command));
+            let proposal = LogProposal::Command(Arc::new(command), author);
             let (index, reply) = self.write_entry(TokenReference::of(authority), term, proposal).await?;
             // Make the write visible even to stale reads on this server. It is already committed, so lagging beyond the
             // hold timeout is not a failure.
@@ -166,7 +177,7 @@ impl Replica {
         term: Option<u64>,
         timeout: Duration,
     ) -> ProposeAttempt {
-        if let (Some(caller), LogProposal::Command(command)) = (caller, &proposal) {
+        if let (Some(caller), LogProposal::Command(command, _)) = (caller, &proposal) {
             // A new leader may not have applied a revocation that its predecessor has acknowledged. The proposer
             // retries, as it does during the election.
             let current_term = self.0.metrics.borrow_watched().current_term;
@@ -261,7 +272,7 @@ impl Replica {
     /// Another server may still have the entry and become the leader. That is decided once an entry of a later term is
     /// committed: every entry of the old term that will ever be committed precedes it.
     async fn is_discarded_for_good(&self, proposal: &LogProposal) -> bool {
-        let LogProposal::Command(command) = proposal else { return false };
+        let LogProposal::Command(command, _) = proposal else { return false };
         let Some(discarded) = self.0.log.take_discarded(command) else { return false };
         let term = discarded.committed_leader_id().term;
         if self.0.applied_term.clone().wait_for(|applied| *applied > term).await.is_err() {
@@ -288,7 +299,7 @@ impl Replica {
             };
         let hold = self.0.config.rpc_hold_timeout;
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
-        let question = ProposeCall { proposal, hold_ms, caller };
+        let question = ProposeCall { author: proposal.author().clone(), proposal, hold_ms, caller };
         // The leader responds within the hold timeout; the margin lets its response arrive.
         let deadline = Instant::now() + hold + ANSWER_TIMEOUT_MARGIN;
         match self.0.client.call(leader, RaftMethod::Propose, question, deadline).await {
@@ -360,8 +371,8 @@ pub(super) fn revoked_error(revoked: TokenRevoked) -> Error {
 /// Returns the term to whose leader this proposal is restricted, if any.
 fn claimed_term(proposal: &LogProposal) -> Option<u64> {
     match proposal {
-        LogProposal::Command(command) if !Fault::TermNotChecked.is_planted() => command.leader_term(),
-        LogProposal::Command(_) | LogProposal::Restore(_) => None,
+        LogProposal::Command(command, _) if !Fault::TermNotChecked.is_planted() => command.leader_term(),
+        LogProposal::Command(..) | LogProposal::Restore(..) => None,
     }
 }
 

@@ -43,7 +43,7 @@ impl WriteMetrics {
 
     /// Starts timing a proposal until it is applied. Returns `None` for proposal types that are not timed.
     pub(crate) fn start_proposal(&self, proposal: &LogProposal) -> Option<TimedWrite> {
-        let LogProposal::Command(command) = proposal else { return None };
+        let LogProposal::Command(command, _) = proposal else { return None };
         let time = match &**command {
             Command::Register(_) | Command::Degrade(_) => &self.register,
             Command::Deregister(_) => &self.deregister,

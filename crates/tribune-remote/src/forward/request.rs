@@ -425,7 +425,7 @@ mod tests {
 
     fn origin(settings: EntrySettings) -> Arc<OriginAgent> {
         let (node, datacenter) = (NodeName::new("agent").unwrap(), DatacenterName::new("dc1").unwrap());
-        Arc::new(OriginAgent { node, datacenter, settings })
+        Arc::new(OriginAgent { node, datacenter, settings, writer: None })
     }
 
     #[tokio::test]

@@ -334,6 +334,7 @@ async fn only_origins_with_equal_settings_share_a_cached_response() {
 
 /// A GET that entered at an agent with these settings.
 fn entered_in(datacenter: &str, settings: EntrySettings, uri: &str) -> Request<Full<Bytes>> {
-    let origin = OriginAgent { node: NodeName::new("agent-1").unwrap(), datacenter: dc(datacenter), settings };
+    let origin =
+        OriginAgent { node: NodeName::new("agent-1").unwrap(), datacenter: dc(datacenter), settings, writer: None };
     Request::get(uri).extension(Arc::new(origin)).body(Full::default()).unwrap()
 }

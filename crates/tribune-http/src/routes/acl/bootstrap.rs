@@ -57,7 +57,7 @@ async fn bootstrap(context: Authorized<ServerContext>, query: Query, call: Forwa
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Bootstrap { token, reset }));
     // The Raft log orders concurrent bootstrap requests, and only the first succeeds.
-    if let CommandOutcome::Refused(refusal) = context.dc.replica.propose(&Authority::Unrestricted, command).await? {
+    if let CommandOutcome::Refused(refusal) = context.propose_unrestricted(command).await? {
         return Err(ApiError::from(refusal).into());
     }
     if reset.is_some() {

@@ -98,7 +98,7 @@ async fn log_in(
     let key = AclKey::Token(token.accessor.clone());
     let command = Command::Acl(Box::new(AclChange::Put { object: AclObject::Token(token), is_new: true }));
     // The verified bearer token is the only authorization for this write.
-    match context.dc.replica.propose(&Authority::Unrestricted, command).await? {
+    match context.propose_unrestricted(command).await? {
         CommandOutcome::Refused(CommandRefusal::Acl(AclRefusal::Missing(_))) => return Err(unknown().into()),
         CommandOutcome::Refused(refusal) => return Err(ApiError::from(refusal).into()),
         CommandOutcome::Applied | CommandOutcome::Unchanged | CommandOutcome::Transacted { .. } => {}
@@ -174,7 +174,7 @@ async fn log_out(context: Authorized<ServerContext>, query: Query, call: Forward
         context.forward_unless_primary(call).await?;
     }
     let command = Command::Acl(Box::new(AclChange::Remove(vec![AclKey::Token(accessor.clone())])));
-    context.dc.replica.propose(&Authority::Unrestricted, command).await?;
+    context.propose_unrestricted(command).await?;
     Ok(json::to_vec(&true, query.layout)?.into())
 }
 

@@ -108,7 +108,7 @@ mod tests {
     const SECRET: &str = "s3cret-s3cret";
 
     fn entry(index: u64, text: &str) -> Entry {
-        let proposal = LogProposal::Command(Command::DeleteQuery(text.into()).into());
+        let proposal = LogProposal::Command(Command::DeleteQuery(text.into()).into(), None);
         Entry { log_id: log_id(1, index), payload: EntryPayload::Normal(proposal) }
     }
 

@@ -17,15 +17,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const DETECTION_MAX: Duration = VERDICT_TIMEOUT.saturating_mul(2);
 
 impl Links {
-    /// Probes the links that have been quiet for a few seconds, and waits for the results.
-    pub async fn check(&self) {
+    /// Probes the links that have been quiet for a few seconds, and waits for the results if `waits`.
+    pub async fn check(&self, waits: bool) {
         let started = Instant::now();
         let is_quiet = |link: &DatacenterLink| {
             link.endpoint().is_some() && link.last_contact.is_none_or(|last| last + WAN_SILENCE_MAX < started)
         };
         self.0.table.read().links.values().filter(|link| is_quiet(link)).for_each(|link| link.wake.notify_one());
         let is_open = || self.0.table.read().links.values().any(|link| is_quiet(link) || link.state.0.is_none());
-        while started.elapsed() < VERDICT_TIMEOUT && is_open() {
+        while waits && started.elapsed() < VERDICT_TIMEOUT && is_open() {
             sleep(CHECK_INTERVAL).await;
         }
     }
