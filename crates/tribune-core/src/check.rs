@@ -9,6 +9,7 @@
 //!
 //! This module runs no probes and reads no clock: results and the time are passed in.
 
+mod maintenance;
 mod output;
 mod reserved;
 mod spec;
@@ -18,6 +19,7 @@ mod state_machine;
 /// inter-node ports reject such requests regardless of the agent's certificate.
 pub const PROBE_HEADER: &str = "x-tribune-health-check";
 
+pub use maintenance::{MaintenanceProgress, MaintenanceRequest};
 pub use output::{OUTPUT_BYTES_DEFAULT, truncate_output};
 pub use reserved::{ReservedCheck, is_maintenance_check};
 pub use spec::{

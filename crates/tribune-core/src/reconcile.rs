@@ -1,12 +1,14 @@
 //! Reconciles the catalog with an agent's own services and checks (anti-entropy): the commands that make them agree.
 //!
 //! An agent is the authority on its own services and checks, so whatever else the catalog has for its node is removed,
-//! with two exceptions that the leader owns: the instance [`SERVER_INSTANCE`] and the check [`LIVENESS_CHECK`]. Once
-//! the commands of [`reconcile_node`] are applied, it returns none.
+//! with two exceptions that the leader owns: the instance [`SERVER_INSTANCE`] and the check [`LIVENESS_CHECK`]. A check
+//! that records a [`MaintenanceRequest`] is also left as it is, for the agent to adopt. Once the commands of
+//! [`reconcile_node`] are applied, it returns none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::agent_command::{AgentCommand, AgentDeregistrationTarget};
+use crate::check::MaintenanceRequest;
 use crate::command::Registration;
 use crate::ids::FoldedName;
 use crate::model::{Check, Node, ServiceInstance};
@@ -101,12 +103,17 @@ fn changed_checks(mine: &DesiredNode<'_>, remote: Option<NodeView<'_>>) -> BTree
     let mut changed: BTreeMap<Option<FoldedName>, Vec<Check>> = BTreeMap::new();
     for DesiredCheck { check, send_output } in &mine.checks {
         let known = remote.and_then(|remote| remote.check(check.id.as_str()));
-        if !known.is_some_and(|known| is_same_check(check, &known.check.value, *send_output)) {
+        let known = known.map(|known| &known.check.value);
+        if !known.is_some_and(|known| is_same_check(check, known, *send_output) || awaits_adoption(known)) {
             let owner = check.service_id.as_ref().map(|id| id.folded());
             changed.entry(owner).or_default().push(check.clone());
         }
     }
     changed
+}
+
+fn awaits_adoption(check: &Check) -> bool {
+    MaintenanceRequest::recorded_in(check).is_some()
 }
 
 fn is_same_check(mine: &Check, remote: &Check, send_output: bool) -> bool {
@@ -142,7 +149,8 @@ fn removal_commands<'a>(
         let owner = check.service_id.as_ref().map(|id| id.folded());
         let leaders = check.id.as_str() == LIVENESS_CHECK
             || check.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE);
-        !leaders && !checks.contains(&check.id.folded()) && !owner.is_some_and(|owner| goes_along.contains(&owner))
+        let is_kept = leaders || awaits_adoption(check) || checks.contains(&check.id.folded());
+        !is_kept && !owner.is_some_and(|owner| goes_along.contains(&owner))
     });
     let targets = gone.into_iter().map(|id| AgentDeregistrationTarget::Instance(id.clone()));
     let targets = targets.chain(stray.map(|check| AgentDeregistrationTarget::Check(check.id.clone())));

@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tribune_core::acl::TokenSecret;
-use tribune_core::check::{NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, truncate_output};
+use tribune_core::check::{MaintenanceRequest, truncate_output};
 use tribune_core::{
-    CallError, Catalog, CheckDefinition, CheckId, CheckKind, CheckSpec, HealthStatus, InstanceId, Node, ServiceInstance,
+    CallError, Catalog, CheckId, CheckKind, CheckSpec, HealthStatus, InstanceId, Node, ServiceInstance,
 };
 
 use crate::agent_state::{AgentState, AgentStats};
@@ -214,32 +214,17 @@ impl LocalAgent {
         if let Some(id) = service.filter(|id| snapshot.service(id.as_str()).is_none()) {
             return Err(Error::UnknownService(id.clone()));
         }
-        let (id, name, what) = match service {
-            Some(id) => {
-                let check = CheckId::new(format!("{SERVICE_MAINTENANCE_PREFIX}{id}"));
-                let check = check.map_err(|_| Error::UnknownService(id.clone()))?;
-                (check, "Service Maintenance Mode", "service")
-            }
-            None => {
-                let check = CheckId::new(NODE_MAINTENANCE).unwrap_or_else(|_| unreachable!("the ID is valid"));
-                (check, "Node Maintenance Mode", "node")
-            }
-        };
-        if snapshot.check(id.as_str()).is_some() == enable {
+        let request = MaintenanceRequest::new(service, enable, reason).map_err(|_| match service {
+            Some(id) => Error::UnknownService(id.clone()),
+            None => unreachable!("the ID of the node's check is valid"),
+        });
+        let spec = request?.spec;
+        if snapshot.check(spec.id.as_str()).is_some() == enable {
             return Ok(());
         }
         if !enable {
-            return self.deregister_check(&id).await;
+            return self.deregister_check(&spec.id).await;
         }
-        let mut spec = CheckSpec::new(id, name, CheckDefinition::default());
-        spec.service_id = service.cloned();
-        spec.notes = match reason {
-            "" => format!(
-                "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
-            )
-            .into(),
-            reason => reason.into(),
-        };
         self.register_check(spec).await
     }
 

@@ -104,8 +104,17 @@ impl AgentSnapshot {
     pub(crate) fn sync_token(&self, key: &RegistryKey) -> Option<SyncToken> {
         match key {
             RegistryKey::Service(key) => self.services.get(key).map(|service| service.registrar.sync_token()),
-            RegistryKey::Check(key) => self.checks.get(key).map(|check| check.registrar.sync_token()),
+            RegistryKey::Check(key) => self.checks.get(key).map(|check| self.check_token(check)),
         }
+    }
+
+    /// Returns the token for writing a check. An adopted check uses that of its service, or else the agent's.
+    pub(crate) fn check_token(&self, check: &RegisteredCheck) -> SyncToken {
+        if !check.spec.is_adopted {
+            return check.registrar.sync_token();
+        }
+        let service = check.spec.service_id.as_ref().and_then(|id| self.service(id.as_str()));
+        service.map_or(SyncToken::Agent, |service| service.sync_token())
     }
 
     /// Returns all services, ordered by case-folded ID.
@@ -154,6 +163,11 @@ impl RegisteredService {
 }
 
 impl RegisteredCheck {
+    /// Returns whether the check is written with the same token as its service.
+    pub(crate) fn has_token_of(&self, service: &RegisteredService) -> bool {
+        self.spec.is_adopted || self.registrar == service.registrar
+    }
+
     /// Returns the check's catalog representation.
     pub fn to_check(&self) -> Check {
         self.spec.to_check(self.kind, self.status, self.output.clone())

@@ -7,6 +7,7 @@
 //! does not matter.
 
 mod failing_checks;
+mod maintenance;
 mod provisional;
 mod restart_grace;
 
@@ -229,6 +230,7 @@ impl AgentState {
         let reader = self.authorizer.reader();
         let state = self.read_own_node(&self.catalog, &reader).await?;
         let node = self.node.load_full();
+        let mut keys = self.adopt_maintenance(state.view(&reader).node(node.name.as_str()), &reader).await?;
         let snapshot = self.snapshot();
         let mut plan = self.plan_full_sync(&snapshot, &node, state.view(&reader));
         self.restart_grace.apply(&mut plan, state.view(&reader));
@@ -238,7 +240,6 @@ impl AgentState {
         self.update_registry(|registry, _| {
             plan.retagged.into_iter().for_each(|instance| registry.adopt_tags(instance))
         });
-        let mut keys = BTreeSet::new();
         for command in plan.commands {
             if !is_node_record(&command) {
                 keys.extend(keys_of(&command));
@@ -272,7 +273,7 @@ impl AgentState {
             return Vec::new();
         };
         let checks = put.checks.iter().filter_map(|check| snapshot.check(check.id.as_str()));
-        let others = checks.filter(|check| check.registrar != service.registrar);
+        let others = checks.filter(|check| !check.has_token_of(service));
         others.map(|check| RegistryKey::Check(check.spec.id.folded())).collect()
     }
 
@@ -447,7 +448,7 @@ fn service_command(snapshot: &AgentSnapshot, node: &Node, id: &FoldedName) -> Op
         return Some(deregister_command(node, AgentDeregistrationTarget::Instance(id)));
     };
     // Checks registered with another token must not gain this token's permissions.
-    let own = snapshot.checks_of(id.as_str()).filter(|check| check.registrar == service.registrar);
+    let own = snapshot.checks_of(id.as_str()).filter(|check| check.has_token_of(service));
     let checks = own.map(|check| check.to_check()).collect();
     Some(reconcile::registration_command(node, true, Some(service.instance.clone()), checks))
 }

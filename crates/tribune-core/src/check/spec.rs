@@ -58,6 +58,9 @@ pub struct CheckSpec {
     /// The host resource to measure, for host checks.
     #[serde(default)]
     pub host: Option<HostCheck>,
+    /// Whether this is a maintenance check that was requested through the servers. It has no token of its own.
+    #[serde(default)]
+    pub is_adopted: bool,
     /// The reason the check cannot run, if its definition in a configuration file is invalid. Such a check is critical.
     /// Never persisted.
     #[serde(skip)]
@@ -213,6 +216,7 @@ impl CheckSpec {
             slow_warning: None,
             slow_critical: None,
             host: None,
+            is_adopted: false,
             fault: None,
         }
     }

@@ -108,7 +108,7 @@ impl LocalRegistry {
         if check.registrar.origin == RegistrationOrigin::Api || check.spec.definition.ttl.is_some() {
             ops.push(StoreOperation::RemoveCheck(key.clone()));
         }
-        self.departed.insert(RegistryKey::Check(key.clone()), check.registrar.sync_token());
+        self.departed.insert(RegistryKey::Check(key.clone()), self.view.check_token(&check));
         self.stop_check(key, &check);
         self.pending.publish = true;
     }

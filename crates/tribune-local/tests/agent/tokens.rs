@@ -35,7 +35,7 @@ impl SyncAuthorizer for Tokens {
     }
 }
 
-async fn start(config: Config, catalog: &Arc<Datacenter>) -> (LocalAgent, LocalAgentTasks) {
+pub(crate) async fn start(config: Config, catalog: &Arc<Datacenter>) -> (LocalAgent, LocalAgentTasks) {
     let definitions = FileDefinitions { services: vec![(service("written"), Vec::new())], ..Default::default() };
     let started = LocalAgent::start_with_authorizer(config, catalog.clone(), Arc::new(Tokens), || 1, definitions);
     let started = started.await.unwrap();
@@ -48,7 +48,7 @@ fn bearer(agent: &LocalAgent, token: &str) -> LocalAgent {
 }
 
 /// Returns the proposals since the last call.
-fn proposals(catalog: &Datacenter) -> Vec<String> {
+pub(crate) fn proposals(catalog: &Datacenter) -> Vec<String> {
     std::mem::take(&mut *catalog.proposals.lock().unwrap())
 }
 
