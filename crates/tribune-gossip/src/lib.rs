@@ -12,6 +12,7 @@
 mod allowed_networks;
 mod blocking;
 mod broadcast;
+mod catalog_sync;
 mod config;
 mod consul;
 mod crypto;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -103,6 +103,7 @@ pub(crate) struct PoolShared {
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) events: ArcSwap<Arc<[Arc<UserEvent>]>>,
     pub(crate) event_changes: watch::Sender<u64>,
+    pub(crate) catalog_sync_requested: Notify,
     pub(crate) suspicions: ArcSwap<Suspicions>,
     pub(crate) stream_client: StreamClient,
     pub(crate) network: &'static str,
@@ -205,6 +206,7 @@ async fn start_pool(
         changes: watch::Sender::new(0),
         events: ArcSwap::from_pointee(Arc::from([])),
         event_changes: watch::Sender::new(0),
+        catalog_sync_requested: Notify::new(),
         suspicions: ArcSwap::default(),
         stream_client: StreamClient { transport: transport.clone(), crypto: Arc::new(crypto), network },
         network,
@@ -400,6 +402,10 @@ impl GossipPool {
             GossipRequest::Challenge => self.issue_challenge(),
             GossipRequest::Keyring { challenge, operation } => {
                 self.handle_keyring_request(sealed, challenge, operation).await
+            }
+            GossipRequest::SyncCatalog => {
+                self.shared.catalog_sync_requested.notify_one();
+                GossipResponse::Noted
             }
             request => {
                 let (reply, answer) = oneshot::channel();

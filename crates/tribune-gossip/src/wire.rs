@@ -43,6 +43,8 @@ pub(crate) enum GossipRequest {
     Challenge,
     /// An operation on the keyring.
     Keyring { challenge: u128, operation: GossipKeyringOperation },
+    /// Asks the member to compare its registrations with the catalog.
+    SyncCatalog,
 }
 
 /// The response to a request.
@@ -57,7 +59,7 @@ pub(crate) enum GossipResponse {
         #[serde(deserialize_with = "at_most::<_, _, FACTS_AT_ONCE>")]
         facts: Vec<MemberMetadata>,
     },
-    /// The facts and events were received.
+    /// The facts and events, or the request for a sync, were received.
     Noted,
     /// A challenge for one keyring operation.
     Challenge(u128),

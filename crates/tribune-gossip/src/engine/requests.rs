@@ -69,7 +69,7 @@ impl GossipEngine {
                 GossipResponse::Noted
             }
             // The pool handle serves these itself.
-            GossipRequest::Challenge | GossipRequest::Keyring { .. } => {
+            GossipRequest::Challenge | GossipRequest::Keyring { .. } | GossipRequest::SyncCatalog => {
                 GossipResponse::Refused("unexpected request type".into())
             }
         };
