@@ -19,6 +19,8 @@ security:
 tags:
   - name: Catalog
     description: Health summaries of services, nodes and instances.
+  - name: Operations
+    description: Maintenance mode and the state of the servers.
   - name: History
     description: Past changes, as recorded by the server that responds.
   - name: Federation
@@ -135,6 +137,64 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/ServiceDemand"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/maintenance:
+    put:
+      tags: [Operations]
+      operationId: setMaintenance
+      summary: Enable or disable maintenance mode for any node or instance
+      description: |
+        Records the change in the catalog, where it takes effect at once, and waits up to three seconds for the node's
+        agent to adopt it. Requires `service:write` for an instance, or `node:write` for a node. Enabling maintenance
+        that is already enabled keeps its reason.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - {name: node, in: query, required: true, description: The name of the node., schema: {type: string}}
+        - name: service-id
+          in: query
+          description: The ID of an instance on the node. Omit it for the whole node.
+          schema: {type: string, minLength: 1}
+        - {name: enable, in: query, required: true, description: Whether maintenance is on., schema: {type: boolean}}
+        - {name: reason, in: query, description: "The reason, in at most 1,024 bytes.", schema: {type: string}}
+      responses:
+        "200":
+          description: The change is in effect for discovery.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Confirmed]
+                properties:
+                  Confirmed:
+                    type: boolean
+                    description: Whether the agent has adopted the change, or there is none. If not, it does so later.
+        "400":
+          description: A parameter is invalid, or the node's agent runs a version that would revert the change.
+          content: {text/plain: {schema: {type: string}}}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404":
+          description: The node or instance does not exist, or the caller may neither read nor change it.
+          content: {text/plain: {schema: {type: string}}}
+        "409":
+          description: A concurrent request has reversed the change.
+          content: {text/plain: {schema: {type: string}}}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/servers:
+    get:
+      tags: [Operations]
+      operationId: listServers
+      summary: List the servers of a datacenter, and the versions that its agents run
+      description: Any server responds from gossip, even without a leader. Filtered by `node:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+      responses:
+        "200":
+          description: The members that have not left.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Servers"}
         default: {$ref: "#/components/responses/Error"}
 
   /v1/tribune/history:
@@ -546,6 +606,35 @@ components:
         PerSecond: {type: number}
         Waiting: {type: integer}
         LastAsked: {type: string, format: date-time}
+
+    Servers:
+      type: object
+      required: [Servers, Versions]
+      properties:
+        Servers: {type: array, items: {$ref: "#/components/schemas/Server"}, description: Sorted by name.}
+        Versions:
+          type: object
+          additionalProperties: {type: integer}
+          description: The number of servers and client agents by Tribune version.
+
+    Server:
+      type: object
+      required: [Name, Address, Alive, Version, CertificateExpires, Disk]
+      properties:
+        Name: {type: string}
+        Address: {type: string, description: The RPC address with its port.}
+        Alive: {type: boolean}
+        Version: {type: string}
+        CertificateExpires: {type: string, format: date-time, nullable: true}
+        Disk:
+          type: object
+          nullable: true
+          description: Null without `operator:read`, and if the server has no data directory or takes over 500 ms.
+          required: [DataBytes, AvailableBytes, TotalBytes]
+          properties:
+            DataBytes: {type: integer, format: int64, description: The space that the data directory takes.}
+            AvailableBytes: {type: integer, format: int64, description: The free space on its file system.}
+            TotalBytes: {type: integer, format: int64, description: The size of its file system.}
 
     HistoryPage:
       type: object

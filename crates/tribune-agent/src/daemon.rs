@@ -169,6 +169,7 @@ impl Daemon {
         self.start_server_verification();
         self.start_metrics();
         self.follow_events();
+        self.follow_sync_requests();
         self.follow_provisional_catalogs();
         self.follow_recursors();
         self.start_coordinate_updates();
@@ -454,6 +455,14 @@ impl Daemon {
             stop.run_until_cancelled(node.follow_events()).await;
             stop.cancelled().await;
             "the user event task"
+        });
+    }
+
+    fn follow_sync_requests(&mut self) {
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(node.follow_sync_requests()).await;
+            "the sync request task"
         });
     }
 

@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 
 use smol_str::SmolStr;
 use tribune_api::agent::MemberBody as Listed;
+use tribune_api::servers::ServerBody;
+use tribune_api::timestamp::format_rfc3339;
 use tribune_core::membership::{AGENT_META_KEY, Liveness, Member, ServerRegistration};
 use tribune_core::state::ProvisionalStatus;
-use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap};
+use tribune_core::{FeatureLevel, InvalidName, Node, NodeName, SmallMap, Timestamp};
 use tribune_gossip::{CLUSTER_TAG, GossipMember as Gossiped, GossipPool, MemberStatus};
 use tribune_net::PeerRole;
 use tribune_raft::ServerInfo;
@@ -36,6 +38,9 @@ pub const CERTIFICATE_END_TAG: &str = "tls_ends";
 
 /// The tag that shows whether a member has ACLs enabled: `1` or `0`.
 pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
+
+/// The tag of an agent that adopts maintenance requests from the catalog. Earlier versions revert them.
+pub(crate) const MAINTENANCE_TAG: &str = "maint";
 
 /// The tags with a member's Tribune version and feature level.
 const RELEASE: &str = "tribune";
@@ -84,6 +89,7 @@ pub(crate) fn gossip_tags(
     put(RELEASE, version::TRIBUNE.to_owned());
     put("dc", settings.datacenter.to_string());
     put("id", id.to_owned());
+    put(MAINTENANCE_TAG, "1".to_owned());
     put("segment", String::new());
     put("vsn", "2".to_owned());
     put("vsn_max", "3".to_owned());
@@ -234,6 +240,19 @@ pub(crate) fn api_member(member: &Gossiped) -> Listed {
         delegate_min: 2,
         delegate_max: 5,
         delegate_cur: 4,
+    }
+}
+
+/// Describes a server for `/v1/tribune/servers`, without its disk usage.
+pub(crate) fn api_server(member: &Gossiped) -> ServerBody {
+    let expiry_seconds = member.tags.get(CERTIFICATE_END_TAG).and_then(|text| text.parse::<u64>().ok());
+    ServerBody {
+        name: member.name.clone(),
+        address: rpc_address(member).map(|address| address.to_string()).unwrap_or_default(),
+        alive: member.status == MemberStatus::Alive,
+        version: release(member).to_owned(),
+        certificate_expires: expiry_seconds.map(|seconds| format_rfc3339(Timestamp(seconds.saturating_mul(1000)))),
+        disk: None,
     }
 }
 

@@ -31,6 +31,9 @@ const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(8);
 /// Pause before the leader is asked again to replicate, during an election.
 const REPLICATION_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// Timeout for the other servers in a query that a page waits for, so that a paused server does not hold it up.
+pub(crate) const INTERACTIVE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Prefix of errors from forwarded calls.
 const CALL_FAILED: &str = "rpc error making call: ";
 
@@ -93,6 +96,7 @@ impl Authorized<ServerContext> {
         &self,
         query: &Query,
         mut call: ForwardedCall,
+        timeout: Duration,
     ) -> Vec<(String, Result<T, String>)> {
         if query.has_flag(LOCAL_ONLY) {
             return Vec::new();
@@ -103,7 +107,7 @@ impl Authorized<ServerContext> {
             // Older servers may have no such route.
             serde_json::from_slice(answer.body()).map_err(|_| format!("server responded with {}", answer.status()))
         };
-        let answers = self.server.query_other_servers(call).await.into_iter();
+        let answers = self.server.query_other_servers(call, timeout).await.into_iter();
         answers.map(|(server, answer)| (server, answer.map_err(|error| error.to_string()).and_then(read))).collect()
     }
 }

@@ -94,6 +94,8 @@ pub fn datacenter_router(
         .merge(status::routes())
         .merge(summary::routes())
         .merge(clients::routes())
+        .merge(routes::servers::routes())
+        .merge(routes::maintenance::routes())
         .merge(session::routes())
         .merge(query::routes())
         .merge(acl::routes())

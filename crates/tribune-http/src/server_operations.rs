@@ -1,16 +1,18 @@
 //! The operations that the API needs from a server: forwarding, Raft membership, autopilot and gossip keyrings.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Response;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody};
+use tribune_api::servers::{DiskUsageBody, ServersBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{DatacenterName, Index};
+use tribune_core::{Authority, DatacenterName, Index, NodeName};
 
 use crate::agent_operations::{AgentCaWatch, OperationError};
 use crate::forwarded_call::ForwardedCall;
@@ -32,8 +34,24 @@ pub trait ServerOperations: Send + Sync + 'static {
     async fn forward_to_leader(&self, call: ForwardedCall) -> Result<Response<Bytes>, OperationError>;
 
     /// Sends a request to every other server in this datacenter. Returns each server's name and response, whatever the
-    /// status.
-    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
+    /// status. The result is an error for a server that takes longer than `timeout` or that gossip lists as failed.
+    async fn query_other_servers(
+        &self,
+        call: ForwardedCall,
+        timeout: Duration,
+    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)>;
+
+    /// Describes the gossip members whose nodes `caller` may read, without their disk usage.
+    fn list_servers(&self, caller: &Authority) -> ServersBody;
+
+    /// Returns this server's name and disk usage, or `None` if it has no data directory or cannot measure it promptly.
+    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)>;
+
+    /// Returns whether the agent of a node adopts maintenance requests, or `None` if gossip knows no such agent.
+    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool>;
+
+    /// Asks the agent of a node to start a full sync. Delivery is not guaranteed. The caller bounds the wait.
+    async fn request_full_sync(&self, node: &NodeName);
 
     /// Forwards a request to any server of another datacenter.
     async fn forward_to_datacenter(

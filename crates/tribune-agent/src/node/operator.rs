@@ -13,27 +13,28 @@ use tokio::time::Instant;
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::error::{NO_CLUSTER_LEADER, NO_PATH_TO_DATACENTER};
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
-use tribune_core::acl::AclReplicationStatus;
+use tribune_api::servers::{DiskUsageBody, ServersBody};
+use tribune_core::acl::{Access, AclReplicationStatus, Resource};
 use tribune_core::autopilot::AutopilotReport;
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{FederationStatus, RemoteCatalogs};
-use tribune_core::{DatacenterName, Index, Timestamp};
-use tribune_gossip::{GossipPool, KeyringError, KeyringReport};
+use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
+use tribune_gossip::{GossipPool, KeyringError, KeyringReport, MemberStatus};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
 use tribune_net::{NodeTransport as _, RemoteBody, collect_body};
 use tribune_remote::write_origin;
 
+use super::disk_usage::measure_disk_usage;
 use super::federation::local_status;
 use super::server_agent::ServerAgent;
 use super::{Federation, NO_FEDERATION, RunningNode, RunningRole};
 use crate::leader::{read_bootstrap_reset, remove_bootstrap_reset};
+use crate::membership;
 
 /// Timeout for a call forwarded to the leader or another datacenter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size of a forwarded call, in bytes.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// Per-server timeout when querying all servers, so that one that is down does not delay the other responses.
-const ALL_SERVERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RunningNode {
     pub(super) fn require_server(&self) -> Result<&ServerAgent, OperationError> {
@@ -83,21 +84,53 @@ impl ServerOperations for RunningNode {
         collect_response(sent.map_err(host_error)?).await
     }
 
-    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
+    async fn query_other_servers(
+        &self,
+        call: ForwardedCall,
+        timeout: Duration,
+    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
         let Ok(server) = self.require_server() else { return Vec::new() };
         let (members, cluster) = (self.parts.lan_pool.members(), server.replica.cluster());
         let others = cluster.servers.iter().map(|it| &it.server).filter(|it| it.id != self.record.id.as_str());
+        let deadline = Instant::now() + timeout;
         let answers = others.map(async |other| {
-            let name = members.iter().find(|member| member.id == other.id).map(|member| member.name.clone());
-            let deadline = Instant::now() + ALL_SERVERS_TIMEOUT;
+            let member = members.iter().find(|member| member.id == other.id);
             let answer = async {
+                if member.is_some_and(|member| member.status == MemberStatus::Failed) {
+                    return Err(host_error("gossip lists the server as failed"));
+                }
                 let request = build_request(call.clone())?;
                 let sent = server.rpc_client.send(&server.current_endpoint(other), request, deadline).await;
                 collect_response(sent.map_err(host_error)?).await
             };
-            (name.unwrap_or_else(|| other.id.clone()), answer.await)
+            let answer = tokio::time::timeout_at(deadline, answer).await;
+            let answer = answer.unwrap_or_else(|_| Err(host_error(format!("no response within {timeout:?}"))));
+            (member.map_or(&other.id, |member| &member.name).clone(), answer)
         });
         join_all(answers).await
+    }
+
+    fn list_servers(&self, caller: &Authority) -> ServersBody {
+        let (members, mut body) = (self.parts.lan_pool.members(), ServersBody::default());
+        let present = members.iter().filter(|member| member.status != MemberStatus::Left);
+        for member in present.filter(|member| caller.allows(Resource::Node, &member.name, Access::Read)) {
+            *body.versions.entry(membership::release(member).to_owned()).or_default() += 1;
+            body.servers.extend(membership::is_server(member).then(|| membership::api_server(member)));
+        }
+        body
+    }
+
+    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)> {
+        let data_dir = self.settings.load().data_dir.clone()?;
+        Some((self.record.name.to_string(), measure_disk_usage(data_dir).await?))
+    }
+
+    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool> {
+        Some(self.member_of_node(node)?.tags.contains_key(membership::MAINTENANCE_TAG))
+    }
+
+    async fn request_full_sync(&self, node: &NodeName) {
+        self.send_sync_request(node).await;
     }
 
     async fn forward_to_datacenter(

@@ -98,6 +98,8 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/tribune/search", ByName),
     // Client addresses are as sensitive as node addresses.
     ("*", "/v1/tribune/clients", Needs(Node, Read)),
+    ("*", "/v1/tribune/maintenance", ByName),
+    ("*", "/v1/tribune/servers", ByName),
     ("*", "/v1/tribune/history", ByName),
     ("*", "/v1/tribune/since", ByName),
     // The handler shows details only to callers with `operator:read`.

@@ -14,6 +14,7 @@ use tribune_core::{FoldedName, Timestamp};
 use crate::error::Error;
 use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
+use crate::forwarding::INTERACTIVE_QUERY_TIMEOUT;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
 use crate::service_clients::ServiceClient;
@@ -40,7 +41,7 @@ async fn list_clients(
     let own = readable.map(|name| describe(&name, &clients.of(&name), named.is_some(), now)).collect();
     let mut body = ClientsBody::default();
     body.add(own);
-    for (server, told) in context.query_other_servers::<ClientsBody>(&query, call).await {
+    for (server, told) in context.query_other_servers::<ClientsBody>(&query, call, INTERACTIVE_QUERY_TIMEOUT).await {
         match told {
             Ok(told) => body.add(told.services),
             Err(why) => body.unanswered.push(format!("{server}: {why}")),

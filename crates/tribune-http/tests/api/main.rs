@@ -14,6 +14,7 @@ mod federated_reads;
 mod history;
 mod kv;
 mod login;
+mod maintenance;
 mod node;
 mod operator;
 mod origin;

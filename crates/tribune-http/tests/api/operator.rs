@@ -11,12 +11,13 @@ use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tribune_api::coordinate::CoordinateEntry;
 use tribune_api::operator::{KeyringPool, RaftConfigurationBody, RaftServerBody};
+use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 use tribune_core::acl::AclReplicationStatus;
 use tribune_core::autopilot::{AutopilotReport, ServerHealth};
 use tribune_core::coordinate::Coordinate;
 use tribune_core::federation::{DatacenterEntry, DatacenterStatus, FederationStatus, LinkState, RemoteCatalogs};
 use tribune_core::membership::Liveness;
-use tribune_core::{DatacenterName, Index, Timestamp};
+use tribune_core::{Authority, DatacenterName, Index, NodeName, Timestamp};
 use tribune_http::{ForwardedCall, KeyringCommand, OperationError, ServerOperations};
 
 use crate::node::TestNode;
@@ -33,6 +34,9 @@ pub(crate) struct Others {
     pub(crate) catalogs: Mutex<Option<Arc<dyn RemoteCatalogs>>>,
     /// The bootstrap reset index on disk.
     pub(crate) bootstrap_reset: Mutex<Option<Index>>,
+    /// The gossip members, each with whether it adopts maintenance requests.
+    pub(crate) agents: Mutex<BTreeMap<&'static str, bool>>,
+    pub(crate) sync_requested: tokio::sync::Notify,
 }
 
 impl Others {
@@ -80,9 +84,30 @@ impl ServerOperations for Others {
         Ok(answer.body(Bytes::from("[\"from afar\"]")).unwrap())
     }
 
-    async fn query_other_servers(&self, call: ForwardedCall) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
+    async fn query_other_servers(
+        &self,
+        call: ForwardedCall,
+        _: Duration,
+    ) -> Vec<(String, Result<Response<Bytes>, OperationError>)> {
         self.note(format!("all: {} {}", call.method, call.path_and_query));
         vec![("node-s2".to_owned(), Err(OperationError::Failed("down".to_owned())))]
+    }
+
+    fn list_servers(&self, _: &Authority) -> ServersBody {
+        let server = |name: &str| ServerBody { name: name.to_owned(), ..ServerBody::default() };
+        ServersBody { servers: vec![server("node-s1"), server("node-s2")], ..ServersBody::default() }
+    }
+
+    async fn disk_usage(&self) -> Option<(String, DiskUsageBody)> {
+        Some(("node-s1".to_owned(), DiskUsageBody::default()))
+    }
+
+    fn adopts_maintenance(&self, node: &NodeName) -> Option<bool> {
+        self.agents.lock().unwrap().get(node.as_str()).copied()
+    }
+
+    async fn request_full_sync(&self, _: &NodeName) {
+        self.sync_requested.notify_one();
     }
 
     async fn forward_to_datacenter(

@@ -1,6 +1,8 @@
 //! Handler for `/v1/tribune/acl/refusals`: the last hour's ACL denials, including those that `default_policy = "deny"`
 //! would have caused.
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::routing::get;
 use tribune_api::acl::{RefusalBody, RefusalsBody};
@@ -12,6 +14,9 @@ use crate::extract::{Authorized, Guarded, Query};
 use crate::forwarded_call::ForwardedCall;
 use crate::response::JsonBody;
 use crate::server_context::ServerContext;
+
+/// Timeout for each of the other servers. A complete list matters more here than a prompt one.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Router<Guarded<ServerContext>> {
     Router::new().route("/v1/tribune/acl/refusals", get(list_refusals))
@@ -28,7 +33,7 @@ async fn list_refusals(
     let default_policy = access_scope(&context).default.as_str().to_owned();
     let mut body = RefusalsBody { default_policy, ..RefusalsBody::default() };
     body.add(own.into_iter().map(|refusal| RefusalBody::new(refusal, state.acl())).collect());
-    for (server, told) in context.query_other_servers::<RefusalsBody>(&query, call).await {
+    for (server, told) in context.query_other_servers::<RefusalsBody>(&query, call, SERVER_TIMEOUT).await {
         match told {
             Ok(told) => body.add(told.refusals),
             Err(why) => body.unanswered.push(format!("{server}: {why}")),

@@ -1,0 +1,166 @@
+//! Handler for `/v1/tribune/maintenance`: maintenance mode for any node or instance of the datacenter.
+//!
+//! The change is written to the catalog with the caller's authority, and the node's agent adopts it from there, so the
+//! caller's token never reaches that agent. See [`MaintenanceRequest`].
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::put;
+use tokio::time::{Instant, timeout_at};
+use tribune_api::maintenance::{MaintenanceBody, MaintenanceParameters};
+use tribune_api::{ApiError, json};
+use tribune_core::acl::{Access, Resource};
+use tribune_core::check::{MaintenanceProgress, MaintenanceRequest};
+use tribune_core::reconcile::SERVER_INSTANCE;
+use tribune_core::state::{LIVENESS_CHECK, NodeView};
+use tribune_core::{
+    Authority, CatalogOp, Check, CheckId, Command, CommandOutcome, FoldedName, HealthStatus, State, Topic, Transaction,
+    TxnOp,
+};
+
+use crate::error::Error;
+use crate::extract::{Authorized, Guarded, Query};
+use crate::response::JsonBody;
+use crate::server_context::ServerContext;
+
+/// How long a request waits for the agent. A reachable one needs a read, an fsync and a write.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A request that the caller may make, and its node in one state.
+struct PermittedMaintenance<'a> {
+    node: NodeView<'a>,
+    request: MaintenanceRequest,
+}
+
+pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
+    Router::new().route("/v1/tribune/maintenance", put(set_maintenance))
+}
+
+async fn set_maintenance(mut context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
+    let confirmed = change_and_wait(&mut context, MaintenanceParameters::from_query(&query)?).await?;
+    if !confirmed {
+        metrics::counter!("tribune.maintenance.unconfirmed").increment(1);
+    }
+    Ok(json::to_vec(&MaintenanceBody { confirmed }, query.layout)?.into())
+}
+
+/// Records the request, again if a concurrent sync of the agent overwrites it. Returns whether it is confirmed.
+async fn change_and_wait(
+    context: &mut Authorized<ServerContext>,
+    wanted: MaintenanceParameters<'_>,
+) -> Result<bool, Error> {
+    let mut state = context.dc.replica.confirmed_state().await?;
+    let (topic, deadline) = (Topic::Node(FoldedName::new(wanted.node)), Instant::now() + CONFIRMATION_TIMEOUT);
+    let mut was_recorded = false;
+    loop {
+        context.authority = context.dc.current_authority(&state, &context.authority).await?;
+        let target = PermittedMaintenance::find(&state, &context.authority, wanted)?;
+        match target.request.progress(target.node) {
+            MaintenanceProgress::Done => return Ok(true),
+            MaintenanceProgress::Pending if was_recorded => {}
+            MaintenanceProgress::Opposed if was_recorded => {
+                return Err(ApiError::new(409, "A concurrent request has reversed this change").into());
+            }
+            _ if !target.needs_adoption(context)? => {
+                return write(context, target.direct_command(), wanted).await.map(|()| true);
+            }
+            _ => {
+                write(context, target.marker_command(), wanted).await?;
+                was_recorded = true;
+                if target.liveness() == Some(HealthStatus::Critical) {
+                    return Ok(false);
+                }
+                // If this fails, the agent finds the request in its next periodic sync.
+                let _ = timeout_at(deadline, context.server.request_full_sync(target.node.name())).await;
+            }
+        }
+        let seen = state.index_of(&topic);
+        if Instant::now() >= deadline {
+            return Ok(false);
+        }
+        state = context.dc.replica.changed(&topic, seen, deadline).await;
+        if state.index_of(&topic) <= seen {
+            return Ok(false);
+        }
+    }
+}
+
+async fn write(
+    context: &Authorized<ServerContext>,
+    command: Command,
+    wanted: MaintenanceParameters<'_>,
+) -> Result<(), Error> {
+    match context.propose(command).await? {
+        // The node or instance was removed in the meantime.
+        CommandOutcome::Refused(_) => Err(not_found(wanted).into()),
+        _ => Ok(()),
+    }
+}
+
+impl<'a> PermittedMaintenance<'a> {
+    /// Looks up and authorizes the target. One that the caller may neither change nor read is treated as missing.
+    fn find(state: &'a State, caller: &Authority, wanted: MaintenanceParameters<'_>) -> Result<Self, Error> {
+        let refuse_unseen = || match caller.allows(Resource::Node, wanted.node, Access::Read) {
+            true => Error::from(not_found(wanted)),
+            false => caller.denial(Resource::Node, wanted.node, Access::Write).into(),
+        };
+        let node = state.view(&Authority::Unrestricted).node(wanted.node).ok_or_else(refuse_unseen)?;
+        let instance = wanted.service_id.map(|id| node.instance(id).ok_or_else(refuse_unseen)).transpose()?;
+        let request = MaintenanceRequest::new(instance.map(|it| &it.service.value.id), wanted.enable, wanted.reason);
+        let request = request.map_err(|_| refuse_unseen())?;
+        let target = Self { node, request };
+        let Err(denied) = state.permit(caller, &target.marker_command()) else { return Ok(target) };
+        let seen = state.view(caller).node(wanted.node);
+        match seen.is_some_and(|node| wanted.service_id.is_none_or(|id| node.instance(id).is_some())) {
+            true => Err(denied.into()),
+            false => Err(refuse_unseen()),
+        }
+    }
+
+    fn liveness(&self) -> Option<HealthStatus> {
+        self.node.check(LIVENESS_CHECK).map(|it| it.check.value.status)
+    }
+
+    /// Returns whether an agent owns the target's checks. Fails if that agent would revert the request.
+    fn needs_adoption(&self, context: &ServerContext) -> Result<bool, ApiError> {
+        if self.request.spec.service_id.as_ref().is_some_and(|id| id.as_str() == SERVER_INSTANCE) {
+            return Ok(false);
+        }
+        let node = self.node.name();
+        match context.server.adopts_maintenance(node) {
+            Some(true) => Ok(true),
+            Some(false) => Err(ApiError::bad_request(format!(
+                "The agent of node \"{node}\" runs a version that would revert this change: upgrade the agent, or run \
+                 `tribune maint` on that host"
+            ))),
+            None => Ok(self.liveness().is_some()),
+        }
+    }
+
+    /// Returns the command that records the request for the agent.
+    fn marker_command(&self) -> Command {
+        self.command(CatalogOp::Set(Box::new(self.request.to_marked_check())))
+    }
+
+    /// Returns the command that changes the mode of a target without an agent.
+    fn direct_command(&self) -> Command {
+        self.command(match self.request.enable {
+            true => CatalogOp::Set(Box::new(self.request.to_plain_check())),
+            false => CatalogOp::Delete(self.request.spec.id.clone()),
+        })
+    }
+
+    /// A transaction, because a registration would restore a node that has just been removed.
+    fn command(&self, operation: CatalogOp<CheckId, Check>) -> Command {
+        Command::Transaction(Box::new(Transaction(vec![TxnOp::Check(self.node.name().clone(), operation)])))
+    }
+}
+
+fn not_found(wanted: MaintenanceParameters<'_>) -> ApiError {
+    let node = wanted.node;
+    ApiError::not_found(match wanted.service_id {
+        Some(id) => format!("No service registered with ID {id:?} on node {node:?}"),
+        None => format!("No node registered with name {node:?}"),
+    })
+}
