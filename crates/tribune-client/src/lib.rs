@@ -58,6 +58,7 @@ pub mod health;
 pub mod history;
 pub mod kv;
 pub mod lock;
+pub mod maintenance;
 pub mod operator;
 pub mod session;
 pub mod status;

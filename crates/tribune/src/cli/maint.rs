@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use tribune_client::Client;
 use tribune_client::agent::{self, HealthCheck};
+use tribune_client::maintenance::MaintenanceParameters;
 
 use super::connection::ConnectionArguments;
 use super::output::{CommandResult, succeed_with};
@@ -12,9 +14,11 @@ use super::output::{CommandResult, succeed_with};
 const NODE_CHECK: &str = "_node_maintenance";
 /// ID prefix of service maintenance checks.
 const SERVICE_CHECK: &str = "_service_maintenance:";
+/// The note for a change that the node's agent has not adopted yet.
+const UNCONFIRMED: &str = "The change is in effect for discovery, but the node's agent has not confirmed it yet.\n";
 
-/// Enables or disables maintenance mode for the agent's node or one of its services. Without flags, lists what is in
-/// maintenance.
+/// Enables or disables maintenance mode for a node or one of its services. Without flags, lists what is in maintenance
+/// on the agent's node.
 #[derive(Debug, clap::Args)]
 pub(super) struct MaintArguments {
     /// Enables maintenance mode.
@@ -29,6 +33,12 @@ pub(super) struct MaintArguments {
     /// ID of the service. Defaults to the whole node.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     service: String,
+    /// Name of the node, which may be any node in the catalog. Defaults to the agent's.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    node: Option<String>,
+    /// Datacenter of the node. Requires -node, and defaults to the agent's.
+    #[arg(long, value_name = "NAME")]
+    datacenter: Option<String>,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -43,6 +53,12 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     }
     if !enable && !disable && !arguments.service.is_empty() {
         bail!("Service requires either -enable or -disable");
+    }
+    if let Some(node) = &arguments.node {
+        return change_through_servers(arguments, node);
+    }
+    if arguments.datacenter.is_some() {
+        bail!("Datacenter may only be provided with -node");
     }
     let connection = &arguments.connection;
     if !enable && !disable {
@@ -61,6 +77,23 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     let failure = format!("Error {doing} service maintenance");
     connection.send(&failure, async |client| client.set_service_maintenance(service, reason).await)?;
     succeed_with(format!("Service maintenance is now {state} for {service:?}\n"))
+}
+
+fn change_through_servers(arguments: &MaintArguments, node: &str) -> CommandResult {
+    let MaintArguments { enable, disable, .. } = *arguments;
+    if !enable && !disable {
+        bail!("Node requires either -enable or -disable");
+    }
+    let service_id = Some(arguments.service.as_str()).filter(|id| !id.is_empty());
+    let change = MaintenanceParameters { node, service_id, enable, reason: &arguments.reason };
+    let (doing, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
+    let send = async |client: Client| client.set_maintenance(change, arguments.datacenter.as_deref()).await;
+    let outcome = arguments.connection.send(&format!("Error {doing} maintenance"), send)?;
+    let done = match service_id {
+        Some(id) => format!("Service maintenance is now {state} for {id:?} on node {node:?}\n"),
+        None => format!("Node maintenance is now {state} for {node:?}\n"),
+    };
+    succeed_with(if outcome.confirmed { done } else { done + UNCONFIRMED })
 }
 
 fn format_maintenance(node: &str, checks: &BTreeMap<String, HealthCheck>) -> String {

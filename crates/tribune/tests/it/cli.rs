@@ -331,6 +331,11 @@ Node:\n  Name:   alpha\n  Reason: disk\n\nService:\n  ID:     web\n  Reason: new
     node.check("maint -disable", 0, "Node maintenance is now disabled\n", "");
     node.check("maint -disable -service=web", 0, "Service maintenance is now disabled for \"web\"\n", "");
     node.check("maint", 0, "", "");
+    let enabled = "Service maintenance is now enabled for \"web\" on node \"alpha\"\n";
+    node.check("maint -enable -node=alpha -service=web -datacenter=dc1 -reason=far", 0, enabled, "");
+    node.check("maint", 0, "Service:\n  ID:     web\n  Reason: far\n\n", "");
+    node.check("maint -disable -node=alpha", 0, "Node maintenance is now disabled for \"alpha\"\n", "");
+    node.check("maint -enable -datacenter=dc2", 1, "", "Datacenter may only be provided with -node");
     let unknown = node.run("maint -enable -service=none");
     assert!(unknown.err.starts_with("Error enabling service maintenance: Unexpected response code: 404"));
     node.check("maint -enable -disable", 1, "", "Only one of -enable or -disable may be provided");
