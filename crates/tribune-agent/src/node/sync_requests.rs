@@ -1,6 +1,6 @@
 //! Requests for an immediate full sync, which servers send after they record a maintenance request for a node.
 //!
-//! A request carries no data and no authority: the agent reads the catalog with its own tokens, as it would later anyway.
+//! A request carries no data and no authority: the agent reads the catalog with its own tokens.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tribune_gossip::{GossipMember, MemberStatus};
 
 use super::RunningNode;
 
-/// Minimum interval between requested syncs, because any gossip member can request them. Requests in between are merged.
+/// Minimum interval between requested syncs, because any gossip member can request them. Those in between are merged.
 const REQUESTED_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
 impl RunningNode {
