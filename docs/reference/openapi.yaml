@@ -127,6 +127,12 @@ paths:
       description: |
         Merges the counts of all servers and returns at most 1,000 services. Requires `node:read` on the empty name,
         as granted by `node_prefix ""`. Filtered by `service:read`.
+
+        Counts HTTP requests, DNS questions, prepared queries, Nacos subscriptions and configured watches, but not the
+        web UI. Client agents report the lookups that they answer from their caches every five seconds. Another
+        datacenter that reads a service from its cache counts as one client with at most one request per minute, and
+        may be reported six minutes late. Agents and datacenters of earlier versions report nothing. Each server keeps
+        the 32 most recent clients of a service, in memory.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
         - {name: service, in: query, description: Return only this service and its clients., schema: {type: string}}
@@ -602,7 +608,9 @@ components:
       required: [Address, Program, PerSecond, Waiting, LastAsked]
       properties:
         Address: {type: string, description: "The address of the client, or of the client agent that it used."}
-        Program: {type: string, description: "The `User-Agent` header, or `DNS`."}
+        Program:
+          type: string
+          description: The first word of the `User-Agent` header, `DNS`, `Nacos`, `tribune-watch` or `datacenter NAME`.
         PerSecond: {type: number}
         Waiting: {type: integer}
         LastAsked: {type: string, format: date-time}

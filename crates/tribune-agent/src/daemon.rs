@@ -170,6 +170,7 @@ impl Daemon {
         self.start_metrics();
         self.follow_events();
         self.follow_sync_requests();
+        self.start_lookup_reports();
         self.follow_provisional_catalogs();
         self.follow_recursors();
         self.start_coordinate_updates();
@@ -315,6 +316,7 @@ impl Daemon {
         let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
             .with_discovery(Arc::new(server.replica.discovery()))
             .with_primary(settings.primary_datacenter.clone())
+            .with_client_observer(server.client_observer())
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
         if let Some(federation) = &federation {
             federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
@@ -360,7 +362,7 @@ impl Daemon {
             catalog: role.catalog(),
             has_whole_catalog,
             remote,
-            on_service_query: role.dns_query_observer(),
+            on_service_query: Some(role.dns_query_observer()),
         };
         let server = DnsServer::new(&sockets, sources, self.node.parts.dns_config.clone())?;
         for acceptor in over_tls {
@@ -464,6 +466,16 @@ impl Daemon {
             stop.run_until_cancelled(node.follow_sync_requests()).await;
             "the sync request task"
         });
+    }
+
+    fn start_lookup_reports(&mut self) {
+        let RunningRole::Client(uplink) = self.node.parts.role.clone() else { return };
+        let (node, stop) = (self.node.clone(), self.stop_serving.clone());
+        let reporting = async move {
+            stop.run_until_cancelled(node.report_lookups(&uplink)).await;
+            "the lookup report task"
+        };
+        self.tasks.spawn_on(reporting, &self.request_runtime);
     }
 
     fn follow_provisional_catalogs(&mut self) {

@@ -19,6 +19,7 @@ mod host_info;
 mod http_frontend;
 mod keyring_servers;
 mod listener_context;
+mod lookup_reports;
 mod nacos;
 mod operator;
 mod provisional;

@@ -9,6 +9,15 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of services reported, most queried first.
 const SERVICES_MAX: usize = 1000;
 
+/// Maximum length of a program name, in bytes. It fits `datacenter NAME` with the longest name.
+pub const PROGRAM_BYTES_MAX: usize = 80;
+
+/// The program name of DNS clients.
+pub const DNS_PROGRAM: &str = "DNS";
+
+/// The `User-Agent` of the web UI.
+const UI_PROGRAM: &str = "tribune-ui";
+
 /// Recent service queries to the servers of a datacenter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -40,7 +49,7 @@ pub struct RequestedServiceBody {
 pub struct ServiceClientBody {
     /// Address of the client, or of the client agent that queries on its behalf.
     pub address: String,
-    /// The client's `User-Agent`, or `DNS`.
+    /// The first word of the client's `User-Agent`, `DNS`, `Nacos`, or `datacenter NAME`.
     pub program: String,
     /// See [`RequestedServiceBody::per_second`].
     pub per_second: f64,
@@ -85,6 +94,12 @@ impl RequestedServiceBody {
         }
         self.clients.sort_by_key(|client| Reverse((client.waiting, client.last_asked.clone())));
     }
+}
+
+/// Returns the program name for a `User-Agent`, or `None` for the web UI: looking at a service is no use of it.
+pub fn program_of_user_agent(user_agent: Option<&str>) -> Option<&str> {
+    let program = user_agent.and_then(|text| text.split(' ').next()).unwrap_or_default();
+    (program != UI_PROGRAM).then(|| &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)])
 }
 
 #[cfg(test)]

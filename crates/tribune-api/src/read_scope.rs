@@ -27,6 +27,11 @@ pub fn supports_all_datacenters(routed_path: &str) -> bool {
     routed_path == SERVICE_LIST_PATH || INSTANCE_LIST_PREFIXES.iter().any(|prefix| routed_path.starts_with(prefix))
 }
 
+/// Returns the service whose instances a route lists, if it is such a route.
+pub fn listed_service(routed_path: &str) -> Option<&str> {
+    INSTANCE_LIST_PREFIXES.iter().find_map(|prefix| routed_path.strip_prefix(prefix))
+}
+
 /// Returns whether a read of another datacenter can be answered from a server's cache of remote services. That cache
 /// has no coordinates and no configuration entries, and its list of services has only names and tags.
 pub fn is_served_from_remote_cache(routed_path: &str, query: &QueryParameters) -> bool {

@@ -102,16 +102,16 @@ impl DnsCacheEntry {
         ENTRY_BYTES + versions + self.prepared.memory_bytes()
     }
 
-    /// Counts a query. At most once per second, returns the queried service and the number of queries since the last
-    /// report.
-    pub(crate) fn count_question(&mut self, now: u32) -> Option<(&FoldedName, u32)> {
+    /// Counts a query. At most once per second, returns the number of queries since the last report.
+    pub(crate) fn count_question(&mut self, now: u32) -> Option<u32> {
         self.uncounted += 1;
-        if self.counted_at == now {
-            return None;
-        }
-        self.counted_at = now;
+        (std::mem::replace(&mut self.counted_at, now) != now).then(|| std::mem::take(&mut self.uncounted))
+    }
+
+    /// Returns the queried service, if the entry was built from the whole catalog.
+    pub(crate) fn service(&self) -> Option<&FoldedName> {
         let DraftValidity::Local { depends, .. } = &self.validity else { return None };
-        Some((depends.service()?, std::mem::take(&mut self.uncounted)))
+        depends.service()
     }
 }
 

@@ -190,7 +190,9 @@ impl DnsHandler {
         if let Some(state) = &context.state
             && let Some(cached) = cache.get(&key, state)
         {
-            if let Some((service, questions)) = cached.count_question(context.now) {
+            if let Some(questions) = cached.count_question(context.now)
+                && let Some(service) = cached.service()
+            {
                 self.note_questions(service, reply, questions);
             }
             return reply.write_prepared(&cached.prepared, out);
@@ -235,7 +237,12 @@ impl DnsHandler {
     ) -> Result<DnsPacketOutcome, Box<DeferredLookup>> {
         let Config { zone, authority, is_authorized, .. } = &*reply.context.config;
         let (asked, topic) = (resolve_prepared_query(&question, zone), needed_topic(&question, zone));
-        let state = match (asked, topic) {
+        let note_questions = |count| {
+            if let Some(Topic::Service(service)) = &topic {
+                self.note_questions(service, reply, count);
+            }
+        };
+        let state = match (asked, &topic) {
             (None, None) => self.empty_state.clone(),
             // The catalog may contain the name, but it is not loaded yet or the DNS token is not authorized.
             _ if self.sources.has_whole_catalog || !is_authorized => {
@@ -244,12 +251,18 @@ impl DnsHandler {
             (Some(asked), _) => {
                 return self.execute_plan(asked, reply, slot, question, &self.empty_state, out);
             }
-            (None, Some(topic)) => match self.sources.catalog.cached(&topic, authority) {
+            (None, Some(topic)) => match self.sources.catalog.cached(topic, authority) {
                 Some(state) => state,
-                None => return Err(Box::new(DeferredLookup::AskServers { question, topic })),
+                None => {
+                    note_questions(1);
+                    return Err(Box::new(DeferredLookup::AskServers { question, topic: topic.clone() }));
+                }
             },
         };
         if let Some(cached) = slot.cache.get(slot.key, &state) {
+            if let Some(questions) = cached.count_question(reply.context.now) {
+                note_questions(questions);
+            }
             return Ok(reply.write_prepared(&cached.prepared, out));
         }
         self.answer_from_state(reply, slot, question, &state, out)

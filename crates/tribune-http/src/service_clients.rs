@@ -3,7 +3,7 @@
 //!
 //! Every service request passes through here. A service's mutex is taken only to add a client.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
+use tribune_api::clients::PROGRAM_BYTES_MAX;
 use tribune_core::{Authority, FoldedName, Timestamp};
 use tribune_raft::Replica;
 
@@ -19,14 +20,14 @@ use tribune_raft::Replica;
 const SERVICES_MAX: u64 = 65_536;
 /// Maximum number of clients tracked per service. A new client evicts the one that has been idle longest.
 const CLIENTS_MAX: usize = 32;
-/// Maximum stored length of a program name, in bytes.
-const PROGRAM_BYTES_MAX: usize = 48;
 /// Approximate averaging window of the request rate.
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
 /// The clients of all services, as seen by this server.
 pub struct ServiceClients {
     services: Cache<FoldedName, Arc<RequestedService>>,
+    /// Stands in for `localhost`, which would not tell the servers' hosts apart.
+    own_address: IpAddr,
     /// Returns whether a service exists. Called only for services that are not tracked yet.
     exists: Box<dyn Fn(&FoldedName) -> bool + Send + Sync>,
 }
@@ -101,18 +102,20 @@ impl ServiceClient {
 }
 
 impl ServiceClients {
-    /// Creates a tracker for the services in this replica's catalog.
-    pub fn new(replica: Replica) -> Self {
-        Self::with_filter(move |name| replica.state().view(&Authority::Unrestricted).service(name.as_str()).is_some())
+    /// Creates a tracker for the services in this replica's catalog, on the server at `own_address`.
+    pub fn new(replica: Replica, own_address: IpAddr) -> Self {
+        let exists =
+            move |name: &FoldedName| replica.state().view(&Authority::Unrestricted).service(name.as_str()).is_some();
+        Self { own_address, ..Self::with_filter(exists) }
     }
 
     fn with_filter(exists: impl Fn(&FoldedName) -> bool + Send + Sync + 'static) -> Self {
-        Self { services: Cache::new(SERVICES_MAX), exists: Box::new(exists) }
+        Self { services: Cache::new(SERVICES_MAX), own_address: Ipv4Addr::LOCALHOST.into(), exists: Box::new(exists) }
     }
 
-    /// Records `count` DNS queries for a service.
-    pub fn record_dns_queries(&self, service: &FoldedName, address: IpAddr, count: u32, now: Timestamp) {
-        self.record(service, address, "DNS", count, now);
+    /// Records `count` lookups of a service that did not pass through this server's HTTP API.
+    pub fn record_lookups(&self, service: &FoldedName, address: IpAddr, program: &str, count: u32, now: Timestamp) {
+        self.record(service, address, program, count, now);
     }
 
     /// Records `count` requests for a service. Returns the client, unless the service does not exist or has no room for
@@ -127,6 +130,10 @@ impl ServiceClients {
     ) -> Option<Arc<ServiceClient>> {
         let track = || (self.exists)(service).then(|| self.services.get_with(service.clone(), Arc::default));
         let program = &program[..program.floor_char_boundary(PROGRAM_BYTES_MAX)];
+        let address = match address.to_canonical() {
+            IpAddr::V4(Ipv4Addr::LOCALHOST) | IpAddr::V6(Ipv6Addr::LOCALHOST) => self.own_address,
+            address => address,
+        };
         let client = self.services.get(service).or_else(track)?.client(address, program)?;
         client.note_requests(count, now);
         Some(client)
@@ -169,8 +176,6 @@ impl RequestedService {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -203,6 +208,13 @@ mod tests {
         assert_eq!((clients.of(&web).len(), first().unwrap().waiting()), (CLIENTS_MAX, 1));
         drop(waiting);
         assert_eq!(first().unwrap().waiting(), 0);
+    }
+
+    #[test]
+    fn a_client_on_this_host_has_the_servers_address() {
+        let clients = ServiceClients { own_address: at(9), ..ServiceClients::with_filter(|_| true) };
+        let client = clients.record(&FoldedName::new("web"), Ipv4Addr::LOCALHOST.into(), "app", 1, Timestamp(1));
+        assert_eq!(client.unwrap().address, at(9));
     }
 
     #[test]

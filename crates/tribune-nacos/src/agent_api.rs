@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::USER_AGENT;
 use http::{Method, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
@@ -82,6 +83,15 @@ impl AgentApi {
 
     pub(crate) async fn get(&self, target: &str, token: Option<&TokenSecret>) -> Result<ApiResponse, Error> {
         self.send(Request::get(target), token, Bytes::new()).await
+    }
+
+    /// Like `get`, for a read on behalf of subscribers, which servers count as a use of the service.
+    pub(crate) async fn get_for_subscribers(
+        &self,
+        target: &str,
+        token: Option<&TokenSecret>,
+    ) -> Result<ApiResponse, Error> {
+        self.send(Request::get(target).header(USER_AGENT, "Nacos"), token, Bytes::new()).await
     }
 
     /// Reads `path` with all acknowledged writes if there is a leader, and otherwise as a stale read.

@@ -95,7 +95,7 @@ async fn request_instances(
         }
         ServiceSource::PreparedQuery(query) => format!("/v1/query/{}/execute?stale", escape(query.as_str())),
     };
-    api.get(&target, token).await
+    api.get_for_subscribers(&target, token).await
 }
 
 /// The API omits what a token may not read. A Nacos client would take the empty list as true and stop calling the

@@ -33,7 +33,9 @@ pub use forward::fetcher::ForwardingConfig;
 pub use forward::origin_header::{accept_origin, write_origin};
 pub use forward::target::{NodeCall, is_api_path};
 pub use remote_catalog::RemoteCatalog;
-pub use rpc::{AclCopyRequest, AclUpdate, AdmissionWriter, RemoteProvisionalCatalog, RpcService};
+pub use rpc::{
+    AclCopyRequest, AclUpdate, AdmissionWriter, RemoteProvisionalCatalog, RpcService, ServiceClientObserver,
+};
 pub use uplink::Uplink;
 pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};
 pub use wan::acl_digests::{AclDigests, RedactedTokens};

@@ -10,6 +10,7 @@ mod server;
 mod acl_replication;
 mod admission;
 mod call_kind;
+mod client_report;
 mod feed;
 mod lookup;
 mod provisional;
@@ -21,6 +22,8 @@ pub use acl_replication::{AclCopyRequest, AclUpdate};
 pub use admission::AdmissionWriter;
 pub(crate) use call_kind::{body_with_wait, call_kind};
 pub(crate) use client::{answered_at, call_server, send_call, wait_ms};
+pub use client_report::ServiceClientObserver;
+pub(crate) use client_report::{ClientReport, REPORTED_CLIENTS_MAX, ReportedClient};
 pub(crate) use feed::{
     FEED_WAIT_MAX, FeedChanges, FeedCursor, FeedNodes, FeedRequest, FeedResponse, WANTED_SLICES_MAX, last_feed_change,
 };

@@ -1,6 +1,7 @@
 //! A client agent's access to the servers of its datacenter.
 
 pub(crate) mod authorizer;
+mod client_tally;
 mod lookup_cache;
 mod server_transport;
 mod token_aware_transport;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use http::{Request, Response, Uri};
 use http_body::Body;
 use tokio::time::Instant;
+use tribune_api::headers;
 use tribune_core::federation::ALL_DATACENTERS;
 use tribune_core::{Authorizer, DatacenterName, NoAccessControl, NodeName, RemoteLookup};
 use tribune_net::{DiscoveredEndpoint, EndpointDiscovery, NodeTransport};
@@ -22,6 +24,7 @@ use crate::forward::request;
 use crate::forward::response_body::RemoteBody;
 use crate::remote_catalog::RemoteCatalog;
 use crate::uplink::authorizer::{UplinkAuthorizer, UplinkAuthorizerConfig};
+use crate::uplink::client_tally::{ClientTally, client_of_cached_read};
 use crate::uplink::lookup_cache::LookupCache;
 use crate::uplink::server_transport::ServerTransport;
 use crate::uplink::token_aware_transport::TokenAwareTransport;
@@ -38,6 +41,7 @@ pub struct Uplink {
     fetcher: Arc<ResponseFetcher>,
     catalogs: CatalogCache,
     authorizer: Arc<dyn Authorizer>,
+    tally: Arc<ClientTally>,
 }
 
 impl Uplink {
@@ -79,7 +83,8 @@ impl Uplink {
         let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
         let fetcher = Arc::new(ResponseFetcher::new(transport.clone(), config));
         let catalog_config = CatalogCacheConfig { fetch_timeout: SLICE_FETCH_TIMEOUT, ..CatalogCacheConfig::default() };
-        Self { node, transport: servers, fetcher, catalogs: CatalogCache::new(transport, catalog_config), authorizer }
+        let catalogs = CatalogCache::new(transport, catalog_config);
+        Self { node, transport: servers, fetcher, catalogs, authorizer, tally: Arc::default() }
     }
 
     /// Returns whether a request targets another datacenter. Agent-local endpoints never do.
@@ -101,7 +106,16 @@ impl Uplink {
             Err(failure) => return failure.to_response(),
         };
         match named.map(|name| DatacenterName::new(name.to_lowercase())) {
-            None => self.fetcher.answer(&self.transport.own, forwarded).await,
+            None => {
+                let client = client_of_cached_read(&forwarded);
+                let response = self.fetcher.answer(&self.transport.own, forwarded).await;
+                if let Some(client) =
+                    client.filter(|_| response.headers().get(headers::CACHE).is_some_and(|it| it == "HIT"))
+                {
+                    self.tally.add(client, 1);
+                }
+                response
+            }
             Some(Ok(datacenter)) => self.fetcher.answer(&datacenter, forwarded).await,
             Some(Err(_)) => ForwardError::UnknownDatacenter.to_response(),
         }

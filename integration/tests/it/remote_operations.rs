@@ -1,10 +1,11 @@
-//! Operating a secured datacenter through other agents: maintenance mode and the list of servers. The steps share one
-//! federation, because starting it takes most of the time.
+//! Operating a secured datacenter through other agents: maintenance mode, the clients of a service and the list of
+//! servers. The steps share one federation, because starting it takes most of the time.
 
 use std::time::{Duration, Instant};
 
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-use tribune_integration::{Federation, Member, Request, Response, TestCluster, TestNode, eventually};
+use tribune_integration::{DnsProbe, Federation, Member, Request, Response, TestCluster, TestNode, eventually};
 
 use crate::LIMIT;
 use crate::outages::start_secured;
@@ -28,6 +29,7 @@ fn a_datacenter_is_operated_through_any_agent() {
     refuse_tokens_without_permission(federation.dc(0));
     drain_through_other_agents(&federation, &tokens);
     drain_while_the_agent_is_down(federation.dc_mut(0), &tokens);
+    count_cached_lookups(&federation, &tokens);
     list_servers(&federation);
 }
 
@@ -134,6 +136,28 @@ fn drain_while_the_agent_is_down(cluster: &mut TestCluster, tokens: &PartyTokens
     wait_for_checks(cluster, &["_node_maintenance", "_service_maintenance:Web-1"]);
     set_confirmed(cluster.node(2), &tokens.operator, &format!("{node}&enable=false"));
     assert_eq!(status_on_host(cluster, tokens), "maintenance");
+}
+
+/// No server of `dc1` answers any of these lookups.
+fn count_cached_lookups(federation: &Federation, tokens: &PartyTokens) {
+    let (cluster, host) = (federation.dc(0), federation.dc(0).node(HOST));
+    let read_cached = |program: &str| {
+        let request = Request::new("GET", "/v1/health/service/web?cached").header("X-Consul-Token", &tokens.service);
+        request.header("User-Agent", program).send(host.http())
+    };
+    eventually("the lookups are counted", LIMIT, || {
+        // The first fills the cache, and so starts the background refresh.
+        read_cached("tribune-ui")?;
+        read_cached("app/1.0 (x)")?;
+        DnsProbe::new(host.dns()).query("web.service.consul.", RecordType::A)?;
+        DnsProbe::new(federation.dc(1).node(0).dns()).query("web.service.dc1.consul.", RecordType::A)?;
+        let body = cluster.node(0).json("/v1/tribune/clients?service=web")?;
+        let clients = body["Services"][0]["Clients"].as_array().cloned().unwrap_or_default();
+        let has = |program: &str| clients.iter().any(|client| client["Program"] == program);
+        assert!(!has("tribune-ui"), "{body}");
+        Ok(has("DNS") && has("app/1.0") && has("datacenter dc2"))
+    })
+    .unwrap();
 }
 
 fn list_servers(federation: &Federation) {

@@ -36,6 +36,9 @@ fn every_server_tells_who_asks_for_a_service() {
     });
     DnsProbe::new(cluster.node(1).dns()).query("web.service.consul.", RecordType::SRV).unwrap();
     cluster.get(agent, "/v1/health/service/web").unwrap();
+    let query = json!({"Name": "nearby", "Service": {"Service": "web"}}).to_string();
+    cluster.send_until_ok(0, &Request::new("POST", "/v1/query").body(query)).unwrap();
+    cluster.send_until_ok(0, &Request::new("GET", "/v1/query/nearby/execute").header("User-Agent", "query")).unwrap();
 
     let told = |server| -> anyhow::Result<Value> {
         Ok(cluster.get(server, "/v1/tribune/clients?service=web")?.json()?["Services"][0]["Clients"].clone())
@@ -48,7 +51,7 @@ fn every_server_tells_who_asks_for_a_service() {
                     all.iter().any(|client| client["Program"] == program && client["Waiting"] == waiting)
                 })
             };
-            Ok(has("watcher/1.0", 1) && has("DNS", 0))
+            Ok(has("watcher/1.0", 1) && has("DNS", 0) && has("query", 0))
         })
         .unwrap();
     }

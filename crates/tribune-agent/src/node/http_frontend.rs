@@ -14,6 +14,7 @@ use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
+use http::header::USER_AGENT;
 use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 use tower::Service;
@@ -128,9 +129,12 @@ impl HttpFrontend {
         })
     }
 
-    /// Converts the front end into an agent for in-process clients.
+    /// Converts the front end into an agent for the configured watches, which count as clients of their services.
     pub(crate) fn into_agent(self) -> InProcessAgent {
-        InProcessAgent::new(move |request| Box::pin(self.clone().answer_in_process(request)))
+        InProcessAgent::new(move |mut request| {
+            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
+            Box::pin(self.clone().answer_in_process(request))
+        })
     }
 
     /// Converts the front end into the API for the web UI, which makes requests on behalf of its users.

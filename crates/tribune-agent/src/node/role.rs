@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tribune_api::clients::DNS_PROGRAM;
 use tribune_core::{Authorizer, Catalog};
 use tribune_dns::ServiceQueryObserver;
 use tribune_gossip::GossipPool;
@@ -61,11 +62,20 @@ impl RunningRole {
         }
     }
 
-    /// Returns the callback that counts DNS queries by service and client. Only servers report these counts.
-    pub(crate) fn dns_query_observer(&self) -> Option<ServiceQueryObserver> {
-        let Self::Server(server, _) = self else { return None };
-        let clients = Arc::clone(&server.service_clients);
-        Some(Arc::new(move |service, client, count, now| clients.record_dns_queries(service, client, count, now)))
+    /// Returns the callback that counts DNS queries by service and client.
+    pub(crate) fn dns_query_observer(&self) -> ServiceQueryObserver {
+        match self {
+            Self::Server(server, _) => {
+                let clients = Arc::clone(&server.service_clients);
+                Arc::new(move |service, client, count, now| {
+                    clients.record_lookups(service, client, DNS_PROGRAM, count, now)
+                })
+            }
+            Self::Client(uplink) => {
+                let uplink = uplink.clone();
+                Arc::new(move |service, client, count, _| uplink.count_lookups(service, client, DNS_PROGRAM, count))
+            }
+        }
     }
 
     /// Stops the components that need a graceful shutdown.

@@ -15,6 +15,7 @@
 //! | `/rpc/slice` | servers and client agents | returns a part of the catalog, optionally blocking |
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
 //! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |
+//! | `/rpc/clients` | servers and client agents | reports the service lookups that an agent answered from its caches |
 //! | `/v1/…` | servers and client agents | the HTTP API, for forwarded client requests |
 //!
 //! Applications and web pages are never served on this port.

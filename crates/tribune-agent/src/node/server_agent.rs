@@ -2,7 +2,7 @@
 //! nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -17,6 +17,7 @@ use tribune_gossip::{CLUSTER_TAG, GossipPool};
 use tribune_http::ServiceClients;
 use tribune_net::{Acceptor, NodeClient, NodeEndpoint};
 use tribune_raft::{ClusterAdminError, LogRecoveryStage, Replica, ReplicaStorage, ServerInfo};
+use tribune_remote::ServiceClientObserver;
 
 use super::agent_ca_store::AgentCaStore;
 use super::certificate_issuer::CertificateIssuer;
@@ -105,7 +106,7 @@ impl ServerAgent {
         let replica = Replica::start(config).await?;
         let server = Self {
             authorizer: create_authorizer(settings, &replica),
-            service_clients: Arc::new(ServiceClients::new(replica.clone())),
+            service_clients: Arc::new(ServiceClients::new(replica.clone(), advertised.lan.ip())),
             replica,
             health_report: SharedHealthReport::default(),
             rpc_client: new_client(&consensus),
@@ -268,6 +269,14 @@ impl ServerAgent {
             leader_loop.run(stop).await;
             "the leader loop"
         });
+    }
+
+    /// Returns the callback that counts the lookups that other nodes report.
+    pub(crate) fn client_observer(&self) -> ServiceClientObserver {
+        let clients = Arc::clone(&self.service_clients);
+        Arc::new(move |service, address, program, count| {
+            clients.record_lookups(service, address, program, count, SystemTime::now().into());
+        })
     }
 
     /// Returns the current endpoint of another server.

@@ -2,13 +2,14 @@
 //! executed prepared queries.
 
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use tribune_core::dns::{
     AnswerDraft, DnsQuestion, DnsSubject, DraftDependencies, RemoteDnsTarget, ResponseCode, Zone, draft_from_records,
 };
 use tribune_core::federation::FederatedRecords;
 use tribune_core::prepared_query::QueryOrigin;
-use tribune_core::{CallError, DatacenterName, FoundRecords};
+use tribune_core::{CallError, DatacenterName, FoldedName, FoundRecords};
 
 use super::{DeferredLookup, DeferredQuery, DnsHandler, DnsPacketOutcome, DnsReply};
 use crate::cache::DnsCacheSlot;
@@ -58,6 +59,7 @@ impl DnsHandler {
         };
         let Some(records) = cached else { return Err(Box::new(DeferredLookup::AskRemote(asked))) };
         let records = without_expired(records, config);
+        self.note_prepared_query(&asked, &records, &config.zone, reply.client);
         // A prepared query's result also depends on its definition and on the client, which no version covers.
         let is_kept = !asked.is_prepared_query();
         let (cache, key) = (slot.cache, slot.key.for_other_datacenter());
@@ -83,7 +85,10 @@ impl DnsHandler {
             RemoteDnsTarget::Search(search) => remote.search(search, &config.authority).await,
         };
         match fetched {
-            Ok(records) => draft_remote(config, &asked.question, &without_expired(records, config), deferred.source),
+            Ok(records) => {
+                self.note_prepared_query(asked, &records, &config.zone, deferred.peer.ip());
+                draft_remote(config, &asked.question, &without_expired(records, config), deferred.source)
+            }
             Err(CallError::Refused(_)) => asked.unknown.clone(),
             Err(CallError::NotSent(_) | CallError::Unknown(_)) => {
                 if asked.is_prepared_query() {
@@ -91,6 +96,16 @@ impl DnsHandler {
                 }
                 AnswerDraft::unreachable()
             }
+        }
+    }
+
+    /// Records a question for a prepared query of the local datacenter as one for the query's service.
+    fn note_prepared_query(&self, asked: &RemoteDnsQuestion, records: &FederatedRecords, zone: &Zone, client: IpAddr) {
+        if let Some(query) = records.parts.first().and_then(|part| part.query.as_ref())
+            && matches!(&asked.target, RemoteDnsTarget::Datacenter { datacenter, .. } if *datacenter == zone.datacenter)
+            && let Some(observe) = &self.sources.on_service_query
+        {
+            observe(&FoldedName::new(&query.service.service), client, 1, SystemTime::now().into());
         }
     }
 }

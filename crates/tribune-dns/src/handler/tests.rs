@@ -456,3 +456,25 @@ async fn a_server_whose_catalog_is_still_to_come_never_says_that_a_name_does_not
         assert_eq!(resolve(&blank, "example.org").await, (5, Vec::new(), false));
     }
 }
+
+#[tokio::test]
+async fn a_client_agent_counts_each_way_of_answering_for_a_local_service() {
+    for is_cached in [false, true] {
+        let (mut handler, (counted, counts)) = (agent(is_cached, true), std::sync::mpsc::channel());
+        handler.sources.on_service_query =
+            Some(Arc::new(move |service, _, count, _| counted.send(format!("{service} {count}")).unwrap()));
+        for name in ["web.service.consul", "here.query.consul", "web.service.dc2.consul", "here.query.dc2.consul"] {
+            resolve(&handler, name).await;
+            assert_eq!(
+                counts.try_iter().collect::<String>(),
+                if name.contains("dc2") { "" } else { "web 1" },
+                "{name}"
+            );
+        }
+        let (context, mut cache, packet) = (handler.context(), cache(), foreign("web.service.consul"));
+        for _ in 0..2 {
+            handler.answer_packet(&context, &mut cache, &packet, PEER, DnsTransport::Udp, &mut Vec::new());
+        }
+        assert_eq!(counts.try_iter().collect::<Vec<_>>(), ["web 1"; 2]);
+    }
+}

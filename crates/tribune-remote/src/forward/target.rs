@@ -36,6 +36,8 @@ pub enum NodeCall {
     Feed,
     /// Tells the other servers of a datacenter which remote services to cache.
     Prefetch,
+    /// Reports the service lookups that a client agent has answered from its caches.
+    ReportClients,
     /// Proposes a write command.
     Propose,
     /// Reads a node from, or writes a command to, the provisional catalog of one server.
@@ -91,7 +93,7 @@ impl ApiPath {
 
 impl NodeCall {
     /// All calls.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Ping,
         Self::Slice,
         Self::Query,
@@ -99,6 +101,7 @@ impl NodeCall {
         Self::Link,
         Self::Feed,
         Self::Prefetch,
+        Self::ReportClients,
         Self::Propose,
         Self::Provisional,
         Self::Authorize,
@@ -115,6 +118,7 @@ impl NodeCall {
             Self::Link => "/rpc/link",
             Self::Feed => "/rpc/feed",
             Self::Prefetch => "/rpc/prefetch",
+            Self::ReportClients => "/rpc/clients",
             Self::Propose => "/rpc/propose",
             Self::Provisional => "/rpc/provisional",
             Self::Authorize => "/rpc/authorize",
@@ -128,6 +132,7 @@ impl NodeCall {
             Self::Propose | Self::Provisional => Some("commands can be written only in the agent's own datacenter"),
             Self::Authorize => Some("tokens are resolved only in the datacenter where they are presented"),
             Self::Lookup | Self::Prefetch => Some("the cache of remote services serves only its own datacenter"),
+            Self::ReportClients => Some("agents report lookups only to their own datacenter"),
             Self::Ping | Self::Slice | Self::Query | Self::Link | Self::Feed | Self::AclCopy => None,
         }
     }

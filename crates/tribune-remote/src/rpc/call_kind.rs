@@ -27,7 +27,7 @@ pub(crate) fn call_kind(call: NodeCall, body: &[u8]) -> RequestKind {
             return decode_message::<AclCopyRequest>(body).map_or(RequestKind::Read, |question| question.kind());
         }
         NodeCall::Ping | NodeCall::Authorize | NodeCall::Lookup | NodeCall::Link | NodeCall::Prefetch => None,
-        NodeCall::Propose | NodeCall::Provisional => return RequestKind::Write,
+        NodeCall::Propose | NodeCall::Provisional | NodeCall::ReportClients => return RequestKind::Write,
     };
     wait_ms.map_or(RequestKind::Read, |wait| RequestKind::Wait(Duration::from_millis(wait).min(WAIT_MAX)))
 }

@@ -17,6 +17,7 @@ use tribune_core::acl::DefaultPolicy;
 use tribune_core::federation::ClusterId;
 use tribune_core::state::{NodeRecords, SummaryChanges};
 use tribune_core::{Authority, DatacenterName, FoldedName, Index, State, Topic};
+use tribune_net::ClientAddress;
 
 use super::server::bounded_response;
 use super::{RpcService, decode_message, encode_message, wait_ms};
@@ -47,6 +48,9 @@ pub(crate) struct FeedRequest {
     pub(crate) cursor: Option<FeedCursor>,
     /// The slices to return, each with the index as of which the caller has it, or zero.
     pub(crate) wanted: Vec<(Topic, Index)>,
+    /// Services that the caller's clients have read from its cache, so that they do not look unused here.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) read: Vec<FoldedName>,
     /// The origin of the ACLs that the caller enforces, if any.
     pub(crate) acl_origin: Option<ClusterId>,
     /// Whether the last call was denied. This one then waits for access.
@@ -128,8 +132,16 @@ impl RpcService {
         &self,
         body: &[u8],
         caller: &RemoteCaller,
+        peer: Option<ClientAddress>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         let request: FeedRequest = decode_message(body)?;
+        if let Some(ClientAddress(address)) = peer.filter(|_| !request.read.is_empty())
+            && let Ok(view) = self.feed_view(&request, caller)
+        {
+            let program = format!("datacenter {}", caller.origin());
+            let services = request.read.iter().take(WANTED_SLICES_MAX).map(|name| FoldedName::new(name.as_str()));
+            services.filter(|it| view.is_visible(it)).for_each(|it| (self.client_observer)(&it, address, &program, 1));
+        }
         let received = Instant::now();
         loop {
             let held = received.elapsed();

@@ -13,13 +13,13 @@ use tribune_core::{
     AgentCommand, Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, SyncTarget, Topic,
     UNKNOWN_INDEX_WAIT_MAX,
 };
-use tribune_net::{add_no_leader_hint, mark_behind};
+use tribune_net::{ClientAddress, add_no_leader_hint, mark_behind};
 
 use super::messages::{
     AuthorizeResponse, CallErrorMessage, PreparedQueryRequest, SliceRequest, decode_message, encode_message,
 };
 use super::slice::SharedSlices;
-use super::{ANSWER_BYTES_MAX, AdmissionWriter, WAIT_MAX, call_kind};
+use super::{ANSWER_BYTES_MAX, AdmissionWriter, ServiceClientObserver, WAIT_MAX, call_kind};
 use crate::forward::error::{ForwardError, mark_leaderless, text_response};
 use crate::forward::request::{self, ForwardedRequest};
 use crate::forward::response_body::{RemoteBody, full_body};
@@ -46,6 +46,7 @@ pub struct RpcService {
     pub(super) query_executor: PreparedQueryExecutor,
     /// The most recent large slices, so that one with many waiters is encoded once.
     pub(super) shared_slices: Arc<SharedSlices>,
+    pub(super) client_observer: ServiceClientObserver,
 }
 
 impl RpcService {
@@ -70,6 +71,7 @@ impl RpcService {
             forwarder,
             query_executor: executor,
             shared_slices,
+            client_observer: Arc::new(|_, _, _, _| {}),
         }
     }
 
@@ -152,10 +154,11 @@ impl RpcService {
         call: NodeCall,
         forwarded: &ForwardedRequest,
         caller: &RemoteCaller,
+        peer: Option<ClientAddress>,
     ) -> Result<Response<RemoteBody>, ForwardError> {
         match call {
             NodeCall::AclCopy => self.answer_acl_copy(forwarded, &caller.via).await,
-            NodeCall::Feed => self.answer_feed(&forwarded.body, caller).await,
+            NodeCall::Feed => self.answer_feed(&forwarded.body, caller, peer).await,
             NodeCall::Slice => {
                 // Sameness groups apply only within their datacenter.
                 let request = SliceRequest { with_failover_group: false, ..decode_message(&forwarded.body)? };
@@ -206,6 +209,7 @@ impl RpcService {
                 }
                 NodeCall::Provisional => self.answer_provisional(decode_message(body)?, caller).await,
                 NodeCall::Lookup => self.answer_lookup(decode_message(body)?, caller).await,
+                NodeCall::ReportClients => self.answer_client_report(body, &caller),
                 NodeCall::Link | NodeCall::Feed | NodeCall::Prefetch | NodeCall::AclCopy => Err(agent_refusal()),
             }
         })

@@ -295,7 +295,7 @@ impl Gateway {
         client: Option<ClientAddress>,
     ) -> Result<Response, ForwardError> {
         if let Some(call) = forwarded.target.node_call() {
-            return Ok(Box::pin(self.rpc.answer_datacenter(call, &forwarded, caller)).await?.into_response());
+            return Ok(Box::pin(self.rpc.answer_datacenter(call, &forwarded, caller, client)).await?.into_response());
         }
         // The query keeps `dc`, which names this datacenter: a redirect must lead here again.
         let mut request = forwarded.to_request()?.map(Body::from);

@@ -183,3 +183,31 @@ async fn tokens_are_held_only_at_the_start_of_a_long_time_without_a_leader() {
     assert!(sent > 1, "the first token was not retried");
     assert_eq!((ask(&authorizer, "second").await, world.sent().len()), (Ok(false), sent + 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_report_of_lookups_requires_write_access_to_the_node() {
+    let server = Arc::new(Server(Arc::new(Mutex::new(Some(AccessLevel::Write)))));
+    let unrestricted: Arc<dyn Authorizer> = Arc::new(tribune_core::NoAccessControl);
+    for (authorizer, expected) in [(unrestricted, "web 10.0.0.1 DNS 2"), (server, "")] {
+        let (world, (observed, reports)) = (World::default(), std::sync::mpsc::channel());
+        let rpc = RpcService::new(authorizer, dc("dc1"), Arc::new(Shelf::default()), None).with_client_observer(
+            Arc::new(move |service, address, program, count| {
+                observed.send(format!("{service} {address} {program} {count}")).unwrap();
+            }),
+        );
+        world.put("dc1", "a", move |request: Request<Bytes>| {
+            let rpc = rpc.clone();
+            async move { rpc.answer_call(request.map(Full::new)).await }
+        });
+        let node = NodeName::new("agent-1").unwrap();
+        let uplink = Uplink::new(dc("dc1"), node, world.roads("dc1"), world.roster("dc1"), ForwardingConfig::default());
+        let token = Authority::Bearer(TokenSecret::new("known"));
+        let report = async || uplink.report_lookups([10, 0, 0, 1].into(), &token).await;
+        assert!(report().await.is_ok() && world.sent().is_empty(), "an empty report was sent");
+        for program in ["DNS", "datacenter dc2"] {
+            uplink.count_lookups(&tribune_core::FoldedName::new("web"), [127, 0, 0, 1].into(), program, 2);
+        }
+        assert_eq!(report().await.is_ok(), !expected.is_empty());
+        assert_eq!(reports.try_iter().collect::<String>(), expected);
+    }
+}

@@ -33,6 +33,8 @@ fn instances_are_shared_with_dns_consul_clients_and_other_datacenters() {
     let look_up = || DnsProbe::new(agent.dns()).query("east.dev--pay__web.service.consul.", RecordType::SRV);
     eventually("DNS has the instance", LIMIT, || Ok(look_up()?.answers.len() == 1)).unwrap();
     subscriber.wait_for_push("Web", &[80]);
+    let clients = || server.get("/v1/tribune/clients?service=dev--pay__web");
+    eventually("the subscriber counts as a client", LIMIT, || Ok(clients()?.text().contains("\"Nacos\""))).unwrap();
     let expected = json!({
         "instanceId": "10.0.0.9#80#east#pay@@Web", "ip": "10.0.0.9", "port": 80, "weight": 1.5, "healthy": true,
         "enabled": true, "ephemeral": true, "clusterName": "east", "serviceName": "pay@@Web", "metadata": {"a.b": "c"},

@@ -94,6 +94,7 @@ pub(super) async fn execute_query(read: &DatacenterRead, call: ForwardedCall, na
     let (mut state, mut caller) = read.read_authorized().await?;
     let mut query = find_query_for(&state, name, &read.query)?;
     let mut authority = executing_authority(read, &query, &caller).await?;
+    let _client = read.note_service_client(&FoldedName::new(&query.service.service));
     let seen = read.options.index;
     let is_unchanged = seen > Index(0) && query_topics(&query).visible_index(state.view(&authority)) <= seen;
     if is_unchanged && stays_local(read, &state, &query)? {
@@ -163,6 +164,7 @@ fn client_address(call: &ForwardedCall) -> Option<IpAddr> {
 pub(super) async fn execute_remote_query(read: DatacenterRead, call: ForwardedCall) -> Result<JsonBody, Error> {
     let query = decode_prepared_query(&call.body)?;
     let (state, caller) = read.read_authorized().await?;
+    read.note_service_client(&FoldedName::new(&query.service.service));
     let answer = execute_locally(&read, &call, None, state, &query, caller).await?;
     Ok(json::to_vec(&answer, read.query.layout)?.into())
 }

@@ -24,6 +24,9 @@ pub(super) const CURRENT_MAX: Duration = Duration::from_secs(3);
 /// changes that this datacenter may not see.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(30);
 
+/// Minimum interval between calls that list the cached services that were read, which keeps all other calls small.
+const READ_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Maximum number of requested names that are not known to exist.
 const UNKNOWN_NAMES_MAX: usize = 1024;
 
@@ -55,6 +58,8 @@ pub(super) struct DatacenterMirror {
     /// When a reader first asked for the call that has yet to return.
     pub(super) asked_at: Option<Instant>,
     pub(super) last_use: Instant,
+    /// When the source was last told which cached services were read.
+    reads_reported_at: Instant,
     /// The memory for the summaries, in bytes.
     pub(super) summary_bytes: usize,
     /// The last activity in the saved copy. `None` if more than that has changed since.
@@ -105,6 +110,7 @@ impl DatacenterMirror {
             has_been_called: false,
             asked_at: None,
             last_use: now,
+            reads_reported_at: now,
             summary_bytes: 0,
             saved: None,
             signals: Arc::default(),
@@ -157,6 +163,17 @@ impl DatacenterMirror {
             (topic, base)
         };
         topics.take(WANTED_SLICES_MAX).map(with_base).collect()
+    }
+
+    /// Returns the services that readers wait for and, if a report is due, those that were read since the last one.
+    pub(super) fn take_read_services(&mut self, now: Instant) -> Vec<FoldedName> {
+        let mut topics: BTreeSet<&Topic> = self.requested.iter().collect();
+        if now >= self.reads_reported_at + READ_REPORT_INTERVAL {
+            let since = Some(std::mem::replace(&mut self.reads_reported_at, now));
+            topics.extend(self.slices.iter().filter(|(_, slice)| slice.last_use > since).map(|(topic, _)| topic));
+        }
+        let service = |topic: &Topic| if let Topic::Service(name) = topic { Some(name.clone()) } else { None };
+        topics.into_iter().filter_map(service).take(WANTED_SLICES_MAX).collect()
     }
 
     /// Applies a heartbeat of the link, which confirms the cache if the feed has delivered the source's last change.
@@ -257,4 +274,27 @@ impl DatacenterMirror {
 fn summary_bytes(summary: &ServiceOutline) -> usize {
     let tags = summary.tags.iter().map(|tag| TAG_BYTES + tag.len());
     SUMMARY_BYTES + 2 * summary.name.as_str().len() + tags.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cached_service_is_reported_once_per_interval_in_which_it_was_read() {
+        let (start, web) = (Instant::now(), FoldedName::new("web"));
+        let mut mirror = DatacenterMirror::new(start);
+        let last_use = Some(start + CONFIRM_AFTER);
+        let slice = CachedSlice {
+            content: None,
+            is_followed: true,
+            is_base: true,
+            outdated_at: None,
+            last_use,
+            shared_at: None,
+        };
+        mirror.slices.insert(Topic::Service(web.clone()), slice);
+        let reports = [1, 2, 4].map(|halves| mirror.take_read_services(start + READ_REPORT_INTERVAL / 2 * halves));
+        assert_eq!(reports, [vec![], vec![web], vec![]]);
+    }
 }

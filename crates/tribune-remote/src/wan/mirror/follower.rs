@@ -97,6 +97,7 @@ impl CatalogMirror {
             let request = FeedRequest {
                 cursor: mirror.cursor.clone(),
                 wanted: wanted.iter().map(|(topic, base)| (topic.clone(), as_of(base))).collect(),
+                read: mirror.take_read_services(Instant::now()),
                 acl_origin,
                 was_denied: mirror.is_per_token,
                 wait_ms: if blocks { rpc::wait_ms(wait) } else { 0 },

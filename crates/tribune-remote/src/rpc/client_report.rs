@@ -1,0 +1,71 @@
+//! Serves `/rpc/clients`: a client agent's report of the service lookups that it has answered by itself.
+//!
+//! The counts are informational, and a server cannot verify them. It accepts them from any node of the datacenter.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use http::{Response, StatusCode};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use tribune_core::acl::{Access, Resource};
+use tribune_core::{Authority, FoldedName, NodeName};
+
+use super::server::bounded_response;
+use super::{RpcService, decode_message, encode_message};
+use crate::forward::error::ForwardError;
+use crate::forward::response_body::RemoteBody;
+
+/// Maximum number of entries in a report: more pairs of service and client than a host has in a few seconds.
+pub(crate) const REPORTED_CLIENTS_MAX: usize = 1024;
+
+/// Maximum size of a report. It allows 1 KiB per entry, which fits the longest names.
+const REPORT_BYTES_MAX: usize = REPORTED_CLIENTS_MAX << 10;
+
+/// A callback that receives a service, the address and program of a client, and the number of its lookups.
+pub type ServiceClientObserver = Arc<dyn Fn(&FoldedName, IpAddr, &str, u32) + Send + Sync>;
+
+/// The lookups on one node since its last report.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClientReport {
+    pub(crate) node: NodeName,
+    pub(crate) counts: Vec<(ReportedClient, u32)>,
+}
+
+/// A program on a host that looks up a service.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct ReportedClient {
+    pub(crate) service: FoldedName,
+    pub(crate) address: IpAddr,
+    pub(crate) program: SmolStr,
+}
+
+impl RpcService {
+    /// Sets the callback for the lookups that client agents and other datacenters have answered from their caches.
+    #[must_use]
+    pub fn with_client_observer(self, observer: ServiceClientObserver) -> Self {
+        Self { client_observer: observer, ..self }
+    }
+
+    /// Requires `node:write` on the reporting node, which its agent token has.
+    pub(super) fn answer_client_report(
+        &self,
+        body: &[u8],
+        caller: &Authority,
+    ) -> Result<Response<RemoteBody>, ForwardError> {
+        if body.len() > REPORT_BYTES_MAX {
+            let text = format!("the report is longer than {REPORT_BYTES_MAX} bytes");
+            return Err(ForwardError::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+        }
+        let report: ClientReport = decode_message(body)?;
+        let permitted = caller.require(Resource::Node, report.node.as_str(), Access::Write);
+        permitted.map_err(|denied| ForwardError::refused(StatusCode::FORBIDDEN, denied.to_string()))?;
+        for (client, count) in report.counts.iter().take(REPORTED_CLIENTS_MAX) {
+            if client.program.bytes().all(|byte| byte.is_ascii_graphic()) {
+                let service = FoldedName::new(client.service.as_str());
+                (self.client_observer)(&service, client.address, &client.program, *count);
+            }
+        }
+        bounded_response(encode_message(&())?)
+    }
+}
