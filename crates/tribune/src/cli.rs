@@ -78,8 +78,7 @@ enum TribuneCommand {
     Federation(federation::FederationArguments),
     ForceLeave(force_leave::ForceLeaveArguments),
     History(history::HistoryArguments),
-    /// Prints the agent's statistics.
-    Info(ConnectionArguments),
+    Info(info::InfoArguments),
     Join(join::JoinArguments),
     /// Generates a random 32-byte gossip key for the `encrypt` setting.
     Keygen,
@@ -127,7 +126,7 @@ impl TribuneCommand {
             Self::Federation(arguments) => federation::run(&arguments),
             Self::ForceLeave(arguments) => force_leave::run(&arguments),
             Self::History(arguments) => history::run(&arguments),
-            Self::Info(connection) => info::run(&connection),
+            Self::Info(arguments) => info::run(&arguments),
             Self::Join(arguments) => join::run(&arguments),
             Self::Keygen => keygen::run(),
             Self::Keyring(arguments) => keyring::run(&arguments),
@@ -202,4 +201,29 @@ fn end_with(result: CommandResult) -> ExitCode {
 /// Builds the tree of all commands and flags.
 fn build_command_tree() -> clap::Command {
     flag::with_go_rules(CommandLine::command())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns every command whose help says that it lists or shows something, and whether it has `-format`.
+    fn find_listings(command: &clap::Command, path: &str) -> Vec<(String, bool)> {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let flags = || command.get_arguments();
+        let mut texts = command.get_about().into_iter().chain(flags().filter_map(clap::Arg::get_help));
+        let lists = texts.any(|text| format!(" {text}").to_lowercase().contains(" lists "));
+        let is_listing = (lists || about.starts_with("Shows ")) && !command.is_subcommand_required_set();
+        let own = is_listing.then(|| (path.to_owned(), flags().any(|flag| flag.get_long() == Some("format"))));
+        let below = command.get_subcommands().flat_map(|it| find_listings(it, &format!("{path} {}", it.get_name())));
+        own.into_iter().chain(below).collect()
+    }
+
+    #[test]
+    fn every_listing_can_print_json() {
+        let listings = find_listings(&build_command_tree(), "tribune");
+        let (with_format, without): (Vec<_>, Vec<_>) = listings.into_iter().partition(|(_, has_format)| *has_format);
+        assert!(without.is_empty(), "{without:?}");
+        assert!(with_format.len() > 20, "only {} listings were found", with_format.len());
+    }
 }

@@ -5,23 +5,23 @@ mod services;
 
 use tribune_client::catalog;
 
-use super::connection::ScopeArguments;
-use super::output::{CommandResult, succeed_with};
+use super::connection::ListingArguments;
+use super::output::CommandResult;
 
 /// Shows datacenters, nodes and services.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum CatalogCommand {
     /// Lists all known datacenters, nearest first.
-    Datacenters(ScopeArguments),
+    Datacenters(ListingArguments),
     Nodes(nodes::CatalogNodesArguments),
     Services(services::CatalogServicesArguments),
 }
 
 pub(super) fn run(command: &CatalogCommand) -> CommandResult {
     match command {
-        CatalogCommand::Datacenters(scope) => {
+        CatalogCommand::Datacenters(ListingArguments { format, scope }) => {
             let names = scope.query("Error listing datacenters", catalog::datacenters())?;
-            succeed_with(names.iter().map(|name| format!("{name}\n")).collect::<String>())
+            format.print(&names, |names| names.iter().map(|name| format!("{name}\n")).collect())
         }
         CatalogCommand::Nodes(arguments) => nodes::run(arguments),
         CatalogCommand::Services(arguments) => services::run(arguments),

@@ -10,7 +10,7 @@ use tribune_client::circuit_breaker::BreakerThresholds;
 use tribune_client::{AgentAddress, ApiQuery, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
-use super::output::request_failed;
+use super::output::{OutputFormat, request_failed};
 
 /// Flags of every command that sends requests to an agent.
 #[derive(Debug, clap::Args)]
@@ -57,6 +57,15 @@ pub(super) struct ScopeArguments {
     /// Accepted because scripts for Consul Enterprise specify the default namespace.
     #[arg(long, alias = "partition", hide = true, value_parser = parse_namespace)]
     namespace: Option<()>,
+}
+
+/// Flags of a command that lists what the servers hold and needs no other flags.
+#[derive(Debug, clap::Args)]
+pub(super) struct ListingArguments {
+    #[command(flatten)]
+    pub(super) format: OutputFormat,
+    #[command(flatten)]
+    pub(super) scope: ScopeArguments,
 }
 
 fn parse_namespace(name: &str) -> Result<(), String> {

@@ -7,7 +7,7 @@ use tribune_client::federation::{self, FederationBody};
 use tribune_client::{Client, Error};
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, align_columns, indent_json, request_failed, row, succeed_with};
+use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
 
 /// The explanation for a 404 from the status endpoint.
@@ -21,9 +21,8 @@ const PROBLEM_COLUMNS: usize = 78;
 pub(super) struct FederationArguments {
     #[command(subcommand)]
     command: Option<FederationCommand>,
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -82,8 +81,8 @@ fn show(arguments: &FederationArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let body = block_on(async { query_federation(&client).await.map_err(|error| request_failed(FAILURE, &error)) })?;
     let Some(body) = body else { anyhow::bail!("{FAILURE}: {SERVER_TOO_OLD}") };
-    if arguments.format == "json" {
-        return succeed_with(indent_json(&serde_json::to_string(&body)?));
+    if arguments.format.is_json() {
+        return succeed_with_json(&body);
     }
     if body.datacenters.iter().any(|datacenter| datacenter.details.is_none()) {
         eprintln!("Some columns are hidden, because the token lacks operator:read.");

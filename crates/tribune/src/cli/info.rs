@@ -5,11 +5,20 @@ use std::collections::BTreeMap;
 use tribune_client::agent;
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, succeed_with};
+use super::output::{CommandResult, OutputFormat};
 
-pub(super) fn run(connection: &ConnectionArguments) -> CommandResult {
+/// Prints the agent's statistics.
+#[derive(Debug, clap::Args)]
+pub(super) struct InfoArguments {
+    #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) fn run(InfoArguments { format, connection }: &InfoArguments) -> CommandResult {
     let info = connection.query("Error querying agent", agent::info())?;
-    succeed_with(format_stats(&info.stats))
+    format.print(&info.stats, format_stats)
 }
 
 fn format_stats(stats: &BTreeMap<String, BTreeMap<String, String>>) -> String {

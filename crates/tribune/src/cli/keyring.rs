@@ -7,7 +7,7 @@ use tribune_client::Client;
 use tribune_client::operator::{self, KeyringChange, KeyringPool};
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, print, succeed_with};
+use super::output::{CommandResult, OutputFormat, print, succeed_with};
 
 /// Maximum number of members that may relay a response.
 const RELAY_FACTOR_MAX: u8 = 5;
@@ -40,6 +40,8 @@ pub(super) struct KeyringArguments {
     #[arg(long, value_name = "NAME")]
     datacenter: Option<String>,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -64,18 +66,21 @@ pub(super) fn run(arguments: &KeyringArguments) -> CommandResult {
         if local_only {
             bail!("Error validating local-only: local-only can only be set for list requests");
         }
+        arguments.format.require_text("with -list or -list-primary")?;
         print(format!("==> {doing}...\n"))?;
         let send = async |client: Client| client.change_keyring(change, key, relay_factor, datacenter).await;
         return succeed_with(format_skipped(&arguments.connection.send("error", send)?));
     }
     let which = if list_primary { "installed primary" } else { "installed" };
-    print(format!("==> Gathering {which} encryption keys...\n"))?;
+    if !arguments.format.is_json() {
+        print(format!("==> Gathering {which} encryption keys...\n"))?;
+    }
     let mut question = operator::keyring(relay_factor, local_only);
     if let Some(name) = datacenter {
         question = question.datacenter(name);
     }
     let pools = arguments.connection.query("error", question)?;
-    succeed_with(pools.iter().map(|pool| format_pool(pool, list_primary)).collect::<String>())
+    arguments.format.print(&pools, |pools| pools.iter().map(|pool| format_pool(pool, list_primary)).collect())
 }
 
 fn format_skipped(datacenters: &[String]) -> String {

@@ -8,7 +8,7 @@ use tribune_client::agent::{self, HealthCheck};
 use tribune_client::maintenance::MaintenanceParameters;
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, succeed_with};
+use super::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
 
 /// ID of the node maintenance check.
 const NODE_CHECK: &str = "_node_maintenance";
@@ -40,6 +40,8 @@ pub(super) struct MaintArguments {
     #[arg(long, value_name = "NAME")]
     datacenter: Option<String>,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
@@ -64,8 +66,12 @@ pub(super) fn run(arguments: &MaintArguments) -> CommandResult {
     if !enable && !disable {
         let node = connection.query("Error querying Consul agent", agent::info())?.config.node_name;
         let checks = connection.query("Error getting checks", agent::checks())?;
+        if arguments.format.is_json() {
+            return succeed_with_json(&list_as_json(&node, &checks));
+        }
         return succeed_with(format_maintenance(&node, &checks));
     }
+    arguments.format.require_text("without -enable and -disable")?;
     let reason = enable.then_some(arguments.reason.as_str());
     let (doing, state) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let service = arguments.service.as_str();
@@ -94,6 +100,11 @@ fn change_through_servers(arguments: &MaintArguments, node: &str) -> CommandResu
         None => format!("Node maintenance is now {state} for {node:?}\n"),
     };
     succeed_with(if outcome.confirmed { done } else { done + UNCONFIRMED })
+}
+
+fn list_as_json(node: &str, checks: &BTreeMap<String, HealthCheck>) -> Vec<serde_json::Value> {
+    let checks = checks.iter().filter(|(id, _)| tribune_api::failure_cause::is_maintenance_check(id));
+    checks.map(|(_, it)| serde_json::json!({"Node": node, "ServiceID": it.service_id, "Reason": it.notes})).collect()
 }
 
 fn format_maintenance(node: &str, checks: &BTreeMap<String, HealthCheck>) -> String {

@@ -9,7 +9,7 @@ use tribune_client::agent::{self, MemberBody};
 use tribune_gossip::MemberStatus;
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, align_columns, row, succeed_with};
+use super::output::{CommandResult, OutputFormat, align_columns, row, succeed_with, succeed_with_json};
 
 /// Exit code if no member matches.
 const NO_MATCH: u8 = 2;
@@ -29,6 +29,8 @@ pub(super) struct MembersArguments {
     /// Lists the servers of all datacenters instead.
     #[arg(long)]
     wan: bool,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
@@ -51,6 +53,10 @@ pub(super) fn run(arguments: &MembersArguments) -> CommandResult {
         );
     }
     members.retain(|member| status.is_match(status_name(member)));
+    if arguments.format.is_json() {
+        return succeed_with_json(&members)
+            .map(|code| if members.is_empty() { ExitCode::from(NO_MATCH) } else { code });
+    }
     if members.is_empty() {
         return Ok(ExitCode::from(NO_MATCH));
     }

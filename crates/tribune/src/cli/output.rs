@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
+use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 use tribune_client::{AttemptFailure, Error};
@@ -14,6 +15,36 @@ pub(super) use crate::columns::align_columns;
 
 /// The result of a command: an exit code, or an error that has not been printed yet.
 pub(super) type CommandResult = anyhow::Result<ExitCode>;
+
+/// The `-format` flag of a command that prints either text or JSON.
+#[derive(Debug, clap::Args)]
+pub(super) struct OutputFormat {
+    /// Output format.
+    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
+    format: String,
+}
+
+impl OutputFormat {
+    pub(super) fn is_json(&self) -> bool {
+        self.format == "json"
+    }
+
+    /// Rejects `-format=json` for an action that prints only text. `condition` says when the command prints JSON.
+    pub(super) fn require_text(&self, condition: &str) -> anyhow::Result<()> {
+        ensure!(!self.is_json(), "-format=json can only be used {condition}");
+        Ok(())
+    }
+
+    /// Prints `value` as JSON, or as the text that `to_text` returns for it.
+    pub(super) fn print<T: Serialize>(&self, value: &T, to_text: impl FnOnce(&T) -> String) -> CommandResult {
+        if self.is_json() { succeed_with_json(value) } else { succeed_with(to_text(value)) }
+    }
+}
+
+/// Prints a value as indented JSON and returns success.
+pub(super) fn succeed_with_json(value: &impl Serialize) -> CommandResult {
+    succeed_with(indent_json(&serde_json::to_string(value)?))
+}
 
 /// Prints a command's output and returns success.
 pub(super) fn succeed_with(result: impl AsRef<[u8]>) -> CommandResult {

@@ -24,7 +24,7 @@ use self::report::{COLUMNS_MIN, ReportStyle};
 pub(super) use self::problem::{format_age, format_seconds};
 
 use super::connection::{ConnectionArguments, block_on};
-use super::output::{CommandResult, print, reader_gone};
+use super::output::{CommandResult, OutputFormat, print, reader_gone};
 use crate::demo::KeyPresses;
 use crate::signals::HandledSignals;
 
@@ -41,16 +41,15 @@ pub(super) struct StatusArguments {
     /// Refreshes every two seconds until q or Ctrl-C.
     #[arg(long)]
     watch: bool,
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     connection: ConnectionArguments,
 }
 
 pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
-    let as_json = arguments.format == "json";
+    let as_json = arguments.format.is_json();
     if arguments.watch {
         return block_on(watch(&client, as_json));
     }

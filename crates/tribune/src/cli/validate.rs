@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use serde_json::json;
 use tribune_agent::config::{ConfigEnvironment, ConfigSource, ConfigSources};
 use tribune_agent::settings::Settings;
 use tribune_api::hcl::ConfigFormat;
 
 use super::flag::config_format_parser;
-use super::output::{CommandResult, align_columns, print, succeed_with};
+use super::output::{CommandResult, OutputFormat, align_columns, print, succeed_with, succeed_with_json};
 
 /// Validates configuration files and directories as the agent would read them.
 #[derive(Debug, clap::Args)]
@@ -25,12 +26,20 @@ pub(super) struct ValidateArguments {
     /// Lists every supported key with its default, instead of validating.
     #[arg(long)]
     keys: bool,
+    #[command(flatten)]
+    format: OutputFormat,
     /// Files and directories, in the order in which the agent would load them.
     #[arg(required_unless_present = "keys", value_name = "PATH")]
     paths: Vec<PathBuf>,
 }
 
 pub(super) fn run(arguments: &ValidateArguments) -> CommandResult {
+    if arguments.keys && arguments.format.is_json() {
+        let to_json =
+            |[key, default, meaning]: [String; 3]| json!({"Key": key, "Default": default, "Meaning": meaning});
+        return succeed_with_json(&Settings::describe_keys().into_iter().map(to_json).collect::<Vec<_>>());
+    }
+    arguments.format.require_text("with -keys")?;
     if arguments.keys {
         let header = ["Key", "Default", "Meaning"].map(str::to_owned);
         let rows = std::iter::once(header).chain(Settings::describe_keys());

@@ -2,19 +2,18 @@
 
 use serde_json::json;
 
-use super::output::{CommandResult, succeed_with};
+use super::output::{CommandResult, OutputFormat, succeed_with};
 
 /// Prints the Tribune version.
 #[derive(Debug, clap::Args)]
 pub(super) struct VersionArguments {
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
 }
 
 pub(super) fn run(arguments: &VersionArguments) -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
-    if arguments.format == "json" {
+    if arguments.format.is_json() {
         return succeed_with(format!("{:#}\n", json!({ "Version": version })));
     }
     succeed_with(format!("Tribune v{version}\n"))

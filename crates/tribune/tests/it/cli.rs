@@ -17,7 +17,7 @@ use tribune_net::ca::{self, CaRequest, CertificateHolder, CertificateRequest};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A development node on ports of the system's choice.
-struct Node {
+pub(crate) struct Node {
     runtime: Runtime,
     daemon: Option<Daemon>,
     address: String,
@@ -25,10 +25,10 @@ struct Node {
 
 /// The output of a command.
 #[derive(Debug)]
-struct Said {
-    code: i32,
-    out: String,
-    err: String,
+pub(crate) struct Said {
+    pub(crate) code: i32,
+    pub(crate) out: String,
+    pub(crate) err: String,
 }
 
 impl Node {
@@ -36,7 +36,7 @@ impl Node {
         Self::start_with("")
     }
 
-    fn start_with(more: &str) -> Self {
+    pub(crate) fn start_with(more: &str) -> Self {
         let fragment = r#"node_name = "alpha"  ports { http = "auto"  dns = "auto"  server = "auto"  serf_lan = "auto"  serf_wan = "auto" }"#;
         let files = vec![ConfigSource::Fragment(format!("{fragment} {more}"))];
         let sources = ConfigSources { files, is_dev: true, ..ConfigSources::default() };
@@ -58,12 +58,12 @@ impl Node {
         command
     }
 
-    fn run(&self, line: &str) -> Said {
+    pub(crate) fn run(&self, line: &str) -> Said {
         Said::from(self.command(line).output().unwrap())
     }
 
     /// Repeats the command until its output satisfies `awaited`.
-    fn until(&self, line: &str, awaited: impl Fn(&Said) -> bool) -> Said {
+    pub(crate) fn until(&self, line: &str, awaited: impl Fn(&Said) -> bool) -> Said {
         let began = Instant::now();
         loop {
             let said = self.run(line);
@@ -75,7 +75,7 @@ impl Node {
         }
     }
 
-    fn check(&self, line: &str, code: i32, out: &str, err: &str) {
+    pub(crate) fn check(&self, line: &str, code: i32, out: &str, err: &str) {
         let said = self.run(line);
         assert_eq!((said.code, said.out.as_str()), (code, out), "{line}: {said:?}");
         assert!(said.err.starts_with(err) && said.err.is_empty() == err.is_empty(), "{line}: {said:?}");
@@ -100,7 +100,7 @@ impl From<Output> for Said {
     }
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> String {
+pub(crate) fn write(folder: &Path, name: &str, text: &str) -> String {
     let file = folder.join(name);
     std::fs::write(&file, text).unwrap();
     file.display().to_string()

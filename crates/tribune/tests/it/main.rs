@@ -7,6 +7,7 @@ mod configurations;
 mod daemon;
 mod definitions;
 mod demo;
+mod listings;
 mod secured_dns;
 mod tls;
 mod watches;

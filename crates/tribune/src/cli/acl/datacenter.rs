@@ -2,7 +2,7 @@
 
 use tribune_client::acl::{self, AdmissionBody};
 
-use crate::cli::connection::ScopeArguments;
+use crate::cli::connection::{ListingArguments, ScopeArguments};
 use crate::cli::output::{CommandResult, print, succeed_with};
 
 /// Manages which datacenters receive policies, roles and the hashes of global tokens.
@@ -11,7 +11,7 @@ pub(in crate::cli) enum AclDatacenterCommand {
     /// Admits datacenters by the names in their server certificates, so that they need no replication token.
     Admit(AclDatacenterArguments),
     /// Lists the admitted datacenters.
-    List(ScopeArguments),
+    List(ListingArguments),
     /// Stops ACL replication to datacenters that were admitted by name.
     ///
     /// They keep the data already replicated. For a datacenter with a replication token, delete that token instead.
@@ -49,9 +49,9 @@ pub(super) fn run(command: &AclDatacenterCommand) -> CommandResult {
             }
             succeed_with("")
         }
-        AclDatacenterCommand::List(scope) => {
+        AclDatacenterCommand::List(ListingArguments { format, scope }) => {
             let admissions = scope.query("Failed to list the admitted datacenters", acl::admissions())?;
-            succeed_with(admissions.iter().map(describe).collect::<String>())
+            format.print(&admissions, |admissions| admissions.iter().map(describe).collect())
         }
     }
 }

@@ -5,7 +5,7 @@ use tribune_client::acl::{self, RefusalBody, RefusalsBody};
 
 use super::object::ANONYMOUS_ID;
 use crate::cli::connection::ConnectionArguments;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat};
 use crate::cli::status::format_age;
 use crate::columns::align_columns;
 
@@ -19,12 +19,14 @@ const NAMES_MAX: usize = 3;
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclStatusArguments {
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     connection: ConnectionArguments,
 }
 
 pub(super) fn run(arguments: &AclStatusArguments) -> CommandResult {
     let refusals = arguments.connection.query("Error querying ACL denials", acl::refusals())?;
-    succeed_with(format_status(&refusals, Timestamp::now()))
+    arguments.format.print(&refusals, |refusals| format_status(refusals, Timestamp::now()))
 }
 
 fn format_status(status: &RefusalsBody, now: Timestamp) -> String {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tribune_client::ApiQuery;
 use tribune_client::catalog::{self, CatalogService, NodeBody};
 
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::parse_pair;
-use crate::cli::output::{CommandResult, align_columns, row, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, align_columns, row, succeed_with, succeed_with_json};
 
 /// Lists the nodes of a datacenter.
 #[derive(Debug, clap::Args)]
@@ -30,6 +31,8 @@ pub(in crate::cli) struct CatalogNodesArguments {
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     scope: ScopeArguments,
 }
 
@@ -40,6 +43,9 @@ pub(super) fn run(arguments: &CatalogNodesArguments) -> CommandResult {
             query_filtered(arguments, catalog::service(service))?.into_iter().map(node_of_instance).collect()
         }
     };
+    if arguments.format.is_json() {
+        return succeed_with_json(&nodes.iter().map(to_json).collect::<Vec<_>>());
+    }
     if nodes.is_empty() {
         eprintln!("No nodes match the given query - try expanding your search.");
         return Ok(ExitCode::SUCCESS);
@@ -74,6 +80,18 @@ fn node_of_instance(instance: CatalogService) -> NodeBody {
         meta: instance.node_meta,
         ..NodeBody::default()
     }
+}
+
+/// Returns the fields that are known both with and without `-service`.
+fn to_json(node: &NodeBody) -> Value {
+    json!({
+        "ID": node.id,
+        "Node": node.node,
+        "Address": node.address,
+        "Datacenter": node.datacenter,
+        "TaggedAddresses": node.tagged_addresses,
+        "Meta": node.meta,
+    })
 }
 
 fn format_nodes(nodes: &[NodeBody], detailed: bool) -> String {

@@ -7,7 +7,7 @@ use tribune_client::{ApiQuery, catalog};
 
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::parse_pair;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
 
 /// Number of spaces between the longest name and the tags.
 const GAP: usize = 6;
@@ -27,6 +27,8 @@ pub(in crate::cli) struct CatalogServicesArguments {
     #[arg(long)]
     tags: bool,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     scope: ScopeArguments,
 }
 
@@ -43,6 +45,9 @@ pub(super) fn run(arguments: &CatalogServicesArguments) -> CommandResult {
             services
         }
     };
+    if arguments.format.is_json() {
+        return succeed_with_json(&services);
+    }
     if services.is_empty() {
         eprintln!("No services match the given query - try expanding your search.");
         return Ok(ExitCode::SUCCESS);

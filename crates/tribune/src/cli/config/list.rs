@@ -4,14 +4,16 @@ use tribune_client::config_entry;
 
 use super::require_flag;
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
 
-/// Lists the names of the configuration entries of one kind.
+/// Lists the names of the configuration entries of one kind. JSON output has the whole entries.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ConfigListArguments {
     /// The kind: sameness-group or exported-services.
     #[arg(long)]
     kind: Option<String>,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     scope: ScopeArguments,
 }
@@ -19,6 +21,9 @@ pub(in crate::cli) struct ConfigListArguments {
 pub(super) fn run(arguments: &ConfigListArguments) -> CommandResult {
     let kind = require_flag("kind", arguments.kind.as_deref())?;
     let failure = format!("Error listing config entries for kind {kind:?}");
+    if arguments.format.is_json() {
+        return succeed_with_json(&arguments.scope.query(&failure, config_entry::list(kind).raw())?);
+    }
     let entries = arguments.scope.query(&failure, config_entry::list(kind))?;
     succeed_with(entries.into_iter().map(|entry| entry.name + "\n").collect::<String>())
 }

@@ -8,9 +8,9 @@ use tribune_client::kv::{self, KvPair};
 use super::strip_leading_slash;
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::at_most_one;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
 
-/// Shows a value, or lists keys under a prefix.
+/// Shows a value, or lists keys under a prefix. JSON output has all metadata, and values in base64.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct KvGetArguments {
     /// Shows values in base64.
@@ -32,6 +32,8 @@ pub(in crate::cli) struct KvGetArguments {
     #[arg(value_name = "KEY_OR_PREFIX")]
     names: Vec<String>,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     scope: ScopeArguments,
 }
 
@@ -43,14 +45,21 @@ pub(super) fn run(arguments: &KvGetArguments) -> CommandResult {
     let failure = "Error querying Consul agent";
     if arguments.keys {
         let names = arguments.scope.query(failure, kv::list_names(key, &arguments.separator))?;
-        return succeed_with(names.iter().map(|name| format!("{name}\n")).collect::<String>());
+        return arguments.format.print(&names, |names| names.iter().map(|name| format!("{name}\n")).collect());
     }
     if arguments.recurse {
-        return succeed_with(format_tree(&arguments.scope.query(failure, kv::get_tree(key))?, arguments));
+        let pairs = arguments.scope.query(failure, kv::get_tree(key))?;
+        if arguments.format.is_json() {
+            return succeed_with_json(&pairs);
+        }
+        return succeed_with(format_tree(&pairs, arguments));
     }
     let Some(pair) = arguments.scope.query(failure, kv::get(key))?.0 else {
         bail!("Error! No key exists at: {key}");
     };
+    if arguments.format.is_json() {
+        return succeed_with_json(&pair);
+    }
     let format = if arguments.detailed { format_details } else { format_value };
     let mut shown = format(&pair, arguments.base64);
     shown.push(b'\n');

@@ -3,22 +3,21 @@
 use tribune_client::config_entry;
 
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, align_columns, indent_json, row, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, align_columns, indent_json, row, succeed_with};
 
 const FAILURE: &str = "Error reading exported services";
 
 /// Lists the services that restricted datacenters may read.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ExportedServicesArguments {
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
 pub(super) fn run(arguments: &ExportedServicesArguments) -> CommandResult {
-    if arguments.format == "json" {
+    if arguments.format.is_json() {
         let exports = arguments.scope.query(FAILURE, config_entry::exported_services().raw())?;
         return succeed_with(indent_json(exports.get()));
     }

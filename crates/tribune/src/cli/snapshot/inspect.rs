@@ -9,14 +9,13 @@ use serde_json::json;
 use tribune_api::snapshot::{self, ArchiveInspection};
 
 use super::single_file;
-use crate::cli::output::{CommandResult, align_columns, indent_json, row, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, align_columns, indent_json, row, succeed_with};
 
 /// Verifies a snapshot file and summarizes its contents.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotInspectArguments {
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
     /// The file to inspect.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -26,7 +25,7 @@ pub(in crate::cli) fn run(arguments: &SnapshotInspectArguments) -> CommandResult
     let file = single_file(&arguments.files)?;
     let opened = File::open(file).map_err(|error| super::open_failed(file, &error))?;
     let inspection = snapshot::inspect_archive(BufReader::new(opened)).context("Error verifying snapshot")?;
-    succeed_with(if arguments.format == "json" { format_json(&inspection) } else { format_text(&inspection) })
+    succeed_with(if arguments.format.is_json() { format_json(&inspection) } else { format_text(&inspection) })
 }
 
 fn format_text(inspection: &ArchiveInspection) -> String {

@@ -2,12 +2,12 @@
 
 use tribune_client::operator::{self, AutopilotConfiguration};
 
-use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::connection::ListingArguments;
+use crate::cli::output::CommandResult;
 
-pub(in crate::cli) fn run(scope: &ScopeArguments) -> CommandResult {
+pub(in crate::cli) fn run(ListingArguments { format, scope }: &ListingArguments) -> CommandResult {
     let config = scope.query("Error querying Autopilot configuration", operator::autopilot_configuration())?;
-    succeed_with(format_config(&config))
+    format.print(&config, format_config)
 }
 
 fn format_config(config: &AutopilotConfiguration) -> String {

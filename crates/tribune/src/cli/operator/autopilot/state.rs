@@ -5,21 +5,20 @@ use std::fmt::Write;
 use tribune_client::operator::{self, AutopilotServer, AutopilotState};
 
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, indent_json, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, indent_json, succeed_with};
 
 /// Shows the health of the servers.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AutopilotStateArguments {
-    /// Output format.
-    #[arg(long, default_value = "pretty", value_parser = ["pretty", "json"])]
-    format: String,
+    #[command(flatten)]
+    format: OutputFormat,
     #[command(flatten)]
     scope: ScopeArguments,
 }
 
 pub(in crate::cli) fn run(arguments: &AutopilotStateArguments) -> CommandResult {
     let failure = "Error querying Autopilot state";
-    if arguments.format == "json" {
+    if arguments.format.is_json() {
         return succeed_with(indent_json(arguments.scope.query(failure, operator::autopilot_state().raw())?.get()));
     }
     succeed_with(format_state(&arguments.scope.query(failure, operator::autopilot_state())?))

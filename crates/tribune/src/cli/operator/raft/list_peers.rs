@@ -3,7 +3,7 @@
 use tribune_client::operator::{self, RaftServerBody};
 
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, align_columns, row, succeed_with};
+use crate::cli::output::{CommandResult, OutputFormat, align_columns, row};
 
 /// Shown for an index that the responding server does not know.
 const UNKNOWN: &str = "unknown";
@@ -15,12 +15,14 @@ pub(in crate::cli) struct RaftListPeersArguments {
     #[arg(long)]
     detailed: bool,
     #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
     scope: ScopeArguments,
 }
 
 pub(in crate::cli) fn run(arguments: &RaftListPeersArguments) -> CommandResult {
     let configuration = arguments.scope.query("Error getting peers", operator::raft_configuration())?;
-    succeed_with(format_peers(&configuration.servers, arguments.detailed))
+    arguments.format.print(&configuration.servers, |servers| format_peers(servers, arguments.detailed))
 }
 
 fn format_peers(servers: &[RaftServerBody], detailed: bool) -> String {

@@ -1,0 +1,53 @@
+//! The commands that list things, run against an agent with ACLs.
+
+use serde_json::{Value, json};
+
+use crate::cli::Node;
+
+const ROOT: &str = "11111111-2222-3333-4444-555555555555";
+
+/// Starts an agent whose default token is the management token.
+fn start() -> Node {
+    Node::start_with(&format!(
+        r#"encrypt = "AQEBAQEBAQEBAQEBAQEBAQ=="
+        acl {{ enabled = true  default_policy = "deny"
+               tokens {{ initial_management = "{ROOT}"  default = "{ROOT}" }} }}"#
+    ))
+}
+
+fn parse(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
+#[test]
+fn listings_print_json() {
+    let node = start();
+    assert_eq!(node.run("kv put app/a 1").code, 0);
+    assert_eq!(node.run("maint -enable -reason=disk").code, 0);
+    for (line, pointer, expected) in [
+        ("members", "/0/Name", json!("alpha")),
+        ("info", "/agent/check_monitors", json!("0")),
+        ("catalog datacenters", "", json!(["dc1"])),
+        ("catalog nodes", "/0/Node", json!("alpha")),
+        ("catalog nodes -service=consul", "/0/Address", json!("127.0.0.1")),
+        ("catalog nodes -service=none", "", json!([])),
+        ("catalog services", "", json!({"consul": []})),
+        ("kv get -keys", "", json!(["app/"])),
+        ("kv get -recurse", "/0/Value", json!("MQ==")),
+        ("operator raft list-peers", "/0/Leader", json!(true)),
+        ("operator autopilot get-config", "/CleanupDeadServers", json!(true)),
+        ("keyring -list", "/0/NumNodes", json!(1)),
+        ("config list -kind=sameness-group", "", json!([])),
+        ("maint", "", json!([{"Node": "alpha", "ServiceID": "", "Reason": "disk"}])),
+        ("acl status", "/DefaultPolicy", json!("deny")),
+        ("acl datacenter list", "/0/Datacenter", json!("dc1")),
+    ] {
+        let said = node.run(&format!("{line} -format=json"));
+        assert_eq!(said.code, 0, "{line}: {said:?}");
+        assert_eq!(parse(&said.out).pointer(pointer), Some(&expected), "{line}: {said:?}");
+    }
+    assert_eq!(parse(&node.run("kv get -format=json app/a").out)["Key"], "app/a");
+    assert!(parse(&node.run("validate -keys -format=json").out)[0]["Meaning"].is_string());
+    node.check("members -status=left -format=json", 2, "[]\n", "");
+    node.check("maint -disable -format=json", 1, "", "-format=json can only be used without -enable and -disable");
+}
