@@ -78,6 +78,19 @@ pub(super) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.iter().map(|&cell| cell.to_owned()).collect()
 }
 
+/// Formats a table of untrusted cells. Empty cells are shown as a dash, so that every row has the same fields.
+pub(super) fn format_table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let show = |cell: String| if cell.is_empty() { "-".to_owned() } else { replace_controls(&cell) };
+    let headings = headings.iter().map(|&heading| heading.to_owned()).collect();
+    let rows = rows.into_iter().map(|cells| cells.into_iter().map(show).collect());
+    align_columns(&std::iter::once(headings).chain(rows).collect::<Vec<_>>())
+}
+
+/// Replaces control characters with spaces, so that untrusted text cannot manipulate the terminal.
+pub(super) fn replace_controls(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// Indents JSON text by four spaces per level, preserving values and field order.
 pub(super) fn indent_json(json: &str) -> String {
     let mut text = String::with_capacity(json.len() * 2);
@@ -221,5 +234,10 @@ mod tests {
             said("invalid peer certificate: UnknownIssuer")
                 .ends_with("UnknownIssuer; specify the agent's CA with -ca-file or CONSUL_CACERT")
         );
+    }
+
+    #[test]
+    fn tables_mark_empty_cells_and_drop_control_characters() {
+        assert_eq!(format_table(&["A", "B"], [row(["", "x\x1b[2J\ny"])]), "A  B\n-  x [2J y\n");
     }
 }

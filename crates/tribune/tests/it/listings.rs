@@ -19,6 +19,11 @@ fn parse(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
+/// Replaces the padding between columns with one space.
+fn squeeze(table: &str) -> String {
+    table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n").collect()
+}
+
 #[test]
 fn listings_print_json() {
     let node = start();
@@ -50,4 +55,17 @@ fn listings_print_json() {
     assert!(parse(&node.run("validate -keys -format=json").out)[0]["Meaning"].is_string());
     node.check("members -status=left -format=json", 2, "[]\n", "");
     node.check("maint -disable -format=json", 1, "", "-format=json can only be used without -enable and -disable");
+}
+
+#[test]
+fn acl_lists_have_one_row_per_object() {
+    let node = start();
+    assert_eq!(node.run("acl role create -name=dev -service-identity=web").code, 0);
+    assert_eq!(node.run("acl token create -description=ci -role-name=dev -node-identity=n:dc1 -local").code, 0);
+    let tokens = node.run("acl token list -format=table").out;
+    assert!(tokens.starts_with("AccessorID  ") && tokens.lines().count() == 4 && !tokens.contains(ROOT), "{tokens}");
+    assert!(squeeze(&tokens).contains(" ci local never role:dev, node:n\n"), "{tokens}");
+    assert!(squeeze(&node.run("acl role list -format=table").out).ends_with(" dev - service:web\n"));
+    assert!(squeeze(&node.run("acl policy list -format=table").out).contains(" global-management all "));
+    assert!(node.run("acl token list").out.starts_with("AccessorID:  "), "pipes get Consul's format");
 }

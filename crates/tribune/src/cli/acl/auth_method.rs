@@ -12,7 +12,7 @@ use super::object_arguments::{ByName, DeleteArguments, ListArguments, ObjectForm
 use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
-use crate::cli::output::CommandResult;
+use crate::cli::output::{CommandResult, row};
 
 /// Manages auth methods, which validate external credentials such as JWTs.
 #[derive(Debug, clap::Subcommand)]
@@ -171,6 +171,11 @@ const KUBERNETES_FLAGS: [(&str, &str); 3] = [
 impl ManagedObject for AuthMethodEntry {
     const NOUN: &'static str = "auth method";
     const KEY_NAME: &'static str = "name";
+    const COLUMNS: &'static [&'static str] = &["Name", "Type", "Description"];
+
+    fn cells(&self) -> Vec<String> {
+        row([&self.name, &self.method_type, &self.description])
+    }
 }
 
 impl ShownObject for AuthMethodEntry {

@@ -8,7 +8,7 @@ use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::CommandResult;
+use crate::cli::output::{CommandResult, row};
 
 /// Manages binding rules, which grant permissions on login through an auth method.
 #[derive(Debug, clap::Subcommand)]
@@ -139,6 +139,11 @@ impl BindingRuleContent {
 
 impl ManagedObject for BindingRuleEntry {
     const NOUN: &'static str = "binding rule";
+    const COLUMNS: &'static [&'static str] = &["ID", "AuthMethod", "BindType", "BindName", "Selector"];
+
+    fn cells(&self) -> Vec<String> {
+        row([&self.id, &self.auth_method, &self.bind_type, &self.bind_name, &self.selector])
+    }
 }
 
 impl ShownObject for BindingRuleEntry {

@@ -259,6 +259,19 @@ pub(super) fn parse_variables(texts: &[String]) -> anyhow::Result<Option<Templat
     Ok(found)
 }
 
+/// Lists grants on one line. Policies are named as they are, and the other kinds have a prefix.
+pub(super) fn summarize_grants(grants: &GrantsEntry) -> String {
+    let mut all: Vec<String> = grants.policies.iter().map(|policy| policy.name.clone()).collect();
+    all.extend(grants.roles.iter().map(|role| format!("role:{}", role.name)));
+    all.extend(grants.service_identities.iter().map(|of| format!("service:{}", of.service_name)));
+    all.extend(grants.node_identities.iter().map(|of| format!("node:{}", of.node_name)));
+    all.extend(grants.templated_policies.iter().map(|policy| match &policy.template_variables {
+        Some(variables) => format!("{}:{}", policy.template_name, variables.name),
+        None => policy.template_name.clone(),
+    }));
+    all.join(", ")
+}
+
 impl ObjectText {
     /// Appends a list for each kind of grant.
     pub(super) fn grants(self, grants: &GrantsEntry) -> Self {

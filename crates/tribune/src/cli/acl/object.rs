@@ -23,6 +23,11 @@ pub(in crate::cli) trait ManagedObject: AclEntry + ShownObject {
     const KEY_NAME: &'static str = "ID";
     /// An alias for a built-in object, and that object's ID.
     const ALIAS: Option<(&'static str, &'static str)> = None;
+    /// The column headings of a table of such objects.
+    const COLUMNS: &'static [&'static str];
+
+    /// Returns the object's cells in the order of [`Self::COLUMNS`]. They never contain a secret.
+    fn cells(&self) -> Vec<String>;
 
     /// Returns the object's name, if it has one in addition to its key.
     fn name(&self) -> &str {

@@ -1,5 +1,7 @@
 //! Flags shared by the commands for all ACL object kinds: object selection and output format.
 
+use std::io::{self, IsTerminal};
+
 use anyhow::bail;
 use tribune_api::json;
 use tribune_client::acl;
@@ -7,7 +9,7 @@ use tribune_client::acl;
 use super::object::{self, ManagedObject};
 use super::object_text::{ShownObject, format_list};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, format_table, succeed_with};
 
 /// Output options. An unknown format is rejected before any request is sent.
 #[derive(Debug, clap::Args)]
@@ -154,8 +156,12 @@ impl<S: ObjectSelector> DeleteArguments<S> {
 /// Flags of a command that lists objects.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ListArguments {
-    #[command(flatten)]
-    format: ObjectFormat,
+    /// Output format. Defaults to table on a terminal, and otherwise to pretty, which is Consul's format.
+    #[arg(long, value_parser = ["table", "pretty", "json"])]
+    format: Option<String>,
+    /// Also shows hashes and Raft indexes. Makes pretty the default format, because the table omits them.
+    #[arg(long)]
+    meta: bool,
     #[command(flatten)]
     scope: ScopeArguments,
 }
@@ -166,6 +172,13 @@ impl ListArguments {
     }
 
     pub(super) fn run_with<T: ManagedObject>(&self, question: tribune_client::ApiQuery<Vec<T>>) -> CommandResult {
-        self.format.print_list(&self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), question)?)
+        let objects = self.scope.query(&format!("Failed to retrieve the {} list", T::NOUN), question)?;
+        let default = if io::stdout().is_terminal() && !self.meta { "table" } else { "pretty" };
+        let format = match self.format.as_deref().unwrap_or(default) {
+            "table" => return succeed_with(format_table(T::COLUMNS, objects.iter().map(T::cells))),
+            "json" => FormatName::Json,
+            _ => FormatName::Pretty,
+        };
+        ObjectFormat { format, meta: self.meta }.print_list(&objects)
     }
 }

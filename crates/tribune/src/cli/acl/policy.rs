@@ -10,7 +10,7 @@ use super::object_arguments::{
 use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
 use crate::cli::flag::read_text;
-use crate::cli::output::CommandResult;
+use crate::cli::output::{CommandResult, row};
 
 /// Manages policies, which are named sets of rules.
 #[derive(Debug, clap::Subcommand)]
@@ -118,6 +118,12 @@ impl ManagedObject for PolicyEntry {
     const NOUN: &'static str = "policy";
     const ALIAS: Option<(&'static str, &'static str)> =
         Some(("global-management", "00000000-0000-0000-0000-000000000001"));
+    const COLUMNS: &'static [&'static str] = &["ID", "Name", "Datacenters", "Description"];
+
+    fn cells(&self) -> Vec<String> {
+        let datacenters = self.datacenters.as_deref().unwrap_or_default().join(", ");
+        row([&self.id, &self.name, if datacenters.is_empty() { "all" } else { &datacenters }, &self.description])
+    }
 
     fn name(&self) -> &str {
         &self.name

@@ -3,12 +3,12 @@
 use anyhow::bail;
 use tribune_client::acl::{self, RoleEntry};
 
-use super::grants::{GrantArguments, KeptGrants};
+use super::grants::{GrantArguments, KeptGrants, summarize_grants};
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ByIdOrName, DeleteArguments, ListArguments, ObjectFormat, ReadArguments};
 use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::CommandResult;
+use crate::cli::output::{CommandResult, row};
 
 /// Manages roles, which are named sets of policies and identities.
 #[derive(Debug, clap::Subcommand)]
@@ -114,6 +114,11 @@ fn update(arguments: &RoleUpdateArguments) -> CommandResult {
 
 impl ManagedObject for RoleEntry {
     const NOUN: &'static str = "role";
+    const COLUMNS: &'static [&'static str] = &["ID", "Name", "Description", "Grants"];
+
+    fn cells(&self) -> Vec<String> {
+        row([&self.id, &self.name, &self.description, &summarize_grants(&self.grants)])
+    }
 
     fn name(&self) -> &str {
         &self.name

@@ -1,17 +1,19 @@
 //! `tribune acl token`: manages tokens.
 
 use anyhow::bail;
+use jiff::Timestamp;
 use tribune_api::GoDuration;
 use tribune_client::acl::{self, ExpandedTokenEntry, TokenEntry};
 
 use super::grants::{
-    AppendedGrantArguments, GrantArguments, KeptGrants, MergeArguments, RoleLinkArguments, warn_of_losses,
+    AppendedGrantArguments, GrantArguments, KeptGrants, MergeArguments, RoleLinkArguments, summarize_grants,
+    warn_of_losses,
 };
 use super::object::{self, ManagedObject, set_if_given};
 use super::object_arguments::{ById, DeleteArguments, ListArguments, ObjectFormat, ObjectSelector, ReadArguments};
 use super::object_text::{ObjectText, ShownObject};
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::CommandResult;
+use crate::cli::output::{CommandResult, row};
 
 /// Manages tokens.
 #[derive(Debug, clap::Subcommand)]
@@ -176,6 +178,16 @@ fn update(arguments: &TokenUpdateArguments) -> CommandResult {
 impl ManagedObject for TokenEntry {
     const NOUN: &'static str = "token";
     const ALIAS: Option<(&'static str, &'static str)> = Some(("anonymous", object::ANONYMOUS_ID));
+    const COLUMNS: &'static [&'static str] = &["AccessorID", "Description", "Scope", "Expires", "Grants"];
+
+    fn cells(&self) -> Vec<String> {
+        let scope = if self.local { "local" } else { "global" };
+        let expires = match &self.expiration_time {
+            Some(time) => time.parse::<Timestamp>().map_or_else(|_| time.clone(), |time| format!("{time:.0}")),
+            None => "never".to_owned(),
+        };
+        row([&self.accessor_id, &self.description, scope, &expires, &summarize_grants(&self.grants)])
+    }
 }
 
 impl ShownObject for TokenEntry {
