@@ -69,3 +69,10 @@ fn acl_lists_have_one_row_per_object() {
     assert!(squeeze(&node.run("acl policy list -format=table").out).contains(" global-management all "));
     assert!(node.run("acl token list").out.starts_with("AccessorID:  "), "pipes get Consul's format");
 }
+
+#[test]
+fn acl_why_tells_denials_from_errors() {
+    let node = start();
+    let code = |words: &str| node.run(&format!("acl why {words}")).code;
+    assert_eq!([code("key:write a"), code("-accessor=anonymous key:write a"), code("key")], [0, 2, 1]);
+}

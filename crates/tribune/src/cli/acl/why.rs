@@ -1,16 +1,20 @@
 //! `tribune acl why`: explains which rule allows or denies an operation.
 
+use std::process::ExitCode;
+
 use anyhow::{Context, bail};
 use tribune_client::acl::{AclExplanation, AclQuestion, AclRuleSource, TokenEntry};
 use tribune_client::{Client, Error};
 
 use super::object;
 use crate::cli::connection::ScopeArguments;
-use crate::cli::output::{CommandResult, succeed_with};
+use crate::cli::output::{CommandResult, print};
 
-/// Explains which rule allows or denies an operation for a token, and how to change the outcome.
-///
-/// For example: tribune acl why -token 019bf07f-… key:write app/x
+/// Exit code if the operation is denied. Exit code 1 means that there is no answer.
+const DENIED: u8 = 2;
+
+/// Explains which rule allows or denies an operation for a token, and how to change the outcome. Exits with 0 if it
+/// is allowed, 2 if it is denied, and 1 on an error.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AclWhyArguments {
     /// Accessor ID of the token, or a unique prefix. Defaults to the token used for this request.
@@ -36,7 +40,8 @@ pub(super) fn run(arguments: &AclWhyArguments) -> CommandResult {
     let Some(explanation) = scope.connection.send("Error explaining the ACL decision", explain)? else {
         bail!("Error explaining the ACL decision: not supported by Consul or older Tribune agents");
     };
-    succeed_with(format_explanation(&words.join(" "), &explanation))
+    print(format_explanation(&words.join(" "), &explanation))?;
+    Ok(if explanation.allowed { ExitCode::SUCCESS } else { ExitCode::from(DENIED) })
 }
 
 /// Parses arguments such as `key:write app/x`.
