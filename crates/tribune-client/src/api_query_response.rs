@@ -21,6 +21,10 @@ pub struct ApiQueryResponse<T> {
     pub last_contact: Duration,
     /// Age of the value, if it was served from the agent's cache.
     pub cache_age: Option<Duration>,
+    /// Whether ACLs removed results. Agents report this only to requests that have a token.
+    pub is_filtered: bool,
+    /// The datacenters that could have changed the value but were unreachable. Their part is cached or missing.
+    pub unreachable: Vec<String>,
     /// Source of the response. Check it before acting on a value that may be stale.
     pub source: ResponseSource,
 }
@@ -57,6 +61,12 @@ impl<T> ApiQueryResponse<T> {
             known_leader: text(headers::KNOWN_LEADER) == Some("true"),
             last_contact: Duration::from_millis(number(headers::LAST_CONTACT).unwrap_or(0)),
             cache_age: number(headers::AGE).map(Duration::from_secs),
+            is_filtered: text(headers::RESULTS_FILTERED) == Some("true"),
+            unreachable: text(headers::UNREACHABLE)
+                .into_iter()
+                .flat_map(|all| all.split(','))
+                .map(str::to_owned)
+                .collect(),
             source,
         }
     }
@@ -74,5 +84,15 @@ mod tests {
         assert_eq!(answer(&HeaderMap::new()).cache_age, None);
         let age = (HeaderName::from_static(headers::AGE), HeaderValue::from_static("7"));
         assert_eq!(answer(&HeaderMap::from_iter([age])).cache_age, Some(Duration::from_secs(7)));
+    }
+
+    #[test]
+    fn an_incomplete_response_says_why() {
+        let pair = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
+        let head = [(headers::UNREACHABLE, "dc2,dc3"), (headers::RESULTS_FILTERED, "true")].map(pair);
+        let answer = ApiQueryResponse::new((), &HeaderMap::from_iter(head), ResponseSource::Agent);
+        assert!(answer.is_filtered && answer.unreachable == ["dc2", "dc3"], "{answer:?}");
+        let answer = ApiQueryResponse::new((), &HeaderMap::new(), ResponseSource::Agent);
+        assert!(!answer.is_filtered && answer.unreachable.is_empty(), "{answer:?}");
     }
 }
