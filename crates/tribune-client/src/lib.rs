@@ -60,6 +60,7 @@ pub mod kv;
 pub mod lock;
 pub mod maintenance;
 pub mod operator;
+pub mod prepared_query;
 pub mod session;
 pub mod status;
 

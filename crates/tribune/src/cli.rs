@@ -34,9 +34,11 @@ mod man;
 mod members;
 mod monitor;
 mod operator;
+mod query;
 mod reload;
 mod rtt;
 mod services;
+mod session;
 mod snapshot;
 mod status;
 mod tls;
@@ -97,11 +99,15 @@ enum TribuneCommand {
     Monitor(monitor::MonitorArguments),
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
+    #[command(subcommand)]
+    Query(query::QuerySubcommand),
     /// Reloads the agent's configuration files, like SIGHUP.
     Reload(ConnectionArguments),
     Rtt(rtt::RttArguments),
     #[command(subcommand)]
     Services(services::ServicesCommand),
+    #[command(subcommand)]
+    Session(session::SessionSubcommand),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     Status(status::StatusArguments),
@@ -140,9 +146,11 @@ impl TribuneCommand {
             Self::Members(arguments) => members::run(&arguments),
             Self::Monitor(arguments) => monitor::run(&arguments),
             Self::Operator(command) => operator::run(&command),
+            Self::Query(command) => query::run(&command),
             Self::Reload(connection) => reload::run(&connection),
             Self::Rtt(arguments) => rtt::run(&arguments),
             Self::Services(command) => services::run(&command),
+            Self::Session(command) => session::run(&command),
             Self::Snapshot(command) => snapshot::run(&command),
             Self::Status(arguments) => status::run(&arguments),
             Self::Tls(command) => tls::run(&command),

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use anyhow::Context;
 use serde::de::DeserializeOwned;
 use tribune_client::circuit_breaker::BreakerThresholds;
-use tribune_client::{AgentAddress, ApiQuery, Client, ClientTls, Config, Error, SecretString, retry};
+use tribune_client::{AgentAddress, ApiQuery, ApiQueryResponse, Client, ClientTls, Config, Error, SecretString, retry};
 use tribune_core::parse_bool;
 
 use super::output::{OutputFormat, request_failed};
@@ -84,6 +84,15 @@ impl ScopeArguments {
     /// Runs a query in this scope.
     pub(super) fn query<T: DeserializeOwned>(&self, failure: &str, question: ApiQuery<T>) -> anyhow::Result<T> {
         self.connection.query(failure, self.apply_to(question))
+    }
+
+    /// Runs a query in this scope, and returns the whole response.
+    pub(super) fn query_response<T: DeserializeOwned>(
+        &self,
+        failure: &str,
+        question: ApiQuery<T>,
+    ) -> anyhow::Result<ApiQueryResponse<T>> {
+        self.connection.send(failure, async |client| client.query(&self.apply_to(question)).await)
     }
 
     /// Adds the scope to a request.

@@ -73,6 +73,16 @@ pub(super) async fn reader_gone() {
     future::pending().await
 }
 
+/// Notes on standard error that a list of `things` is empty or incomplete, and that ACLs may be the reason. Agents do
+/// not tell callers without a token whether a list was filtered.
+pub(super) fn note_missing_results(things: &str, count: usize, is_filtered: bool) {
+    if is_filtered {
+        eprintln!("Some {things} are hidden, because the token may not read them.");
+    } else if count == 0 {
+        eprintln!("No {things} found. With ACLs, only those that the token may read are listed.");
+    }
+}
+
 /// Builds a row for [`align_columns`].
 pub(super) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.iter().map(|&cell| cell.to_owned()).collect()

@@ -1,7 +1,7 @@
 //! Runs the real binary's commands against an in-process node.
 
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -60,6 +60,16 @@ impl Node {
 
     pub(crate) fn run(&self, line: &str) -> Said {
         Said::from(self.command(line).output().unwrap())
+    }
+
+    /// Sends a request for which there is no command, and returns the body of the response.
+    pub(crate) fn send(&self, method: &str, path: &str, body: &str) -> String {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        let head = format!("{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());
+        stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        assert_eq!(response.split(' ').nth(1), Some("200"), "{path}: {response}");
+        response.split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 
     /// Repeats the command until its output satisfies `awaited`.

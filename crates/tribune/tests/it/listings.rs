@@ -15,6 +15,13 @@ fn start() -> Node {
     ))
 }
 
+/// Creates a token with these rules, and returns its secret.
+fn create_token(node: &Node, name: &str, rules: &str) -> String {
+    node.send("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}).to_string());
+    let created = node.run(&format!("acl token create -description={name} -policy-name={name} -format=json"));
+    parse(&created.out)["SecretID"].as_str().unwrap().to_owned()
+}
+
 fn parse(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
@@ -75,4 +82,29 @@ fn acl_why_tells_denials_from_errors() {
     let node = start();
     let code = |words: &str| node.run(&format!("acl why {words}")).code;
     assert_eq!([code("key:write a"), code("-accessor=anonymous key:write a"), code("key")], [0, 2, 1]);
+}
+
+#[test]
+fn sessions_and_prepared_queries_are_listed() {
+    let node = start();
+    node.check("session list", 0, "", "No sessions found.");
+    node.check("query list -format=json", 0, "[]\n", "No prepared queries found.");
+    let created = parse(&node.send("PUT", "/v1/session/create", r#"{"Name": "job", "TTL": "60s"}"#));
+    let id = created["ID"].as_str().unwrap();
+    assert!(squeeze(&node.run("session list").out).ends_with(" release -\n"));
+    assert_eq!(node.run(&format!("kv put -acquire -session={id} jobs/a 1")).code, 0);
+    let expected = format!("ID Name Node TTL Behavior Locks\n{id} job alpha 60s release jobs/a\n");
+    assert_eq!(squeeze(&node.run("session list -node=alpha").out), expected);
+    assert_eq!(parse(&node.run("session list -format=json").out)[0]["Locks"], json!(["jobs/a"]));
+
+    let service = json!({"Service": "db", "Tags": ["main"], "Failover": {"NearestN": 2, "Datacenters": ["dc2"]}});
+    let query = json!({"Name": "geo-", "Template": {"Type": "name_prefix_match"}, "Service": service});
+    node.send("POST", "/v1/query", &query.to_string());
+    assert!(squeeze(&node.run("query list").out).ends_with(" geo-* db main nearest 2, dc2\n"));
+    assert_eq!(parse(&node.run("query list -format=json").out)[0]["Service"]["OnlyPassing"], false);
+
+    let token = create_token(&node, "sessions", r#"session_prefix "" { policy = "read" }"#);
+    let limited = node.run(&format!("session list -token={token}"));
+    assert!(limited.out.ends_with(" unknown\n") && limited.err.contains("may not read all keys"), "{limited:?}");
+    node.check(&format!("query list -token={token}"), 0, "", "Some prepared queries are hidden");
 }
