@@ -175,10 +175,15 @@ fn the_status_tells_whether_all_is_well() {
     assert!(forced.code == 0 && forced.err.contains("alpha is alive, so force-leave has no effect"), "{forced:?}");
     node.check("services register -name=web", 0, "Registered service: web\n", "");
     node.check("maint -enable -service=web -reason=disk", 0, "Service maintenance is now enabled for \"web\"\n", "");
+    let planned = node.until("status", |said| said.out.contains("In maintenance"));
+    assert!(planned.code == 0 && planned.out.ends_with("  disk\n"), "{planned:?}");
+    let check = r#"{"Name": "port", "TCP": "127.0.0.1:1", "Interval": "1s"}"#;
+    node.send("PUT", "/v1/agent/service/register", &format!(r#"{{"Name": "db", "Check": {check}}}"#));
+    node.until("status", |said| said.out.contains("\n    connection refused (127.0.0.1:1)\n"));
     let ill = node.until("status", |said| said.out.contains("since ") && !said.out.contains("start unknown"));
     assert_eq!(ill.code, 2, "{ill:?}");
     assert!(ill.out.contains("! 1 check is critical, see below."), "{ill:?}");
-    assert!(ill.out.contains("! web: Service Maintenance Mode on alpha"), "{ill:?}");
+    assert!(ill.out.contains("! db: port on alpha"), "{ill:?}");
     let json = node.run("status -format=json");
     assert!(json.code == 2 && json.out.starts_with("{\"Healthy\":false,"), "{json:?}");
     let mut watch = node.command("status -watch").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();

@@ -1,6 +1,6 @@
 //! Collects a point-in-time view of the cluster from an agent and its servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use tribune_agent::membership::{CERTIFICATE_END_TAG, RECOVERY_TAG};
 use tribune_api::GoDuration;
 use tribune_api::agent::ProvisionalSummary;
+use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_client::agent::{self, MemberBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
@@ -42,7 +43,9 @@ pub(super) struct ClusterStatus {
     /// The problems that the server found in the federation. The JSON output has them among the other problems.
     #[serde(skip)]
     pub(super) federation_problems: Vec<String>,
+    /// The critical checks, except those of nodes and instances in maintenance.
     pub(super) critical_checks: Vec<CriticalCheck>,
+    pub(super) maintenance: Vec<MaintenanceStatus>,
     /// Failed nodes that the mass-failure guard keeps in service.
     pub(super) kept_nodes: Vec<String>,
     /// The status of ACL replication from the primary datacenter, or `None` if this datacenter does not replicate.
@@ -122,6 +125,22 @@ pub(super) struct CriticalCheck {
     pub(super) since: Option<Timestamp>,
     /// The first line of its output.
     pub(super) output: String,
+    /// The cause of the failure, followed by what was probed.
+    pub(super) cause: String,
+}
+
+/// A node or instance in maintenance.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MaintenanceStatus {
+    pub(super) node: String,
+    /// The instance, or empty for the whole node.
+    #[serde(rename = "ServiceID")]
+    pub(super) service_id: String,
+    /// See [`CriticalCheck::since`].
+    pub(super) since: Option<Timestamp>,
+    /// Empty if none was given.
+    pub(super) reason: String,
 }
 
 impl ClusterStatus {
@@ -171,6 +190,7 @@ impl ClusterStatus {
             servers: server_statuses(&members, autopilot.as_ref()),
             datacenters: (!is_too_old).then_some(federation.datacenters),
             federation_problems: federation.problems,
+            maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // The replication request is rejected if ACLs are disabled.
@@ -285,10 +305,28 @@ fn add_report(server: &mut ServerStatus, report: &AutopilotServer, furthest: Opt
     }
 }
 
-fn critical_checks(checks: Vec<HealthCheck>, since: &BTreeMap<(String, String), Timestamp>) -> Vec<CriticalCheck> {
+/// The time at which each check entered its status, by node and check ID.
+type CheckTimes = BTreeMap<(String, String), Timestamp>;
+
+fn maintenance(critical: &[HealthCheck], since: &CheckTimes) -> Vec<MaintenanceStatus> {
+    let describe = |check: &HealthCheck| MaintenanceStatus {
+        node: check.node.clone(),
+        service_id: check.service_id.clone(),
+        since: since.get(&(check.node.clone(), check.check_id.clone())).copied(),
+        reason: maintenance_reason(&check.notes).to_owned(),
+    };
+    critical.iter().filter(|check| is_maintenance_check(&check.check_id)).map(describe).collect()
+}
+
+fn critical_checks(mut checks: Vec<HealthCheck>, since: &CheckTimes) -> Vec<CriticalCheck> {
+    // Checks are expected to fail while their instance or node is in maintenance.
+    let owner = |check: &HealthCheck| (check.node.clone(), check.service_id.clone());
+    let planned: BTreeSet<_> = checks.iter().filter(|check| is_maintenance_check(&check.check_id)).map(owner).collect();
+    checks.retain(|check| !planned.contains(&owner(check)) && !planned.contains(&(check.node.clone(), String::new())));
     let seen = |check: HealthCheck| CriticalCheck {
         since: since.get(&(check.node.clone(), check.check_id.clone())).copied(),
         output: check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default().trim().to_owned(),
+        cause: FailureCause::of(&check.output).to_string(),
         node: check.node,
         check_id: check.check_id,
         name: check.name,
@@ -298,4 +336,31 @@ fn critical_checks(checks: Vec<HealthCheck>, since: &BTreeMap<(String, String), 
     // Most recent failures first, because those are the likely reason for running the command.
     critical.sort_by(|a, b| (b.since, &a.node, &a.name).cmp(&(a.since, &b.node, &b.name)));
     critical
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maintenance_hides_only_the_failures_of_its_node_or_instance() {
+        let check = |(node, instance, id): (&str, &str, &str)| HealthCheck {
+            node: node.into(),
+            service_id: instance.into(),
+            check_id: id.into(),
+            ..HealthCheck::default()
+        };
+        let checks = [
+            ("a", "", "_node_maintenance"),
+            ("a", "web", "of-a-node-in-maintenance"),
+            ("b", "web", "_service_maintenance:web"),
+            ("b", "web", "of-an-instance-in-maintenance"),
+            ("b", "db", "of-another-instance"),
+            ("b", "", "of-the-node"),
+        ]
+        .map(check);
+        assert_eq!(maintenance(&checks, &CheckTimes::new()).len(), 2);
+        let critical = critical_checks(checks.into(), &CheckTimes::new());
+        assert_eq!(critical.iter().map(|it| &it.check_id).collect::<Vec<_>>(), ["of-another-instance", "of-the-node"]);
+    }
 }

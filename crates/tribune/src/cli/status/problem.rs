@@ -1,11 +1,13 @@
 //! Diagnoses a cluster's problems, most severe first, and suggests a fix for each.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde::Serialize;
 use tribune_agent::membership::AWAITS_LOG;
 use tribune_api::federation::is_certificate_problem;
 
-use super::cluster_status::{AclCopy, ClusterStatus, ServerStatus};
+use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, ServerStatus};
 
 /// A certificate that expires in fewer days than this is reported.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
@@ -183,10 +185,21 @@ fn critical(status: &ClusterStatus) -> Option<Problem> {
         count => format!("{count} checks are critical, see below."),
     };
     let next = match first.check_id.as_str() {
-        "serfHealth" => format!("Start with {}: its agent or the whole machine is unreachable.", first.node),
+        "serfHealth" => {
+            let earlier = describe_earlier_failures(checks, &first.node);
+            format!("Start with {}: its agent or the whole machine is unreachable.{earlier}", first.node)
+        }
         _ => format!("Start with the most recent failure: {} on {}.", first.name, first.node),
     };
     Some(problem(what, next))
+}
+
+/// Names the services that will still be critical when `node`, the most recent failure, is back.
+fn describe_earlier_failures(checks: &[CriticalCheck], node: &str) -> String {
+    let own = checks.iter().filter(|check| check.node == node && !check.service.is_empty());
+    let services: BTreeSet<&str> = own.map(|check| check.service.as_str()).collect();
+    let Some(first) = services.first() else { return String::new() };
+    format!(" It is not the cause for {first}{}, which failed there earlier.", and_more(services.len()))
 }
 
 fn old_certificate(server: &ServerStatus, now: Timestamp) -> Option<Problem> {

@@ -4,16 +4,17 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::federation::DatacenterBody;
 
-use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, NacosStatus, ServerStatus};
+use super::cluster_status::{AclCopy, ClusterStatus, CriticalCheck, MaintenanceStatus, NacosStatus, ServerStatus};
 use super::problem::{Problem, format_age};
 use crate::cli::federation::{SERVER_TOO_OLD, table};
+use crate::cli::output::replace_controls;
 use crate::columns::{align_columns, wrap_text};
 
 /// Minimum layout width. Narrower terminals wrap the lines themselves.
 pub(super) const COLUMNS_MIN: usize = 80;
 /// Maximum length of a name in a table. The JSON output has full names.
 const NAME_MAX: usize = 21;
-/// Maximum number of critical checks shown.
+/// Maximum number of critical checks shown, and of nodes and instances in maintenance.
 const CHECKS_MAX: usize = 20;
 
 const RED: &str = "31";
@@ -88,6 +89,12 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
     if let Some(more @ 1..) = status.critical_checks.len().checked_sub(CHECKS_MAX) {
         text.push_str(&format!("  … and {more} more: tribune watch -type=checks -state=critical\n"));
     }
+    if !status.maintenance.is_empty() {
+        text.push_str(&style.table(&maintenance_rows(&status.maintenance, now)));
+    }
+    if let Some(more @ 1..) = status.maintenance.len().checked_sub(CHECKS_MAX) {
+        text.push_str(&format!("  … and {more} more: tribune status -format=json\n"));
+    }
     text
 }
 
@@ -156,7 +163,20 @@ fn acl_copy_line(copy: &AclCopy, now: Timestamp, style: ReportStyle) -> String {
     format!("\n{}\n", if copy.error.is_some() { style.coloured(RED, &line) } else { line })
 }
 
-/// Renders a check's location and age, with its output on a second line.
+fn maintenance_rows(all: &[MaintenanceStatus], now: Timestamp) -> Vec<Vec<String>> {
+    let heading = ["  In maintenance", "Node", "Since", "Reason"].map(str::to_owned);
+    let rows = all.iter().take(CHECKS_MAX).map(|MaintenanceStatus { node, service_id, since, reason }| {
+        vec![
+            marked(false, if service_id.is_empty() { "(whole node)" } else { service_id }),
+            fit(node, NAME_MAX),
+            since.map_or_else(|| "unknown".to_owned(), |since| format_age(since, now)),
+            if reason.is_empty() { "-".to_owned() } else { replace_controls(reason) },
+        ]
+    });
+    std::iter::once(heading.to_vec()).chain(rows).collect()
+}
+
+/// Renders a check's location and age, with the cause on a second line.
 fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> String {
     let since = match check.since {
         Some(since) => {
@@ -169,8 +189,8 @@ fn check_lines(check: &CriticalCheck, now: Timestamp, style: ReportStyle) -> Str
     let width = style.columns - since.chars().count() - 2;
     let head = fit(&format!("{MARK}{service}{} on {}", check.name, check.node), width);
     let mut text = format!("{}\n", style.coloured(RED, &format!("{head:width$}  {since}")));
-    if !check.output.is_empty() {
-        text.push_str(&format!("{}\n", fit(&format!("    {}", check.output), style.columns)));
+    if !check.cause.is_empty() {
+        text.push_str(&format!("{}\n", fit(&format!("    {}", check.cause), style.columns)));
     }
     text
 }
@@ -229,8 +249,8 @@ mod tests {
 
     fn check(node: &str, name: &str, service: &str, since: Option<i64>, output: &str) -> CriticalCheck {
         let check_id = if service.is_empty() { "serfHealth" } else { "c" }.to_owned();
-        let (node, name, service, output) = (node.into(), name.into(), service.into(), output.into());
-        CriticalCheck { node, check_id, name, service, since: since.map(at), output }
+        let (node, name, service, cause) = (node.into(), name.into(), service.into(), output.into());
+        CriticalCheck { node, check_id, name, service, since: since.map(at), output: String::new(), cause }
     }
 
     fn well() -> ClusterStatus {
@@ -244,6 +264,7 @@ mod tests {
             datacenters: Some(vec![datacenter("dc1", "local", 3, None), datacenter("dc2", "direct", 3, Some(0.0182))]),
             federation_problems: Vec::new(),
             critical_checks: Vec::new(),
+            maintenance: Vec::new(),
             blocked_by_acls: Default::default(),
             left_out: Default::default(),
             acl_copy: None,
@@ -405,5 +426,23 @@ mod tests {
         ] {
             assert!(report.contains(part), "{part}\n{report}");
         }
+    }
+
+    #[test]
+    fn maintenance_is_no_problem_and_comes_after_failures() {
+        let (node, reason) = ("n1".to_owned(), "new disk".to_owned());
+        let maintenance = vec![MaintenanceStatus { node, service_id: String::new(), since: Some(at(60)), reason }];
+        let table = "\n  In maintenance  Node  Since  Reason\n  (whole node)    n1    1 min  new disk\n";
+        let planned = report(&ClusterStatus { maintenance: maintenance.clone(), ..well() });
+        assert!(planned.starts_with("dc1: healthy") && planned.ends_with(table), "{planned}");
+        assert!(report(&ClusterStatus { maintenance, ..at_three_in_the_morning() }).ends_with(table));
+    }
+
+    #[test]
+    fn a_dead_node_is_not_blamed_for_earlier_failures() {
+        let mut status = at_three_in_the_morning();
+        status.critical_checks[1].node = "gamma".into();
+        let report = report(&status).replace("\n  ", " ");
+        assert!(report.contains("unreachable. It is not the cause for web, which failed there earlier."), "{report}");
     }
 }
