@@ -96,10 +96,8 @@ impl ScopeArguments {
     }
 
     /// Adds the scope to a request.
-    pub(super) fn apply_to<T>(&self, mut question: ApiQuery<T>) -> ApiQuery<T> {
-        if let Some(name) = self.datacenter() {
-            question = question.datacenter(name);
-        }
+    pub(super) fn apply_to<T>(&self, question: ApiQuery<T>) -> ApiQuery<T> {
+        let question = in_datacenter(question, self.datacenter());
         if self.stale { question.stale() } else { question }
     }
 }
@@ -204,6 +202,14 @@ pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> an
     // A thread may still be blocked waiting for a key press.
     runtime.shutdown_background();
     result
+}
+
+/// Directs a query to `datacenter`, if there is one.
+pub(super) fn in_datacenter<T>(question: ApiQuery<T>, datacenter: Option<&str>) -> ApiQuery<T> {
+    match datacenter {
+        Some(name) => question.datacenter(name),
+        None => question,
+    }
 }
 
 /// Treats an empty environment variable as unset.

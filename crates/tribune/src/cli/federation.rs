@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use tribune_client::federation::{self, FederationBody};
 use tribune_client::{Client, Error};
 
-use super::connection::{ConnectionArguments, block_on};
+use super::connection::{ConnectionArguments, block_on, in_datacenter};
 use super::output::{CommandResult, OutputFormat, align_columns, request_failed, row, succeed_with, succeed_with_json};
 use crate::columns::wrap_text;
 
@@ -67,9 +67,12 @@ pub(super) fn run(arguments: &FederationArguments) -> CommandResult {
     }
 }
 
-/// Reads the status of the federation. Returns `None` if the server is too old to report it.
-pub(super) async fn query_federation(client: &Client) -> Result<Option<FederationBody>, Error> {
-    match client.query(&federation::status()).await {
+/// Reads the status of the federation as a datacenter sees it. Returns `None` if the server is too old to report it.
+pub(super) async fn query_federation(
+    client: &Client,
+    datacenter: Option<&str>,
+) -> Result<Option<FederationBody>, Error> {
+    match client.query(&in_datacenter(federation::status(), datacenter)).await {
         Ok(answer) => Ok(Some(answer.value)),
         Err(Error::Refused { status: 404, .. }) => Ok(None),
         Err(error) => Err(error),
@@ -79,7 +82,8 @@ pub(super) async fn query_federation(client: &Client) -> Result<Option<Federatio
 fn show(arguments: &FederationArguments) -> CommandResult {
     const FAILURE: &str = "Error reading the federation";
     let client = arguments.connection.build_client()?;
-    let body = block_on(async { query_federation(&client).await.map_err(|error| request_failed(FAILURE, &error)) })?;
+    let body =
+        block_on(async { query_federation(&client, None).await.map_err(|error| request_failed(FAILURE, &error)) })?;
     let Some(body) = body else { anyhow::bail!("{FAILURE}: {SERVER_TOO_OLD}") };
     if arguments.format.is_json() {
         return succeed_with_json(&body);

@@ -34,13 +34,16 @@ const NOT_WELL: u8 = 2;
 /// Refresh interval of `-watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shows cluster health: problems and suggested fixes, then servers, datacenters and critical checks. Exits with 0 if
-/// the cluster is healthy, 2 if it has problems, and 1 if the agent does not respond.
+/// Shows cluster health: problems and suggested fixes, then servers, datacenters, critical checks and maintenance.
+/// Exits with 0 if the cluster is healthy, 2 if it has problems, and 1 if the agent or datacenter does not respond.
 #[derive(Debug, clap::Args)]
 pub(super) struct StatusArguments {
     /// Refreshes every two seconds until q or Ctrl-C.
     #[arg(long)]
     watch: bool,
+    /// Datacenter to describe. Defaults to the agent's.
+    #[arg(long, value_name = "NAME")]
+    datacenter: Option<String>,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -50,10 +53,11 @@ pub(super) struct StatusArguments {
 pub(super) fn run(arguments: &StatusArguments) -> CommandResult {
     let client = arguments.connection.build_client()?;
     let as_json = arguments.format.is_json();
+    let datacenter = arguments.datacenter.as_deref().filter(|name| !name.is_empty());
     if arguments.watch {
-        return block_on(watch(&client, as_json));
+        return block_on(watch(&client, datacenter, as_json));
     }
-    let status = block_on(ClusterStatus::query(&client))?;
+    let status = block_on(ClusterStatus::query(&client, datacenter))?;
     print(describe(&status, as_json))?;
     let is_well = problem::find(&status, Timestamp::now()).is_empty();
     Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::from(NOT_WELL) })
@@ -78,9 +82,9 @@ fn report_style() -> ReportStyle {
 
 /// Refreshes the status until `q`, a signal, or standard output is closed. Fails if the first query fails. Later errors
 /// are displayed instead.
-async fn watch(client: &Client, as_json: bool) -> CommandResult {
+async fn watch(client: &Client, datacenter: Option<&str>, as_json: bool) -> CommandResult {
     let mut signals = HandledSignals::listen(&[Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP])?;
-    let mut text = describe(&ClusterStatus::query(client).await?, as_json);
+    let mut text = describe(&ClusterStatus::query(client, datacenter).await?, as_json);
     let mut keys = KeyPresses::open();
     let screen = (!as_json && io::stdout().is_terminal()).then(FullScreen::open);
     loop {
@@ -92,7 +96,7 @@ async fn watch(client: &Client, as_json: bool) -> CommandResult {
         }
         let next = async {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            ClusterStatus::query(client).await
+            ClusterStatus::query(client, datacenter).await
         };
         tokio::select! {
             status = next => text = status.map_or_else(|error| format!("{error:#}\n"), |status| describe(&status, as_json)),

@@ -1,6 +1,7 @@
 //! Collects a point-in-time view of the cluster from an agent and its servers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -19,6 +20,7 @@ use tribune_client::{ApiQuery, Client, Error, status};
 use tribune_core::membership::KEPT_OUTPUT;
 use tribune_gossip::MemberStatus;
 
+use crate::cli::connection::in_datacenter;
 use crate::cli::federation::query_federation;
 use crate::cli::output::{error_text, request_failed};
 
@@ -29,8 +31,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ClusterStatus {
-    /// The agent's datacenter.
+    /// The datacenter that is described.
     pub(super) datacenter: String,
+    /// Whether that is not the agent's datacenter. What only gossip or an agent of it knows is then missing.
+    pub(super) is_remote: bool,
     /// The queried agent.
     pub(super) node: String,
     /// Whether there is a leader.
@@ -61,7 +65,7 @@ pub(super) struct ClusterStatus {
     pub(super) unanswered: Vec<String>,
 }
 
-/// A server of the agent's datacenter.
+/// A server of the datacenter.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ServerStatus {
@@ -144,14 +148,20 @@ pub(super) struct MaintenanceStatus {
 }
 
 impl ClusterStatus {
-    /// Queries the agent. Fails only if the first request fails. Later failures are recorded in the status.
-    pub(super) async fn query(client: &Client) -> anyhow::Result<Self> {
+    /// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not
+    /// respond. Later failures are recorded in the status.
+    pub(super) async fn query(client: &Client, datacenter: Option<&str>) -> anyhow::Result<Self> {
         let mut own = match client.query(&agent::info()).await {
             Ok(own) => own.value,
             Err(error) => return Err(explain_failure(client, &error).await),
         };
-        let blocked_by_acls = own.stats.remove("blocked_by_acls").unwrap_or_default();
-        let left_out = own.stats.remove("left_out").unwrap_or_default();
+        if let Some(name) = datacenter.filter(|name| !name.eq_ignore_ascii_case(&own.config.datacenter)) {
+            let leader = ask(client, status::leader(), Some(name)).await.map_err(|why| {
+                anyhow::anyhow!("Error querying datacenter {name}: {why}\nTo see its state: tribune federation")
+            })?;
+            let status = Self::query_servers(client, Some(name), async { !leader.is_empty() }).await;
+            return Ok(Self { datacenter: name.to_owned(), node: own.config.node_name, ..status });
+        }
         let nacos = own.stats.get("nacos").map(|stats| {
             let number = |name: &str| stats.get(name).and_then(|text| text.parse().ok()).unwrap_or_default();
             NacosStatus {
@@ -160,19 +170,33 @@ impl ClusterStatus {
                 ephemeral_instances: number("ephemeral_instances"),
             }
         });
-        let own = own.config;
-        let (leader, members, autopilot, federation, checks, kept, since, acl_copy) = tokio::join!(
-            ask(client, status::leader()),
-            ask(client, agent::members()),
-            ask(client, operator::autopilot_state()),
-            with_timeout(query_federation(client)),
+        let has_leader = async { ask(client, status::leader(), None).await.is_ok_and(|address| !address.is_empty()) };
+        Ok(Self {
+            blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
+            left_out: own.stats.remove("left_out").unwrap_or_default(),
+            nacos,
+            datacenter: own.config.datacenter,
+            node: own.config.node_name,
+            ..Self::query_servers(client, None, has_leader).await
+        })
+    }
+
+    /// Collects what the servers of the `remote` datacenter, or of the local one, report.
+    async fn query_servers(client: &Client, remote: Option<&str>, has_leader: impl Future<Output = bool>) -> Self {
+        // An agent knows only the members of its own datacenter.
+        let members =
+            async { if remote.is_some() { Ok(Vec::new()) } else { ask(client, agent::members(), None).await } };
+        let (has_leader, members, autopilot, federation, checks, kept, since, acl_copy) = tokio::join!(
+            has_leader,
+            members,
+            ask(client, operator::autopilot_state(), remote),
+            with_timeout(query_federation(client, remote)),
             // Use stale reads, so that checks are also shown without a leader.
-            ask(client, health::state("critical").stale()),
-            ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}"))),
-            ask(client, operator::status_since()),
-            ask(client, operator::acl_replication()),
+            ask(client, health::state("critical").stale(), remote),
+            ask(client, health::state("passing").stale().filter(format!("Output == {KEPT_OUTPUT:?}")), remote),
+            ask(client, operator::status_since(), remote),
+            ask(client, operator::acl_replication(), remote),
         );
-        let has_leader = leader.is_ok_and(|address| !address.is_empty());
         let mut unanswered = Vec::new();
         let members = or_note(members, "the members", &mut unanswered);
         let is_too_old = matches!(federation, Ok(None));
@@ -184,24 +208,24 @@ impl ClusterStatus {
         let autopilot = autopilot.filter(|report| !report.servers.is_empty());
         let since = since.unwrap_or_default().into_iter();
         let since = since.filter_map(|it| Some(((it.node, it.check_id), it.since?.parse().ok()?))).collect();
-        Ok(Self {
+        Self {
+            is_remote: remote.is_some(),
             has_leader,
             failure_tolerance: autopilot.as_ref().map(|report| report.failure_tolerance),
-            servers: server_statuses(&members, autopilot.as_ref()),
+            servers: match remote {
+                Some(_) => autopilot.as_ref().map(remote_server_statuses).unwrap_or_default(),
+                None => server_statuses(&members, autopilot.as_ref()),
+            },
             datacenters: (!is_too_old).then_some(federation.datacenters),
             federation_problems: federation.problems,
             maintenance: maintenance(&checks, &since),
             critical_checks: critical_checks(checks, &since),
             kept_nodes: kept.into_iter().map(|check| check.node).collect(),
             // The replication request is rejected if ACLs are disabled.
-            blocked_by_acls,
-            left_out,
-            nacos,
             acl_copy: acl_copy.ok().and_then(read_acl_copy),
-            datacenter: own.datacenter,
-            node: own.node_name,
             unanswered,
-        })
+            ..Self::default()
+        }
     }
 }
 
@@ -209,7 +233,7 @@ impl ClusterStatus {
 async fn explain_failure(client: &Client, error: &Error) -> anyhow::Error {
     let failure = request_failed("Error querying agent", error);
     if matches!(error, Error::Refused { status: 403, .. })
-        && let Ok(replication) = ask(client, operator::acl_replication()).await
+        && let Ok(replication) = ask(client, operator::acl_replication(), None).await
         && let Some(AclCopy { source, error: Some(why), .. }) = read_acl_copy(replication)
     {
         return anyhow::anyhow!("{failure:#}\nACL replication from {source} is failing: {why}");
@@ -237,7 +261,12 @@ fn or_note<T: Default>(answer: Result<T, String>, what: &str, unanswered: &mut V
     })
 }
 
-async fn ask<T: DeserializeOwned>(client: &Client, question: ApiQuery<T>) -> Result<T, String> {
+async fn ask<T: DeserializeOwned>(
+    client: &Client,
+    question: ApiQuery<T>,
+    datacenter: Option<&str>,
+) -> Result<T, String> {
+    let question = in_datacenter(question, datacenter);
     with_timeout(client.query(&question)).await.map(|answer| answer.value)
 }
 
@@ -291,6 +320,26 @@ fn server_statuses(members: &[MemberBody], autopilot: Option<&AutopilotState>) -
         server
     };
     servers(members).map(of_member).collect()
+}
+
+/// Describes the servers of another datacenter, for which Autopilot is the only source.
+fn remote_server_statuses(autopilot: &AutopilotState) -> Vec<ServerStatus> {
+    let furthest = autopilot.servers.values().find(|it| it.status == "leader").map(|leader| leader.last_index);
+    let of_report = |report: &AutopilotServer| {
+        let mut server = ServerStatus {
+            name: report.name.clone(),
+            address: report
+                .address
+                .parse()
+                .map_or_else(|_| report.address.clone(), |it: SocketAddr| it.ip().to_string()),
+            is_alive: report.node_status == MemberStatus::Alive.as_str(),
+            version: report.version.clone(),
+            ..ServerStatus::default()
+        };
+        add_report(&mut server, report, furthest);
+        server
+    };
+    autopilot.servers.values().map(of_report).collect()
 }
 
 /// Adds Autopilot's data about a server.

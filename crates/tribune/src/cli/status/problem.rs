@@ -56,6 +56,7 @@ fn lost_leader(status: &ClusterStatus) -> Option<Problem> {
     }
     let alive = status.servers.iter().filter(|server| server.is_alive).count();
     let next = match status.servers.len() {
+        _ if status.is_remote => "Run tribune status against one of its agents to see its servers.".to_owned(),
         0 => "This agent knows no servers. Join one with tribune join ADDRESS, or check this agent's log.".to_owned(),
         all if alive > all / 2 => {
             "Wait a few seconds, then check the server logs. A new datacenter elects a leader once bootstrap_expect \

@@ -67,7 +67,18 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
             text.push_str(&format!("{}\n", paragraph("  ", next, style)));
         }
     }
-    text.push_str(&style.table(&server_rows(&status.servers, now)));
+    if status.is_remote && !problems.is_empty() {
+        let note = format!("Run the suggested commands against an agent of {}.", status.datacenter);
+        text.push_str(&format!("\n{}\n", paragraph("  ", &note, style)));
+    }
+    let mut servers = server_rows(&status.servers, now);
+    if status.is_remote {
+        // Only gossip carries the expiry of each server's certificate.
+        servers.iter_mut().for_each(|row| drop(row.pop()));
+    }
+    if !status.servers.is_empty() {
+        text.push_str(&style.table(&servers));
+    }
     match status.datacenters.as_deref() {
         None => text.push_str(&format!("\n{}\n", paragraph("  ", &format!("Note: {SERVER_TOO_OLD}"), style))),
         // The request failed, which is among the problems.
@@ -258,6 +269,7 @@ mod tests {
             kept_nodes: Vec::new(),
             datacenter: "dc1".into(),
             node: "alpha".into(),
+            is_remote: false,
             has_leader: true,
             failure_tolerance: Some(1),
             servers: vec![server("alpha", "leader"), server("beta", "voter"), server("gamma", "voter")],
@@ -444,5 +456,11 @@ mod tests {
         status.critical_checks[1].node = "gamma".into();
         let report = report(&status).replace("\n  ", " ");
         assert!(report.contains("unreachable. It is not the cause for web, which failed there earlier."), "{report}");
+    }
+
+    #[test]
+    fn nothing_is_claimed_about_the_servers_of_a_remote_datacenter_without_a_leader() {
+        let report = report(&ClusterStatus { is_remote: true, has_leader: false, servers: Vec::new(), ..well() });
+        assert!(report.contains("against one of its agents") && !report.contains("Last contact"), "{report}");
     }
 }
