@@ -2,6 +2,7 @@
 
 pub use tribune_api::catalog::{NodeBody, NodeService};
 pub use tribune_api::health::{HealthCheck, HealthEntry};
+pub use tribune_api::summary::ServiceSummary;
 
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
@@ -25,4 +26,9 @@ pub fn node(name: &str) -> ApiQuery<Vec<HealthCheck>> {
 /// Lists all checks in a state: `passing`, `warning`, `critical` or `any`.
 pub fn state(name: &str) -> ApiQuery<Vec<HealthCheck>> {
     ApiQuery::new(ApiRequest::get(&["health", "state", name]))
+}
+
+/// Lists all services with the number of instances in each status. Consul does not have this endpoint.
+pub fn summaries() -> ApiQuery<Vec<ServiceSummary>> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "services"]))
 }

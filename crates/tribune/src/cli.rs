@@ -19,6 +19,7 @@ mod demo;
 mod event;
 mod federation;
 mod force_leave;
+mod health;
 mod history;
 mod info;
 mod join;
@@ -79,6 +80,7 @@ enum TribuneCommand {
     Event(event::EventArguments),
     Federation(federation::FederationArguments),
     ForceLeave(force_leave::ForceLeaveArguments),
+    Health(health::HealthArguments),
     History(history::HistoryArguments),
     Info(info::InfoArguments),
     Join(join::JoinArguments),
@@ -131,6 +133,7 @@ impl TribuneCommand {
             Self::Event(arguments) => event::run(&arguments),
             Self::Federation(arguments) => federation::run(&arguments),
             Self::ForceLeave(arguments) => force_leave::run(&arguments),
+            Self::Health(arguments) => health::run(&arguments),
             Self::History(arguments) => history::run(&arguments),
             Self::Info(arguments) => info::run(&arguments),
             Self::Join(arguments) => join::run(&arguments),

@@ -32,6 +32,7 @@ mod nacos;
 mod outages;
 mod partitions;
 mod rejoin;
+mod remote_commands;
 mod remote_operations;
 mod scenarios;
 mod security;

@@ -13,6 +13,9 @@ use tribune_client::{AttemptFailure, Error};
 
 pub(super) use crate::columns::align_columns;
 
+/// Check output and values are truncated to this many characters, so that one does not fill the screen.
+const TEXT_CHARACTERS_MAX: usize = 100;
+
 /// The result of a command: an exit code, or an error that has not been printed yet.
 pub(super) type CommandResult = anyhow::Result<ExitCode>;
 
@@ -99,6 +102,14 @@ pub(super) fn format_table(headings: &[&str], rows: impl IntoIterator<Item = Vec
 /// Replaces control characters with spaces, so that untrusted text cannot manipulate the terminal.
 pub(super) fn replace_controls(text: &str) -> String {
     text.replace(char::is_control, " ")
+}
+
+/// Truncates untrusted text and replaces its control characters.
+pub(super) fn printable(text: &str) -> String {
+    match text.char_indices().nth(TEXT_CHARACTERS_MAX) {
+        Some((end, _)) => replace_controls(&text[..end]) + "…",
+        None => replace_controls(text),
+    }
 }
 
 /// Indents JSON text by four spaces per level, preserving values and field order.

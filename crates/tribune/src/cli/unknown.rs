@@ -1,7 +1,9 @@
-//! The error message for an unknown command, which lists the available ones.
+//! The error messages for an unknown command, service or node, which suggest a similar name.
 
 use clap::Command;
 use tribune_api::hcl::nearest_name;
+
+use super::output::replace_controls;
 
 /// Exit code for an unknown command, as in Consul and in shells.
 pub(super) const EXIT_CODE: u8 = 127;
@@ -32,6 +34,15 @@ pub(super) fn message(tree: &Command, name: &str) -> String {
     lines.sort_unstable();
     text.extend(lines);
     text
+}
+
+/// Returns the error for a service or node that is not among the `known` ones. ACLs hide names, so it may still exist.
+pub(super) fn no_such<'a>(noun: &str, name: &str, known: impl Iterator<Item = &'a str>) -> anyhow::Error {
+    let next = match nearest_name(name, known) {
+        Some(nearest) => format!("Did you mean {}?", replace_controls(nearest)),
+        None => format!("To list the {noun}s: tribune catalog {noun}s"),
+    };
+    anyhow::anyhow!("No such {noun} {name:?}, or the token may not read it. {next}")
 }
 
 #[cfg(test)]

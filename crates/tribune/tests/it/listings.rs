@@ -108,3 +108,41 @@ fn sessions_and_prepared_queries_are_listed() {
     assert!(limited.out.ends_with(" unknown\n") && limited.err.contains("may not read all keys"), "{limited:?}");
     node.check(&format!("query list -token={token}"), 0, "", "Some prepared queries are hidden");
 }
+
+#[test]
+fn health_lists_problems_first_and_exits_accordingly() {
+    let node = start();
+    let register = |service: &str, id: &str, status: &str| {
+        let check = json!({"CheckID": id, "ServiceID": id, "Name": "probe", "Status": status, "Output": "disk full"});
+        let service = json!({"ID": id, "Service": service, "Port": 80});
+        let body = json!({"Node": "ext", "Address": "10.0.0.1", "Service": service, "Check": check});
+        node.send("PUT", "/v1/catalog/register", &body.to_string());
+    };
+    assert_eq!(node.run("services register -name=api").code, 0);
+    assert_eq!(node.run("maint -enable -service=api -reason=upgrade").code, 0);
+    let planned = node.until("health api", |said| said.out.contains("maintenance"));
+    assert!(planned.code == 0 && planned.out.ends_with("  upgrade\n"), "{planned:?}");
+    assert_eq!(node.run("health").code, 0);
+
+    register("web", "web-1", "passing");
+    register("web", "web-2", "critical");
+    let web = node.until("health web", |said| !said.out.contains("unknown"));
+    let rows = squeeze(&web.out);
+    assert!(rows.starts_with("Instance Node Address Status Since Cause\nweb-2 ext 10.0.0.1:80 critical "), "{web:?}");
+    assert!(web.code == 2 && rows.ends_with(" disk full (probe)\nweb-1 ext 10.0.0.1:80 passing - -\n"), "{web:?}");
+    assert_eq!(parse(&node.run("health -format=json web").out)[0]["Causes"][0]["CheckID"], "web-2");
+
+    register("zoo", "zoo", "critical");
+    let all = node.run("health");
+    let rows: Vec<_> =
+        squeeze(&all.out).lines().map(|row| row.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
+    assert_eq!(rows, ["Service Status", "zoo down", "web degraded", "api maintenance", "consul healthy"]);
+    assert_eq!((all.code, node.run("health zoo").code), (3, 3));
+    assert_eq!(parse(&node.run("health -format=json").out)[0]["Status"], "down");
+
+    node.check("health wbe", 1, "", "No such service \"wbe\", or the token may not read it. Did you mean web?\n");
+    node.check("health web -stale", 1, "", "-stale must come before the service name");
+    node.check("health -datacenter=_all", 1, "", "-datacenter=_all requires a service");
+    node.check("health -datacenter=dc9 web", 1, "", "Error listing the instances of web: ");
+    node.check(&format!("health -token={}", create_token(&node, "nothing", "")), 1, "", "No service is visible.");
+}

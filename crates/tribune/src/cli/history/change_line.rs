@@ -6,8 +6,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tribune_client::history::PastChangeBody;
 
-/// Check output and values are truncated to this many characters. JSON output has them in full.
-const TEXT_CHARACTERS_MAX: usize = 100;
+use crate::cli::output::printable;
 
 /// Subjects are aligned up to this width.
 const SUBJECT_WIDTH_MAX: usize = 40;
@@ -120,16 +119,6 @@ fn show_value(base64: &str) -> String {
         Ok(text) => text,
         Err(error) => format!("{} bytes", error.as_bytes().len()),
     }
-}
-
-/// Truncates untrusted text and replaces control characters, so that it cannot manipulate the terminal.
-fn printable(text: &str) -> String {
-    let plain = text.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
-    let mut shown: String = plain.clone().take(TEXT_CHARACTERS_MAX).collect();
-    if plain.count() > TEXT_CHARACTERS_MAX {
-        shown.push('…');
-    }
-    shown
 }
 
 #[cfg(test)]

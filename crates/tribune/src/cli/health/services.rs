@@ -1,0 +1,47 @@
+//! `tribune health` without a service: one row per service, problems first.
+
+use anyhow::bail;
+use jiff::Timestamp;
+use serde::Serialize;
+use tribune_client::health::{self, ServiceSummary};
+
+use super::ServiceVerdict;
+use crate::cli::connection::ScopeArguments;
+use crate::cli::output::{OutputFormat, format_table, note_missing_results};
+use crate::cli::status::format_age;
+
+const HEADINGS: [&str; 7] = ["Service", "Status", "Since", "Passing", "Warning", "Critical", "Maintenance"];
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct JudgedService<'a> {
+    #[serde(flatten)]
+    summary: &'a ServiceSummary,
+    status: &'static str,
+}
+
+/// Prints all services, and returns the state of the worst.
+pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Result<ServiceVerdict> {
+    let response = scope.query_response("Error listing services", health::summaries())?;
+    let mut summaries = response.value;
+    summaries.sort_by_key(|summary| (ServiceVerdict::of(summary), summary.maintenance == 0));
+    // Every datacenter has the service of its servers, so an empty list is no sign of health.
+    let Some(worst) = summaries.first().map(ServiceVerdict::of) else {
+        bail!("No service is visible. With ACLs, use a token that has service:read and node:read.");
+    };
+    note_missing_results("services", summaries.len(), response.is_filtered);
+    let judge = |summary| JudgedService { summary, status: ServiceVerdict::of(summary).as_str() };
+    let (services, now) = (summaries.iter().map(judge).collect::<Vec<_>>(), Timestamp::now());
+    format.print(&services, |services| format_table(&HEADINGS, services.iter().map(|service| cells(service, now))))?;
+    Ok(worst)
+}
+
+fn cells(&JudgedService { summary, status }: &JudgedService<'_>, now: Timestamp) -> Vec<String> {
+    let since = match summary.since.as_ref().and_then(|since| since.parse().ok()) {
+        _ if ServiceVerdict::of(summary) == ServiceVerdict::Healthy => String::new(),
+        Some(since) => format_age(since, now),
+        None => "unknown".to_owned(),
+    };
+    let counts = [summary.passing, summary.warning, summary.critical, summary.maintenance].map(|it| it.to_string());
+    [summary.name.clone(), status.to_owned(), since].into_iter().chain(counts).collect()
+}
