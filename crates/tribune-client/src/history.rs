@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
+pub use tribune_api::history::{AuthorBody, HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
 
 use crate::api_query::ApiQuery;
 use crate::request::ApiRequest;
@@ -22,6 +22,8 @@ pub struct HistorySelection {
     pub kind: Option<String>,
     /// Excludes changes older than this time (RFC 3339) or duration (`1h30m`).
     pub since: Option<String>,
+    /// Changes requested with the token that has this accessor ID, or with `any` by any client. Requires `acl:read`.
+    pub author: Option<String>,
 }
 
 impl HistorySelection {
@@ -33,6 +35,7 @@ impl HistorySelection {
             .with_optional("prefix", self.prefix.as_deref())
             .with_optional("kind", self.kind.as_deref())
             .with_optional("since", self.since.as_deref())
+            .with_optional("author", self.author.as_deref())
     }
 
     /// Lists the latest changes, newest first. To page back, pass the `older` cursor of a previous response as

@@ -19,6 +19,9 @@ mod templated_policy;
 mod token;
 mod why;
 
+use tribune_client::acl::TokenEntry;
+
+use super::connection::ScopeArguments;
 use super::output::CommandResult;
 
 /// Manages ACL tokens, policies, roles and auth methods.
@@ -64,4 +67,9 @@ pub(super) fn run(command: &AclCommand) -> CommandResult {
         AclCommand::Token(command) => token::run(command),
         AclCommand::Why(arguments) => why::run(arguments),
     }
+}
+
+/// Returns the accessor ID that starts with `start`. A full ID is returned even if its token has been deleted.
+pub(super) fn find_accessor(scope: &ScopeArguments, start: &str) -> anyhow::Result<String> {
+    object::determine_id::<TokenEntry>(scope, start)
 }

@@ -1,6 +1,7 @@
 //! `tribune history`: prints the change history, one line per change.
 
 mod change_line;
+mod value_diff;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -8,11 +9,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 use tribune_client::history::{HistoryBody, HistoryGoneBody, HistorySelection, PastChangeBody};
-use tribune_client::{Client, Error};
+use tribune_client::{Client, Error, catalog};
+use tribune_core::FoldedName;
 
 use self::change_line::ChangePrinter;
 use super::connection::{ScopeArguments, block_on};
-use super::output::{CommandResult, print, reader_gone, request_failed};
+use super::output::{CommandResult, note_missing_results, print, reader_gone, request_failed};
+use super::{acl, unknown};
 
 const FAILED: &str = "Error reading the history";
 
@@ -29,7 +32,7 @@ const WAIT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows the datacenter's change history, oldest first: service and node registrations, check transitions, key writes,
-/// sessions and leader elections.
+/// sessions, leader elections and ACL changes. With acl:read, it also shows who requested each change.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArguments {
     /// Shows only instances of this service and their checks.
@@ -38,15 +41,20 @@ pub(super) struct HistoryArguments {
     /// Shows only changes on this node.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Shows only this key.
+    /// Shows only this key, with each change as a diff.
     #[arg(long)]
     key: Option<String>,
     /// Shows only keys with this prefix.
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader or datacenter.
+    /// Shows only these kinds, separated by commas: node, instance, check, key, session, leader, datacenter or
+    /// acl. Naming acl shows each change as a diff.
     #[arg(long)]
     kind: Option<String>,
+    /// Shows only changes requested with this token: its accessor ID, or a unique prefix if it still exists. With
+    /// `any`, shows the changes that any client requested.
+    #[arg(long, value_name = "ID")]
+    author: Option<String>,
     /// Shows changes since a time (2026-12-20T08:00:00Z) or within a duration (1h30m).
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -69,15 +77,25 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
     }
     let client = arguments.scope.connection.build_client()?;
     let has_colours = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colours));
+    let mut printer = (arguments.format != "json").then(|| ChangePrinter::new(has_colours, arguments.shows_diffs()));
+    let selection = arguments.selection()?;
     block_on(async {
-        let (past, cursor) = read_past(&client, arguments).await?;
+        let (past, cursor) = read_past(&client, &arguments.scope, &selection, arguments.limit()).await?;
+        if past.iter().all(is_gap) {
+            match find_unknown_name(&client, arguments).await {
+                // It may be about to be registered.
+                Some(error) if arguments.follow => eprintln!("warning: {error}"),
+                Some(error) => return Err(error),
+                None if arguments.follow => {}
+                None => note_missing_results("changes", 0, false),
+            }
+        }
         show(&mut printer, &past)?;
         if !arguments.follow {
             return Ok(ExitCode::SUCCESS);
         }
         tokio::select! {
-            ended = follow(&client, arguments, cursor, &mut printer) => ended,
+            ended = follow(&client, &arguments.scope, selection, cursor, &mut printer) => ended,
             () = reader_gone() => Ok(ExitCode::SUCCESS),
             stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
         }
@@ -85,15 +103,24 @@ pub(super) fn run(arguments: &HistoryArguments) -> CommandResult {
 }
 
 impl HistoryArguments {
-    fn selection(&self) -> HistorySelection {
-        HistorySelection {
+    fn selection(&self) -> anyhow::Result<HistorySelection> {
+        let author = match self.author.as_deref() {
+            None | Some("" | "any") => self.author.clone(),
+            Some(start) => Some(acl::find_accessor(&self.scope, start)?),
+        };
+        Ok(HistorySelection {
             service: self.service.clone(),
             node: self.node.clone(),
             key: self.key.clone(),
             prefix: self.prefix.clone(),
             kind: self.kind.clone(),
             since: self.since.clone(),
-        }
+            author,
+        })
+    }
+
+    fn shows_diffs(&self) -> bool {
+        self.key.is_some() || self.kind.as_ref().is_some_and(|kinds| kinds.split(',').any(|kind| kind == "acl"))
     }
 
     /// Returns the number of past changes to show.
@@ -103,12 +130,16 @@ impl HistoryArguments {
 }
 
 /// Returns the most recent changes, oldest first, and the cursor from which to follow.
-async fn read_past(client: &Client, arguments: &HistoryArguments) -> anyhow::Result<(Vec<PastChangeBody>, String)> {
-    let (selection, limit) = (arguments.selection(), arguments.limit());
+async fn read_past(
+    client: &Client,
+    scope: &ScopeArguments,
+    selection: &HistorySelection,
+    limit: usize,
+) -> anyhow::Result<(Vec<PastChangeBody>, String)> {
     let (mut past, mut cursor, mut before) = (Vec::new(), None, None);
     while past.len() < limit || cursor.is_none() {
         let wanted = PAGE.min(limit - past.len()).max(1);
-        let question = arguments.scope.apply_to(selection.newest(wanted, before.as_deref()));
+        let question = scope.apply_to(selection.newest(wanted, before.as_deref()));
         let page = client.query(&question).await.map_err(|error| request_failed(FAILED, &error))?.value;
         cursor.get_or_insert(page.cursor);
         past.extend(page.changes);
@@ -122,16 +153,46 @@ async fn read_past(client: &Client, arguments: &HistoryArguments) -> anyhow::Res
     Ok((past, cursor.unwrap_or_default()))
 }
 
+/// Returns whether an entry marks missing history. Such entries match every filter.
+fn is_gap(change: &PastChangeBody) -> bool {
+    change.kind == "gap"
+}
+
+/// Returns an error if `-service` or `-node` names something that is neither in the catalog nor in the history. A name
+/// that cannot be looked up is not reported.
+async fn find_unknown_name(client: &Client, arguments: &HistoryArguments) -> Option<anyhow::Error> {
+    let scope = &arguments.scope;
+    let check = async |noun, name: &str, known: Vec<String>, selection| {
+        if known.iter().any(|known| FoldedName::new(known) == FoldedName::new(name)) {
+            return None;
+        }
+        let (past, _) = read_past(client, scope, &selection, PAGE).await.ok()?;
+        past.iter().all(is_gap).then(|| unknown::no_such(noun, name, known.iter().map(String::as_str)))
+    };
+    if let Some(name) = arguments.service.as_deref().filter(|name| !name.is_empty()) {
+        let known = client.query(&scope.apply_to(catalog::services())).await.ok()?.value.into_keys().collect();
+        let selection = HistorySelection { service: Some(name.to_owned()), ..HistorySelection::default() };
+        if let Some(error) = check("service", name, known, selection).await {
+            return Some(error);
+        }
+    }
+    let name = arguments.node.as_deref().filter(|name| !name.is_empty())?;
+    let nodes = client.query(&scope.apply_to(catalog::nodes())).await.ok()?.value;
+    let selection = HistorySelection { node: Some(name.to_owned()), ..HistorySelection::default() };
+    check("node", name, nodes.into_iter().map(|node| node.node).collect(), selection).await
+}
+
 /// Prints new changes as they happen. Retries if the agent is unreachable.
 async fn follow(
     client: &Client,
-    arguments: &HistoryArguments,
+    scope: &ScopeArguments,
+    selection: HistorySelection,
     mut cursor: String,
     printer: &mut Option<ChangePrinter>,
 ) -> CommandResult {
-    let selection = HistorySelection { since: None, ..arguments.selection() };
+    let selection = HistorySelection { since: None, ..selection };
     loop {
-        match client.query(&arguments.scope.apply_to(selection.after(&cursor, WAIT))).await {
+        match client.query(&scope.apply_to(selection.after(&cursor, WAIT))).await {
             Ok(answer) => {
                 let HistoryBody { cursor: next, changes, .. } = answer.value;
                 show(printer, &changes)?;

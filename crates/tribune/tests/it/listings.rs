@@ -146,3 +146,26 @@ fn health_lists_problems_first_and_exits_accordingly() {
     node.check("health -datacenter=dc9 web", 1, "", "Error listing the instances of web: ");
     node.check(&format!("health -token={}", create_token(&node, "nothing", "")), 1, "", "No service is visible.");
 }
+
+#[test]
+fn history_shows_authors_and_diffs_and_rejects_unknown_names() {
+    let node = start();
+    let token = create_token(&node, "ci", r#"key_prefix "" { policy = "write" }"#);
+    assert_eq!(node.run("kv put limit a\nb").code, 0);
+    assert_eq!(node.run(&format!("kv put -token={token} limit a\nc")).code, 0);
+    let diff = "  by \"ci\" from 127.0.0.1 via alpha.dc1\n      a\n    - b\n    + c\n";
+    node.until("history -key=limit", |said| said.out.ends_with(diff));
+    let own = parse(&node.run(&format!("acl token read -self -format=json -token={token}")).out);
+    let by_ci = node.run(&format!("history -author={}", &own["AccessorID"].as_str().unwrap()[..8]));
+    assert!(by_ci.out.lines().count() == 1 && by_ci.out.contains("key limit  written"), "{by_ci:?}");
+    let acl = node.run("history -kind=acl -author=any").out;
+    assert!(acl.contains(" policy ci ") && acl.contains("\n    + policy: ci\n"), "{acl}");
+
+    node.check("history -service=cosnul", 1, "", "No such service \"cosnul\", or the token may not read it. Did you");
+    node.check("history -node=nowhere", 1, "", "No such node \"nowhere\"");
+    node.send("PUT", "/v1/catalog/register", r#"{"Node": "gone", "Address": "::1", "Service": {"Service": "old"}}"#);
+    node.send("PUT", "/v1/catalog/deregister", r#"{"Node": "gone"}"#);
+    node.until("history -service=old", |said| said.code == 0 && said.out.contains("old on gone"));
+    let past = node.run("history -service=old -node=gone -kind=key");
+    assert!(past.code == 0 && past.err.starts_with("No changes found."), "{past:?}");
+}

@@ -1,39 +1,69 @@
-//! Formats a change as a human-readable line: time, subject and description.
+//! Formats a change as a human-readable line: time, subject, description and author.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use tribune_client::history::PastChangeBody;
+use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_client::history::{AuthorBody, PastChangeBody};
 
-use crate::cli::output::printable;
+use super::value_diff::diff_lines;
+use crate::cli::output::{printable, replace_controls};
 
-/// Subjects are aligned up to this width.
-const SUBJECT_WIDTH_MAX: usize = 40;
+/// Subjects, and descriptions that an author follows, are aligned up to this width.
+const COLUMN_WIDTH_MAX: usize = 48;
+
+const RED: &str = "31";
+const GREEN: &str = "32";
+const YELLOW: &str = "33";
 
 /// Formats changes, keeping columns aligned across pages.
 #[derive(Debug)]
 pub(super) struct ChangePrinter {
     has_colours: bool,
+    /// Whether a diff follows each change of a key or an ACL object.
+    shows_diffs: bool,
     time_zone: TimeZone,
     subject_width: usize,
+    description_width: usize,
 }
 
 impl ChangePrinter {
-    pub(super) fn new(has_colours: bool) -> Self {
-        Self { has_colours, time_zone: TimeZone::system(), subject_width: 0 }
+    pub(super) fn new(has_colours: bool, shows_diffs: bool) -> Self {
+        Self { has_colours, shows_diffs, time_zone: TimeZone::system(), subject_width: 0, description_width: 0 }
     }
 
-    /// Formats one line per change.
+    /// Formats one line per change, and its diff if those are shown.
     pub(super) fn render(&mut self, changes: &[PastChangeBody]) -> String {
-        let subjects: Vec<String> = changes.iter().map(subject).collect();
-        let widest = subjects.iter().map(|subject| subject.chars().count()).max().unwrap_or(0);
-        self.subject_width = self.subject_width.max(widest.min(SUBJECT_WIDTH_MAX));
-        let lines = changes.iter().zip(&subjects).map(|(change, subject)| {
-            let (time, width) = (self.format_time(&change.time), self.subject_width);
-            format!("{time}  {subject:width$}  {}\n", self.describe(change))
-        });
-        lines.collect()
+        let changes: Vec<_> = changes.iter().filter(|change| !is_ended_maintenance(change)).collect();
+        let width = |text: String| text.chars().count().min(COLUMN_WIDTH_MAX);
+        for change in &changes {
+            self.subject_width = self.subject_width.max(width(subject(change)));
+            if change.author.is_some() {
+                self.description_width = self.description_width.max(width(self.describe(change, false)));
+            }
+        }
+        changes.into_iter().map(|change| self.render_change(change)).collect()
+    }
+
+    fn render_change(&self, change: &PastChangeBody) -> String {
+        let (time, width) = (self.format_time(&change.time), self.subject_width);
+        let mut text = format!("{time}  {:width$}  {}", subject(change), self.describe(change, self.has_colours));
+        if let Some(author) = change.author.as_ref().map(describe_author).filter(|author| !author.is_empty()) {
+            let padding = self.description_width.saturating_sub(self.describe(change, false).chars().count());
+            text.push_str(&format!("{:padding$}  {author}", ""));
+        }
+        text.push('\n');
+        let diff = if self.shows_diffs { diff_lines(change) } else { Vec::new() };
+        for line in diff {
+            let line = match line.chars().next() {
+                Some('-') if self.has_colours => coloured(RED, &line),
+                Some('+') if self.has_colours => coloured(GREEN, &line),
+                _ => line,
+            };
+            text.push_str(&format!("    {line}\n"));
+        }
+        text
     }
 
     fn format_time(&self, time: &str) -> String {
@@ -44,20 +74,31 @@ impl ChangePrinter {
     }
 
     /// Describes a change.
-    fn describe(&self, change: &PastChangeBody) -> String {
+    fn describe(&self, change: &PastChangeBody, has_colours: bool) -> String {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
+        let status = |status: &str| match status {
+            _ if !has_colours => status.to_owned(),
+            "passing" => coloured(GREEN, status),
+            "warning" => coloured(YELLOW, status),
+            _ => coloured(RED, status),
+        };
         match change.kind.as_str() {
+            "check" if is_maintenance(change) => match change.to.as_deref() {
+                None | Some("passing") => "left maintenance".to_owned(),
+                Some(_) => join_details("entered maintenance", &[maintenance_reason(&text(&change.output)).to_owned()]),
+            },
             "check" => {
                 let turned = match (&change.from, &change.to) {
-                    (Some(from), Some(to)) => format!("{from} → {}", self.colour_status(to)),
-                    (None, Some(to)) => format!("new, {}", self.colour_status(to)),
+                    (Some(from), Some(to)) => format!("{from} → {}", status(to)),
+                    (None, Some(to)) => format!("new, {}", status(to)),
                     (_, None) => "removed".to_owned(),
                 };
                 let name = change.check_name.as_ref().or(change.check_id.as_ref()).cloned().unwrap_or_default();
-                join_details(&turned, &[name, first_line(&text(&change.output))])
+                join_details(&turned, &[name, FailureCause::of(&text(&change.output)).to_string()])
             }
             "key" => {
                 let value = match (&change.value, change.value_bytes) {
+                    _ if self.shows_diffs => String::new(),
                     (Some(value), _) => show_value(value),
                     (None, Some(bytes)) => format!("{bytes} bytes"),
                     (None, None) => {
@@ -77,15 +118,34 @@ impl ChangePrinter {
             _ => change.what.clone(),
         }
     }
+}
 
-    fn colour_status(&self, status: &str) -> String {
-        let colour = match status {
-            "passing" => "32",
-            "warning" => "33",
-            _ => "31",
-        };
-        if self.has_colours { format!("\x1b[{colour}m{status}\x1b[0m") } else { status.to_owned() }
-    }
+fn coloured(colour: &str, text: &str) -> String {
+    format!("\x1b[{colour}m{text}\x1b[0m")
+}
+
+fn is_maintenance(change: &PastChangeBody) -> bool {
+    change.check_id.as_deref().is_some_and(is_maintenance_check)
+}
+
+/// Returns whether a change only adds or removes the passing check of a maintenance that has already ended.
+fn is_ended_maintenance(change: &PastChangeBody) -> bool {
+    is_maintenance(change) && [&change.from, &change.to].into_iter().flatten().all(|status| status == "passing")
+}
+
+/// Names the token, the client's address and the agent, as far as they are known.
+fn describe_author(AuthorBody { accessor_id, description, address, agent, datacenter }: &AuthorBody) -> String {
+    let token = match description.as_str() {
+        "" => (!accessor_id.is_empty()).then(|| format!("by token {}", short_id(accessor_id))),
+        _ => Some(format!("by \"{}\"", printable(description))),
+    };
+    let address = (!address.is_empty()).then(|| format!("from {address}"));
+    let agent = (!agent.is_empty()).then(|| format!("via {agent}.{datacenter}"));
+    replace_controls(&[token, address, agent].into_iter().flatten().collect::<Vec<_>>().join(" "))
+}
+
+fn short_id(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
 }
 
 /// Returns the subject of a change.
@@ -94,12 +154,24 @@ fn subject(change: &PastChangeBody) -> String {
     let subject = match (&change.key, &change.service_id, &change.session) {
         (Some(key), ..) => format!("key {key}"),
         (None, Some(instance), _) => format!("{instance} on {node}"),
-        (None, None, Some(session)) => format!("session {} on {node}", session.get(..8).unwrap_or(session)),
+        (None, None, Some(session)) => format!("session {} on {node}", short_id(session)),
+        (None, None, None) if change.kind == "acl" => acl_subject(change),
         (None, None, None) if change.kind == "gap" => "-".to_owned(),
         (None, None, None) if change.kind == "datacenter" => change.datacenter.clone().unwrap_or_default(),
         (None, None, None) => node.to_owned(),
     };
     printable(&subject)
+}
+
+/// Names an ACL object. The descriptions of tokens and binding rules need not be unique, so their IDs are shown too.
+fn acl_subject(change: &PastChangeBody) -> String {
+    let [object, id, name] =
+        [&change.object, &change.object_id, &change.object_name].map(|it| it.as_deref().unwrap_or_default());
+    match object {
+        _ if name.is_empty() => format!("{object} {}", short_id(id)),
+        "token" | "binding-rule" => format!("{object} {} \"{name}\"", short_id(id)),
+        _ => format!("{object} {name}"),
+    }
 }
 
 /// Appends the non-empty details to `what`.
@@ -123,6 +195,8 @@ fn show_value(base64: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     fn change(kind: &str, what: &str) -> PastChangeBody {
@@ -156,7 +230,7 @@ mod tests {
             PastChangeBody { node: some("s2"), term: Some(7), ..change("leader", "elected") },
             change("gap", "incomplete"),
         ];
-        let mut printer = ChangePrinter { has_colours: false, time_zone: TimeZone::UTC, subject_width: 0 };
+        let mut printer = ChangePrinter { time_zone: TimeZone::UTC, ..ChangePrinter::new(false, false) };
         assert_eq!(
             printer.render(&changes),
             "Dec 20 08:31:07  web-7 on n1   passing → critical  HTTP: 503  [2J\n\
@@ -166,5 +240,45 @@ mod tests {
         );
         printer.has_colours = true;
         assert!(printer.render(&changes[..1]).contains("\x1b[31mcritical\x1b[0m"));
+    }
+
+    /// Renders changes given as JSON, without their time.
+    fn render(changes: Value) -> String {
+        let changes: Vec<PastChangeBody> = serde_json::from_value(changes).unwrap();
+        ChangePrinter::new(false, false).render(&changes).lines().map(|line| format!("{}\n", line.trim())).collect()
+    }
+
+    #[test]
+    fn the_cause_comes_before_the_target() {
+        let output = "HTTP GET http://a/: error sending request: Connection refused (os error 111)";
+        let change = json!({"Kind": "check", "Node": "n1", "CheckID": "web", "To": "critical", "Output": output});
+        assert_eq!(render(json!([change])), "n1  new, critical  web: connection refused (GET http://a/)\n");
+    }
+
+    #[test]
+    fn maintenance_is_entered_and_left_once() {
+        let (critical, passing) = (Some("critical"), Some("passing"));
+        let steps = [(None, critical), (critical, passing), (passing, None), (None, critical), (critical, None)];
+        let changes = steps.map(|(from, to)| {
+            let id = "_node_maintenance";
+            json!({"Kind": "check", "Node": "n1", "CheckID": id, "From": from, "To": to, "Output": "disk"})
+        });
+        assert_eq!(render(json!(changes)), "n1  entered maintenance  disk\nn1  left maintenance\n".repeat(2));
+    }
+
+    #[test]
+    fn authors_are_named_by_description_or_accessor() {
+        let id = "5f6a4fa9-d1e2-4d1a-8f0a-ecdcbd94a800";
+        let known =
+            json!({"AccessorID": id, "Description": "c\ni", "Address": "::1", "Agent": "n1", "Datacenter": "dc1"});
+        let changes = json!([
+            {"Kind": "acl", "What": "added", "Object": "token", "ObjectID": id, "ObjectName": "x", "Author": known},
+            {"Kind": "acl", "What": "removed", "Object": "role", "ObjectName": "dev", "Author": {"AccessorID": id}},
+        ]);
+        let expected = "\
+token 5f6a4fa9 \"x\"  added    by \"c i\" from ::1 via n1.dc1
+role dev            removed  by token 5f6a4fa9
+";
+        assert_eq!(render(changes), expected);
     }
 }
