@@ -127,12 +127,11 @@ fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 
 fn unknown_flag(command: &Command, name: &str) -> String {
     let flags = command.get_arguments().filter(|argument| !argument.is_hide_set()).filter_map(Arg::get_long);
-    let mut text = format!("flag provided but not defined: -{name}\n");
-    if let Some(near) = nearest_name(name, flags) {
-        text.push_str(&format!("Did you mean -{near}? "));
-    }
-    text.push_str("-h lists all flags of a command.");
-    text
+    let next = match nearest_name(name, flags) {
+        Some(near) => format!("Did you mean -{near}?"),
+        None => "-h lists all flags of a command.".to_owned(),
+    };
+    format!("flag provided but not defined: -{name}\n{next}")
 }
 
 fn is_help(word: &OsStr) -> bool {
@@ -229,9 +228,9 @@ mod tests {
         assert_eq!(outcome("lock x/y grep -h a b"), "lock -- x/y grep -h a b");
         assert_eq!(outcome("connect proxy"), "Unknown(\"connect\")");
         let near = read_line("members -detaild").unwrap_err();
-        assert!(near.contains("Did you mean -detailed?"), "{near}");
-        let near = read_line("kv gte a").unwrap_err();
-        assert!(near.starts_with("Unknown command \"gte\". Did you mean get?\n") && near.contains("\n    import "));
+        assert!(near.ends_with("Did you mean -detailed?"), "{near}");
+        assert_eq!(read_line("kv gte a").unwrap_err(), "Unknown command \"gte\". Did you mean get?");
+        assert!(read_line("kv bogus a").unwrap_err().contains("\n    import "));
     }
 
     #[test]

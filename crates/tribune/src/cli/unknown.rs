@@ -11,14 +11,14 @@ pub(super) const EXIT_CODE: u8 = 127;
 /// Consul commands for features that this version does not support.
 const UNSUPPORTED: [&str; 7] = ["connect", "exec", "intention", "peering", "resource", "troubleshoot", "license"];
 
-/// Returns the message for `name`, which is not a subcommand of `tree`.
+/// Returns the message for `name`, which is not a subcommand of `tree`. It lists them unless one is similar.
 pub(super) fn message(tree: &Command, name: &str) -> String {
     let mut text = if UNSUPPORTED.contains(&name) {
         format!("{:?} is not supported in this version of Tribune.\n", name)
+    } else if let Some(nearest) = nearest_name(name, tree.get_subcommands().map(Command::get_name)) {
+        return format!("Unknown command {name:?}. Did you mean {nearest}?\n");
     } else {
-        let nearest = nearest_name(name, tree.get_subcommands().map(Command::get_name));
-        let hint = nearest.map(|nearest| format!(" Did you mean {nearest}?")).unwrap_or_default();
-        format!("Unknown command {name:?}.{hint}\n")
+        format!("Unknown command {name:?}.\n")
     };
     text.push_str("\nAvailable commands are:\n");
     let commands: Vec<_> = tree.get_subcommands().collect();
@@ -58,6 +58,6 @@ mod tests {
         assert!(text.starts_with("\"connect\" is not supported in this version of Tribune.\n"));
         assert!(text.ends_with("are:\n    members    Lists\n    watch      Follows\n"), "{text}");
         assert!(message(&tree, "foo").starts_with("Unknown command \"foo\".\n"));
-        assert!(message(&tree, "memebers").starts_with("Unknown command \"memebers\". Did you mean members?\n"));
+        assert_eq!(message(&tree, "memebers"), "Unknown command \"memebers\". Did you mean members?\n");
     }
 }
