@@ -211,7 +211,7 @@ fn end_with(result: CommandResult) -> ExitCode {
 
 /// Builds the tree of all commands and flags.
 fn build_command_tree() -> clap::Command {
-    flag::with_go_rules(CommandLine::command())
+    help::with_groups(help::with_examples(flag::with_go_rules(CommandLine::command())))
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ fn parse_block(text: &str) -> HelpBlock {
     let rows = body.lines().map(|line| line.trim().split_once("  ").unwrap_or((line.trim(), "")));
     let rows = rows.filter(|(name, _)| *name != "-h, -help");
     let rows: Vec<_> = rows.map(|(name, description)| (name.to_owned(), description.trim().to_owned())).collect();
-    if heading == "Commands" {
+    if heading.to_lowercase().ends_with("commands") {
         HelpBlock::Commands(rows)
     } else if rows.iter().any(|(name, _)| name.starts_with(CONNECTION_FLAG)) {
         HelpBlock::Connection(rows)
@@ -79,12 +79,17 @@ fn parse_block(text: &str) -> HelpBlock {
 }
 
 impl CommandHelp {
-    fn children(&self) -> &[HelpRow] {
-        let children = self.blocks.iter().find_map(|block| match block {
-            HelpBlock::Commands(rows) => Some(rows.as_slice()),
+    /// Returns the subcommands of all groups. Several groups are merged by name.
+    fn children(&self) -> Vec<&HelpRow> {
+        let groups = self.blocks.iter().filter_map(|block| match block {
+            HelpBlock::Commands(rows) => Some(rows),
             _ => None,
         });
-        children.unwrap_or_default()
+        let mut children: Vec<_> = groups.clone().flatten().collect();
+        if groups.count() > 1 {
+            children.sort();
+        }
+        children
     }
 
     /// Renders the subcommands as a table of links.

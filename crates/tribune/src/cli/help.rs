@@ -1,6 +1,12 @@
 //! Help output. Flags are shown with one dash, as in the documentation, although two are also accepted.
 
+mod examples;
+mod groups;
+
 use clap::Command;
+
+pub(super) use self::examples::with_examples;
+pub(super) use self::groups::with_groups;
 
 /// Returns the help for the command at `path`, or the top-level help if it is empty.
 pub(super) fn text(mut tree: Command, path: &[String]) -> String {
@@ -11,6 +17,12 @@ pub(super) fn text(mut tree: Command, path: &[String]) -> String {
         command = child.unwrap_or(command);
     }
     with_one_dash(&command.render_help().to_string())
+}
+
+/// Returns the first sentence of a command's description.
+pub(super) fn summary(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    about.split(". ").next().unwrap_or_default().to_owned()
 }
 
 /// Rewrites every flag in `text` with one dash, keeping descriptions aligned.

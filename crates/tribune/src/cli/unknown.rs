@@ -3,6 +3,7 @@
 use clap::Command;
 use tribune_api::hcl::nearest_name;
 
+use super::help::summary;
 use super::output::replace_controls;
 
 /// Exit code for an unknown command, as in Consul and in shells.
@@ -23,14 +24,8 @@ pub(super) fn message(tree: &Command, name: &str) -> String {
     text.push_str("\nAvailable commands are:\n");
     let commands: Vec<_> = tree.get_subcommands().collect();
     let width = commands.iter().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut lines: Vec<String> = commands
-        .iter()
-        .map(|command| {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let about = about.split(". ").next().unwrap_or_default();
-            format!("    {:width$}    {about}\n", command.get_name())
-        })
-        .collect();
+    let mut lines: Vec<String> =
+        commands.iter().map(|command| format!("    {:width$}    {}\n", command.get_name(), summary(command))).collect();
     lines.sort_unstable();
     text.extend(lines);
     text
