@@ -103,7 +103,8 @@ impl Replica {
 fn registration_author(command: &AgentCommand, authority: &Authority) -> Option<ChangeAuthor> {
     let (AgentCommand::Register(registration), Authority::Token(token)) = (command, authority) else { return None };
     let is_maintenance = |check: &Check| is_maintenance_check(check.id.as_str());
-    let is_requested = registration.service.is_some() || registration.checks.iter().all(is_maintenance);
+    let only_maintenance = !registration.checks.is_empty() && registration.checks.iter().all(is_maintenance);
+    let is_requested = registration.service.is_some() || only_maintenance;
     let accessor = token.accessor.clone().filter(|_| is_requested)?;
     Some(ChangeAuthor { accessor: Some(accessor), ..ChangeAuthor::default() })
 }
