@@ -37,6 +37,11 @@ paths:
       description: Supports blocking queries and consistency modes. Filtered by `service:read` and `node:read`.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
+        - name: brief
+          in: query
+          description: Return only the names and the counts that are not zero, without `X-Consul-Index`. For polling.
+          allowEmptyValue: true
+          schema: {type: string}
         - $ref: "#/components/parameters/Index"
         - $ref: "#/components/parameters/Wait"
         - $ref: "#/components/parameters/Stale"
@@ -115,6 +120,68 @@ paths:
           content:
             application/json:
               schema: {type: array, items: {$ref: "#/components/schemas/InstanceSummary"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/search:
+    get:
+      tags: [Catalog]
+      operationId: search
+      summary: Search services, nodes, instances and key names
+      description: |
+        Always a stale read. Filtered by `service:read`, `node:read` and `key:read`. With `enable_key_list_policy`,
+        keys are returned only to a caller that may list all keys.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - name: matching
+          in: query
+          description: A substring of a name, ID or tag, or a prefix of an address. Case-insensitive.
+          schema: {type: string}
+        - $ref: "#/components/parameters/Limit"
+      responses:
+        "200":
+          description: At most `limit` matches of each kind.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Services, Nodes, Instances, Keys]
+                properties:
+                  Services: {type: array, items: {$ref: "#/components/schemas/ServiceSummary"}}
+                  Nodes: {type: array, items: {$ref: "#/components/schemas/NodeSummary"}}
+                  Instances:
+                    type: array
+                    items: {$ref: "#/components/schemas/InstanceSummary"}
+                    description: Omits instances whose service name or node address matches.
+                  Keys: {type: array, items: {type: string}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/locks:
+    get:
+      tags: [Operations]
+      operationId: listLocks
+      summary: List the locked keys with their sessions
+      description: Supports consistency modes. Filtered by `key:read`.
+      parameters:
+        - $ref: "#/components/parameters/Datacenter"
+        - $ref: "#/components/parameters/Stale"
+        - $ref: "#/components/parameters/Consistent"
+      responses:
+        "200":
+          description: One entry per locked key.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Key, Session]
+                  properties:
+                    Key: {type: string}
+                    Session: {type: string, description: The ID of the session that holds the lock.}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         default: {$ref: "#/components/responses/Error"}
@@ -237,8 +304,22 @@ paths:
           explode: false
           schema:
             type: array
-            items: {type: string, enum: [node, instance, check, key, session, leader, datacenter]}
-        - $ref: "#/components/parameters/Node"
+            items: {type: string, enum: [node, instance, check, key, session, acl, leader, datacenter]}
+        - name: node
+          in: query
+          description: Return only changes on these nodes. Can be repeated.
+          schema: {type: array, maxItems: 128, items: {type: string}}
+        - name: node-level
+          in: query
+          description: Omit the changes of service instances and their checks.
+          allowEmptyValue: true
+          schema: {type: string}
+        - name: author
+          in: query
+          description: |
+            Return only changes made with the token that has this accessor ID, or with `any`, all changes that have an
+            author. Requires `acl:read`.
+          schema: {type: string}
         - $ref: "#/components/parameters/Service"
         - {name: key, in: query, description: Return only changes of this key., schema: {type: string}}
         - name: prefix
@@ -303,6 +384,11 @@ paths:
         can take a few seconds. Without `operator:read`, some fields are absent and the problems omit their causes.
       parameters:
         - $ref: "#/components/parameters/Datacenter"
+        - name: no-wait
+          in: query
+          description: Respond at once with the last known state of each link.
+          allowEmptyValue: true
+          schema: {type: string}
       responses:
         "200":
           description: The local datacenter, then the others by name.
@@ -526,6 +612,7 @@ components:
 
   schemas:
     Status: {type: string, enum: [passing, warning, critical]}
+    SummaryStatus: {type: string, enum: [passing, warning, critical, maintenance]}
     Resource:
       type: string
       enum: [acl, agent, event, intention, key, keyring, mesh, node, operator, peering, query, service, session]
@@ -543,13 +630,15 @@ components:
 
     ServiceSummary:
       type: object
-      required: [Name, Tags, Passing, Warning, Critical]
+      description: All fields but `Since` are present, unless the request has `brief`.
+      required: [Name]
       properties:
         Name: {type: string}
         Tags: {type: array, items: {type: string}, description: The union of the tags of all instances.}
         Passing: {type: integer, description: "Instances whose checks all pass, including those of their node."}
         Warning: {type: integer, description: Instances whose worst check is a warning.}
-        Critical: {type: integer, description: Instances with a critical check.}
+        Critical: {type: integer, description: Instances with a critical check that are not in maintenance.}
+        Maintenance: {type: integer, description: "Instances that are in maintenance, or whose node is."}
         Since: {$ref: "#/components/schemas/FailingSince"}
 
     ServicePresence:
@@ -568,9 +657,9 @@ components:
       properties:
         Node: {type: string}
         Address: {type: string}
-        Status: {$ref: "#/components/schemas/Status"}
+        Status: {$ref: "#/components/schemas/SummaryStatus"}
         Instances: {type: integer, description: Service instances on the node.}
-        Critical: {type: integer, description: Critical checks on the node.}
+        Critical: {type: integer, description: "Critical checks on the node, except those in maintenance."}
         Since: {$ref: "#/components/schemas/FailingSince"}
 
     InstanceSummary:
@@ -582,7 +671,7 @@ components:
         Node: {type: string}
         Address: {type: string, description: "The address of the instance, or of its node if it has none."}
         Port: {type: integer}
-        Status: {$ref: "#/components/schemas/Status"}
+        Status: {$ref: "#/components/schemas/SummaryStatus"}
 
     ServiceDemand:
       type: object
@@ -650,6 +739,10 @@ components:
       properties:
         Cursor: {type: string, description: Pass as `after` to get newer changes.}
         Older: {type: string, description: Pass as `before` to get older changes. Absent if there are none.}
+        RetainedSince:
+          type: string
+          format: date-time
+          description: With `reverse`, the time before which changes may have expired.
         Changes: {type: array, items: {$ref: "#/components/schemas/Change"}}
 
     Change:
@@ -662,14 +755,14 @@ components:
         Time: {type: string, format: date-time, description: When the responding server recorded the change.}
         Kind:
           type: string
-          enum: [node, instance, check, key, session, leader, datacenter, gap]
+          enum: [node, instance, check, key, session, acl, leader, datacenter, gap]
           description: A `gap` marks a period for which this server has no complete record.
         What:
           type: string
           description: |
-            Depends on `Kind`. Node, instance and check: `added`, `changed` or `removed`. Key: `written`, `removed`,
-            `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `unreachable` or
-            `reachable`. Gap: `incomplete`.
+            Depends on `Kind`. Node, instance, check and ACL: `added`, `changed` or `removed`. Key: `written`,
+            `removed`, `locked` or `freed`. Session: `began` or `ended`. Leader: `elected`. Datacenter: `unreachable`
+            or `reachable`. Gap: `incomplete`.
         Node: {type: string, description: "The affected node, or the elected server."}
         Address: {type: string}
         Port: {type: integer}
@@ -682,7 +775,7 @@ components:
         Output: {type: string, description: The beginning of the check's output.}
         Key: {type: string}
         Flags: {type: integer, minimum: 0}
-        Value: {type: string, format: byte, description: The new value. Absent if it is too long to keep.}
+        Value: {type: string, format: byte, description: The new value or ACL definition. Absent if it is too long.}
         ValueBytes: {type: integer, description: The length of the new value.}
         Previous: {type: string, format: byte, description: The old value. Absent if it is too long to keep.}
         PreviousBytes: {type: integer, description: The length of the old value.}
@@ -691,6 +784,19 @@ components:
         Reason: {type: string, description: Why the session ended.}
         Term: {type: integer, format: int64, description: The Raft term of the new leader.}
         Datacenter: {type: string, description: The remote datacenter whose reachability changed.}
+        Object: {type: string, enum: [token, policy, role, auth-method, binding-rule, admission]}
+        ObjectID: {type: string, description: "The ID of the ACL object; for a token, its accessor ID."}
+        ObjectName: {type: string, description: The name or description of the ACL object.}
+        Author:
+          type: object
+          description: The client that requested the change. Requires `acl:read`. Unknown fields are empty.
+          required: [AccessorID, Description, Address, Agent, Datacenter]
+          properties:
+            AccessorID: {type: string}
+            Description: {type: string, description: The token's description at the time of the change.}
+            Address: {type: string, description: The address from which the client connected.}
+            Agent: {type: string, description: The agent that received the request.}
+            Datacenter: {type: string, description: That agent's datacenter.}
 
     CheckStatusTime:
       type: object

@@ -25,6 +25,9 @@ pub struct HistoryBody {
     /// Cursor for older changes, if there may be any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub older: Option<String>,
+    /// With `?reverse`, a time before which changes may have been removed by the retention limits, in RFC 3339 format.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retained_since: Option<String>,
     /// The changes.
     pub changes: Vec<PastChangeBody>,
 }

@@ -122,3 +122,13 @@ pub struct NodeSummary {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
+
+/// A locked key in the body of `/v1/tribune/locks`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LockSummary {
+    /// The key.
+    pub key: String,
+    /// The ID of the session that holds it.
+    pub session: String,
+}

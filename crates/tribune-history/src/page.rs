@@ -51,6 +51,8 @@ pub struct HistoryPage {
     pub cursor: HistoryCursor,
     /// For a newest-first page, the position from which to read older changes, if there may be any.
     pub older: Option<HistoryCursor>,
+    /// For a newest-first page, a time before which changes may have been removed by the retention limits.
+    pub retained_since: Option<Timestamp>,
     /// Whether the page reaches the current end of the history.
     pub is_latest: bool,
 }
@@ -146,7 +148,9 @@ impl Timeline {
                 Err(error) => return Err(error.into()),
             };
         }
-        Ok(HistoryPage { changes: page.changes, cursor: self.end, older, is_latest: true })
+        let trimmed = self.closed.front().filter(|oldest| oldest.summary.start > HistoryCursor::default());
+        let retained_since = trimmed.map(|oldest| oldest.summary.last_time);
+        Ok(HistoryPage { changes: page.changes, cursor: self.end, older, retained_since, is_latest: true })
     }
 }
 
@@ -247,6 +251,6 @@ impl<'a> PageBuilder<'a> {
     }
 
     fn finish_forwards(self, cursor: HistoryCursor, is_latest: bool) -> HistoryPage {
-        HistoryPage { changes: self.changes, cursor, older: None, is_latest }
+        HistoryPage { changes: self.changes, cursor, older: None, retained_since: None, is_latest }
     }
 }

@@ -265,6 +265,8 @@ fn the_oldest_goes_when_there_is_too_much_or_when_it_is_too_old() {
     let mut backwards = server.all_before(&everything());
     backwards.reverse();
     assert_same(&backwards, &all);
+    let retained_since = server.history.read_before(None, &everything(), 1).unwrap().retained_since.unwrap();
+    assert!(all[0].time <= retained_since && retained_since < all.last().unwrap().time);
 
     let much_later = Timestamp(10 * HOUR);
     server.history.record(AppliedChanges { through: Index(3001), time: much_later, entries: Vec::new() });

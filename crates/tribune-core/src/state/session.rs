@@ -296,6 +296,11 @@ impl<'a> View<'a> {
         sessions.filter(move |session| self.shows(self.authority().may_read_sessions_of(&session.value.node)))
     }
 
+    /// The locked keys that the caller may read, each with the session that holds it.
+    pub fn locks(self) -> impl Iterator<Item = &'a (SessionId, KvKey)> {
+        self.state().sessions.held_keys.iter().filter(move |(_, key)| self.shows(self.authority().may_read_key(key)))
+    }
+
     /// One session.
     pub fn session(self, id: &SessionId) -> Option<&'a Versioned<Session>> {
         let session = self.state().sessions.by_id.get(id)?;

@@ -96,6 +96,7 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/tribune/nodes", ByName),
     ("*", "/v1/tribune/instances", ByName),
     ("*", "/v1/tribune/search", ByName),
+    ("*", "/v1/tribune/locks", ByName),
     // Client addresses are as sensitive as node addresses.
     ("*", "/v1/tribune/clients", Needs(Node, Read)),
     ("*", "/v1/tribune/maintenance", ByName),

@@ -13,6 +13,7 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{Instant, sleep_until};
 use tribune_api::history::{HistoryBody, HistoryGoneBody, PastChangeBody, StatusSinceBody};
+use tribune_api::timestamp::format_rfc3339;
 use tribune_api::{ApiError, Layout, json};
 use tribune_core::acl::{Access, AclId, Resource};
 use tribune_core::{Authority, ChangeKind, FoldedName, HealthStatus, KvKey, ReadConsistency, reauthorize_after};
@@ -149,6 +150,7 @@ fn respond_page(page: Result<HistoryPage, HistoryReadError>, layout: Layout) -> 
     let body = HistoryBody {
         cursor: page.cursor.to_string(),
         older: page.older.map(|older| older.to_string()),
+        retained_since: page.retained_since.map(format_rfc3339),
         changes: page.changes.iter().map(to_body).collect(),
     };
     Ok(JsonBody::from(json::to_vec(&body, layout)?).into_response())

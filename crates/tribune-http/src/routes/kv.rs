@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use tribune_api::kv::{self, KvEntryJson};
+use tribune_api::summary::LockSummary;
 use tribune_api::{ApiError, json};
 use tribune_core::acl::{Access, Resource};
 use tribune_core::state::View;
@@ -27,7 +28,9 @@ const RAW_VALUE_TYPE: HeaderValue = HeaderValue::from_static("text/plain");
 const VALUE_PRESENT: u8 = 1;
 
 pub(crate) fn routes() -> Router<Guarded<ServerContext>> {
-    Router::new().route("/v1/kv/{*key}", get(get_key).put(put_key).delete(delete_key))
+    Router::new()
+        .route("/v1/tribune/locks", get(list_locks))
+        .route("/v1/kv/{*key}", get(get_key).put(put_key).delete(delete_key))
 }
 
 async fn get_key(PathTail(path): PathTail, read: DatacenterRead) -> Result<Response, Error> {
@@ -88,6 +91,17 @@ fn tree_query(read: &DatacenterRead, route: &str, prefix: &str) -> CacheableQuer
         true => query.needing(Resource::Key, prefix, Access::List),
         false => query,
     }
+}
+
+/// Responds with the names of the locked keys and their sessions, without reading any values.
+async fn list_locks(read: DatacenterRead) -> Result<Response, Error> {
+    let query = tree_query(&read, "/v1/tribune/locks", "");
+    read.respond(query, |view, layout| {
+        let locks =
+            view.locks().map(|(session, key)| LockSummary { key: key.to_string(), session: session.to_string() });
+        json::list_to_vec(locks, layout)
+    })
+    .await
 }
 
 /// Responds with all entries under a prefix.

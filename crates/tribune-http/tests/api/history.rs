@@ -41,7 +41,8 @@ async fn everything_that_happened_is_told_in_its_order() {
     let of_service = node.get("/v1/tribune/history?service=WEB").await.json();
     assert_eq!(told(&of_service), ["instance added", "check added", "check changed"]);
     let mut turned = of_service["Changes"][2].clone();
-    for varies in ["Cursor", "Index", "Time"] {
+    assert_eq!(turned["Author"]["AccessorID"], "");
+    for varies in ["Cursor", "Index", "Time", "Author"] {
         turned.as_object_mut().unwrap().remove(varies);
     }
     let expected = json!({
@@ -209,4 +210,31 @@ async fn services_in_one_line_each_follow_every_change() {
     node.done("/v1/catalog/register", r#"{"Node":"a","Address":"10.0.0.9","Service":{"Service":"cache"}}"#).await;
     node.done("/v1/catalog/deregister", r#"{"Node":"far","ServiceID":"web-1"}"#).await;
     assert_eq!(lines().await, ["cache [1, 0] false", "db [1, 0] false"]);
+}
+
+#[tokio::test]
+async fn summaries_count_maintenance_apart_from_failures() {
+    let node = TestNode::start().await;
+    set_check(&node, "critical").await;
+    let check = json!({"CheckID": "_service_maintenance:web-1", "ServiceID": "web-1", "Status": "critical"});
+    node.done("/v1/catalog/register", &json!({"Node": "far", "Address": "10.0.0.8", "Check": check}).to_string()).await;
+    assert_eq!(node.get("/v1/tribune/services?brief").await.json(), json!([{"Name": "web", "Maintenance": 1}]));
+    let found = node.get("/v1/tribune/search?matching=far").await.json();
+    assert_eq!((&found["Nodes"][0]["Status"], &found["Nodes"][0]["Critical"]), (&json!("maintenance"), &json!(0)));
+}
+
+#[tokio::test]
+async fn search_finds_each_kind_once_and_ignores_case() {
+    let node = TestNode::start().await;
+    set_check(&node, "passing").await;
+    for key in ["config/Web/a", "config/web/b", "other"] {
+        node.done(&format!("/v1/kv/{key}"), "web").await;
+    }
+    for (query, expected) in
+        [("WEB", [1, 0, 0, 2]), ("web&limit=1", [1, 0, 0, 1]), ("web-1", [0, 0, 1, 0]), ("10.0.0.8", [0, 1, 0, 0])]
+    {
+        let found = node.get(&format!("/v1/tribune/search?matching={query}")).await.json();
+        let counts = ["Services", "Nodes", "Instances", "Keys"].map(|kind| found[kind].as_array().unwrap().len());
+        assert_eq!(counts, expected, "{query}");
+    }
 }

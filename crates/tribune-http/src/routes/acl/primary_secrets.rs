@@ -23,9 +23,12 @@ use crate::response::JsonBody;
 const ACCESSOR_FIELD: &str = "AccessorID";
 const SECRET_FIELD: &str = "SecretID";
 
-/// Returns whether the caller may be entitled to secrets that only the primary datacenter has.
+/// Returns whether the caller may be entitled to secrets that only the primary datacenter has, and wants to wait
+/// for them.
 pub(super) fn needs_primary_secrets(read: &DatacenterRead) -> bool {
-    !read.context.is_primary() && read.context.authority.allows(Resource::Acl, "", Access::Write)
+    !read.query.has_flag("no-wait")
+        && !read.context.is_primary()
+        && read.context.authority.allows(Resource::Acl, "", Access::Write)
 }
 
 /// Responds with a token or a list of tokens, with the secrets that the primary returns for `call`. An empty rendering
