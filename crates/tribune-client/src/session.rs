@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 use tribune_api::session::SessionCreateResponse;
 pub use tribune_api::session::SessionEntry;
+pub use tribune_api::summary::LockSummary;
 
 use crate::api_query::ApiQuery;
 use crate::client::Client;
@@ -55,6 +56,11 @@ pub fn on_node(node: &str) -> ApiQuery<Vec<SessionEntry>> {
 /// Lists all sessions.
 pub fn list() -> ApiQuery<Vec<SessionEntry>> {
     ApiQuery::new(ApiRequest::get(&["session", "list"]))
+}
+
+/// Lists the locked keys with their sessions. Consul does not have this endpoint.
+pub fn locks() -> ApiQuery<Vec<LockSummary>> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "locks"]))
 }
 
 impl Client {

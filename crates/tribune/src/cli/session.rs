@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use tribune_client::kv;
 use tribune_client::session::{self, SessionEntry};
 
 use super::connection::ScopeArguments;
@@ -23,9 +22,6 @@ pub(super) struct SessionListArguments {
     /// Lists only the sessions of this node.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Looks for locks only among the keys with this prefix. By default, all keys are read.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    prefix: String,
     #[command(flatten)]
     format: OutputFormat,
     #[command(flatten)]
@@ -36,7 +32,7 @@ pub(super) struct SessionListArguments {
 #[derive(Debug, Default)]
 struct VisibleLocks {
     keys_by_session: BTreeMap<String, Vec<String>>,
-    /// Whether all keys with the prefix could be read.
+    /// Whether the token may read all locked keys.
     is_complete: bool,
 }
 
@@ -48,7 +44,7 @@ pub(super) fn run(SessionSubcommand::List(arguments): &SessionSubcommand) -> Com
     if sessions.is_empty() {
         return arguments.format.print(&response.value, |_| String::new());
     }
-    let locks = VisibleLocks::query(arguments);
+    let locks = VisibleLocks::query(&arguments.scope);
     if arguments.format.is_json() {
         let mut objects: Vec<Map<String, Value>> = serde_json::from_str(response.value.get())?;
         for (object, session) in objects.iter_mut().zip(&sessions) {
@@ -65,12 +61,12 @@ pub(super) fn run(SessionSubcommand::List(arguments): &SessionSubcommand) -> Com
 }
 
 impl VisibleLocks {
-    /// Reads the keys, because a session does not record its locks. Reports a failure on standard error.
-    fn query(SessionListArguments { prefix, scope, .. }: &SessionListArguments) -> Self {
-        let response = match scope.query_response("The locks are unknown", kv::get_tree(prefix)) {
+    /// Reads the locks. Reports a failure on standard error.
+    fn query(scope: &ScopeArguments) -> Self {
+        let response = match scope.query_response("The locks are unknown", session::locks()) {
             Ok(response) => response,
             Err(error) => {
-                eprintln!("{error:#}\nUse -prefix to read fewer keys.");
+                eprintln!("{error:#}");
                 return Self::default();
             }
         };
@@ -78,8 +74,8 @@ impl VisibleLocks {
             eprintln!("Some locks may be missing, because the token may not read all keys.");
         }
         let mut locks = Self { is_complete: !response.is_filtered, ..Self::default() };
-        for pair in response.value.into_iter().filter(|pair| !pair.session.is_empty()) {
-            locks.keys_by_session.entry(pair.session).or_default().push(pair.key);
+        for lock in response.value {
+            locks.keys_by_session.entry(lock.session).or_default().push(lock.key);
         }
         locks
     }

@@ -52,7 +52,7 @@ const EXAMPLES: &[&str] = &[
     "services deregister -id=web",
     "services register -name=web -port=8080 -tag=v2",
     "services register web.hcl",
-    "session list -prefix=jobs/",
+    "session list -node=app-7",
     "snapshot restore backup.snap",
     "snapshot save backup.snap",
     "status",
