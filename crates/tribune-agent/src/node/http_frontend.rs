@@ -44,6 +44,8 @@ const CA_ROOTS_PATHS: [&str; 2] = ["/v1/agent/connect/ca/roots", "/v1/connect/ca
 const ENDPOINT_BLOCKED: &str = "Endpoint is blocked by agent configuration";
 const ACCESS_RESTRICTED: &str = "Access is restricted";
 const NOT_FOR_NODES: &str = "agent endpoints are not served to other nodes: use the agent's HTTP port";
+const UI_DISABLED: &str = "The web UI is disabled on this agent. To enable it, add `ui_config { enabled = true }` to its configuration and \
+     restart it.\n";
 const AGENT_STARTING: &str = "the agent is starting; try again";
 
 /// Rules for rejecting requests.
@@ -224,6 +226,8 @@ impl HttpFrontend {
                 // Boxed to keep the future of all other requests small.
                 return Box::pin(ui.answer(take(request))).await;
             }
+        } else if request.uri().path() == "/ui" || request.uri().path().starts_with("/ui/") {
+            return refusal_response(StatusCode::NOT_FOUND, UI_DISABLED.into());
         }
         let parameter = move_token_to_header(request, self.tokens.load().get(AgentTokenPurpose::Default));
         let mut response = active.backend.answer(request).await;

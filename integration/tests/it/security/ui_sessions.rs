@@ -131,3 +131,17 @@ fn a_session_survives_a_reload_but_not_a_restart_or_its_ttl() {
     let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap();
     eventually("the session expires", LIMIT, || Ok(!is_logged_in(&node, cookie))).unwrap();
 }
+
+#[test]
+fn a_disabled_ui_serves_nothing_but_how_to_enable_it() {
+    if Program::under_test().is_consul() {
+        return skip("it returns an empty 404");
+    }
+    let configuration = json!({"ui_config": {"enabled": false}});
+    let node =
+        TestNode::start_with(NodeSettings { configuration, ready: Ready::Answers, ..Default::default() }).unwrap();
+    for path in ["/ui", "/ui/", "/ui/login"] {
+        let response = get(&node, path, "");
+        assert!(response.status == 404 && response.text().contains("ui_config { enabled = true }"), "{path}");
+    }
+}
