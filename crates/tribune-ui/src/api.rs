@@ -1,18 +1,24 @@
 //! An in-process client for the agent's HTTP API. Every request carries the user's token, so a page cannot show or do
 //! anything that the user could not do through the API.
 
+mod patience;
+
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::{AGE, CACHE_CONTROL, HeaderMap, USER_AGENT};
+use http::header::{AGE, USER_AGENT};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tribune_api::headers::TOKEN;
+use tribune_api::headers::{INDEX, TOKEN};
 
+pub(crate) use self::patience::CURRENT_AGE_MAX;
+use self::patience::LateRequests;
 use crate::login_sessions::LoginSession;
 use crate::render_limit::{PageTurn, ReaderAddress};
 
@@ -20,8 +26,8 @@ use crate::render_limit::{PageTurn, ReaderAddress};
 pub(crate) const PROGRAM: HeaderValue = HeaderValue::from_static("tribune-ui");
 /// Wait time of the blocking queries behind live pages. Proxies close idle requests after a minute.
 pub(crate) const FOLLOW_WAIT: &str = "50s";
-/// `Cache-Control` value that accepts week-old cached data if a remote datacenter is unreachable.
-const STALE_ANSWERS: HeaderValue = HeaderValue::from_static("max-age=1, stale-if-error=604800");
+/// Pause after a blocking query has failed, so that a live page does not reload in a tight loop.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Characters that are percent-encoded in URLs.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -29,12 +35,15 @@ type AnswerRequest = dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes
 
 /// The HTTP API from which pages are rendered.
 #[derive(Clone)]
-pub struct Api(Arc<AnswerRequest>);
+pub struct Api {
+    answer: Arc<AnswerRequest>,
+    late: Arc<LateRequests>,
+}
 
 impl Api {
     /// Creates an API that handles requests by calling `answer`. Request URIs have a path but no host.
     pub fn new(answer: impl Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(answer))
+        Self { answer: Arc::new(answer), late: Arc::default() }
     }
 }
 
@@ -57,6 +66,8 @@ pub(crate) struct ApiSession {
     /// The address of the user on whose behalf requests are made.
     pub(crate) reader: ReaderAddress,
     pub(crate) turn: Arc<PageTurn>,
+    /// Set once the datacenter has left a read unanswered, so that the rest of the page does not wait for it again.
+    pub(crate) is_silent: Arc<AtomicBool>,
 }
 
 /// A decoded response and its freshness.
@@ -65,8 +76,14 @@ pub(crate) struct ApiAnswer<T> {
     pub(crate) value: T,
     /// Changes whenever the response may have changed.
     pub(crate) index: u64,
-    /// Age of the response, if it was served from the cache because the datacenter is unreachable.
+    /// Age of the response, if it was served from the cache.
     pub(crate) age: Option<Duration>,
+}
+
+impl<T> ApiAnswer<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> ApiAnswer<U> {
+        ApiAnswer { value: convert(self.value), index: self.index, age: self.age }
+    }
 }
 
 /// A failed API request.
@@ -75,6 +92,12 @@ pub(crate) struct ApiAnswer<T> {
 pub(crate) struct ApiFailure {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
+}
+
+impl ApiFailure {
+    pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
+        Self { status, text: text.into() }
+    }
 }
 
 /// An API path with its query parameters.
@@ -110,40 +133,72 @@ pub(crate) fn escape(name: &str) -> String {
 }
 
 impl ApiSession {
-    /// Performs a stale read, which works without a leader. Returns cached data for an unreachable remote datacenter.
+    /// Returns the API of the same user in another datacenter. `own` is the agent's datacenter.
+    pub(crate) fn in_datacenter(&self, datacenter: &str, own: &str) -> Self {
+        Self {
+            datacenter: datacenter.to_owned(),
+            is_remote: datacenter != own,
+            is_silent: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Performs a stale read, which works without a leader. Returns cached data if a remote datacenter does not respond.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
-        self.get_current(path.parameter(if self.is_remote { "cached" } else { "stale" }, "")).await
+        let path = path.parameter("stale", "");
+        let response = match self.is_remote {
+            true => self.read_or_use_cache(path).await?,
+            false => self.call(Method::GET, path, Bytes::new()).await?,
+        };
+        decode(&response)
     }
 
     /// Performs a read that reflects every acknowledged write.
     pub(crate) async fn get_current<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
-        let (headers, body) = self.send(Method::GET, path, Bytes::new()).await?;
-        let value = serde_json::from_slice(&body).map_err(|error| ApiFailure {
-            status: StatusCode::BAD_GATEWAY,
-            text: format!("failed to decode the API response: {error}"),
-        })?;
-        let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
-        let age = number(AGE.as_str()).map(Duration::from_secs);
-        Ok(ApiAnswer { value, index: number("x-consul-index").unwrap_or_default(), age })
+        decode(&self.call(Method::GET, path, Bytes::new()).await?)
     }
 
-    /// Blocks until the result changes from index `known` or the wait time elapses. Does not block if `known` is
-    /// `None`.
+    /// Like [`Self::get_current`], but falls back to a stale read if there is no leader, and hence no newer write.
+    pub(crate) async fn get_latest<T: DeserializeOwned>(&self, path: ApiTarget) -> Result<ApiAnswer<T>, ApiFailure> {
+        if self.ask_leader().await { self.get_current(path).await } else { self.get(path).await }
+    }
+
+    /// Blocks until the result changes or `wait` elapses. `known` is a page version, which starts with the index. Does
+    /// not block if it is `None`.
     pub(crate) async fn follow<T: DeserializeOwned>(
         &self,
         path: ApiTarget,
         known: Option<&str>,
+        wait: &str,
     ) -> Result<ApiAnswer<T>, ApiFailure> {
-        match known {
-            Some(index) => {
-                let path = path.parameter("index", index).parameter("wait", FOLLOW_WAIT).parameter("stale", "");
-                self.turn.pause(self.get_current(path)).await
+        if let Some(index) = known.and_then(|version| version.split('/').next()) {
+            let blocking = path.clone().parameter("index", index).parameter("wait", wait).parameter("stale", "");
+            if let Some(answer) = self.wait_for(blocking).await? {
+                return Ok(answer);
             }
-            None => self.get(path).await,
         }
+        self.get(path).await
     }
 
-    /// Returns the result, or the default value if the request fails, for example because access is denied.
+    /// Runs a blocking query without holding the render permit. Returns `None` if the datacenter is unavailable, so that
+    /// the page can fall back to cached data.
+    pub(crate) async fn wait_for<T: DeserializeOwned>(
+        &self,
+        path: ApiTarget,
+    ) -> Result<Option<ApiAnswer<T>>, ApiFailure> {
+        let waiting = async {
+            match self.get_current(path).await {
+                Err(failure) if failure.status.is_server_error() => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    Ok(None)
+                }
+                answer => answer.map(Some),
+            }
+        };
+        self.turn.pause(waiting).await
+    }
+
+    /// Returns the result, or the default value if the request fails. Only for details whose absence claims nothing.
     pub(crate) async fn get_or_default<T: DeserializeOwned + Default>(&self, path: ApiTarget) -> T {
         match self.get(path).await {
             Ok(answer) => answer.value,
@@ -154,48 +209,57 @@ impl ApiSession {
         }
     }
 
-    /// Returns whether the datacenter has a leader. An old cached response does not count.
+    /// Returns whether the datacenter has a leader.
     pub(crate) async fn ask_leader(&self) -> bool {
         let answer = self.get::<String>(ApiTarget::new("/v1/status/leader")).await;
-        answer.is_ok_and(|answer| !answer.value.is_empty() && answer.age.is_none_or(|age| age < Duration::from_secs(2)))
+        answer.is_ok_and(|answer| !answer.value.is_empty())
     }
 
     /// Sends a `PUT` request and returns the response body.
     pub(crate) async fn put(&self, path: ApiTarget, body: impl Into<Bytes>) -> Result<Bytes, ApiFailure> {
-        Ok(self.send(Method::PUT, path, body.into()).await?.1)
+        Ok(self.call(Method::PUT, path, body.into()).await?.into_body())
     }
 
-    pub(crate) async fn send(
+    /// Sends a request with a JSON body and decodes the response.
+    pub(crate) async fn send_json<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: ApiTarget,
+        body: &serde_json::Value,
+    ) -> Result<T, ApiFailure> {
+        Ok(decode(&self.call(method, path, body.to_string().into()).await?)?.value)
+    }
+
+    /// Sends a request. Any status but 2xx is a failure.
+    pub(crate) async fn call(
         &self,
         method: Method,
         path: ApiTarget,
         body: Bytes,
-    ) -> Result<(HeaderMap, Bytes), ApiFailure> {
-        let ApiTarget(target) = path.parameter("dc", &self.datacenter);
+    ) -> Result<Response<Bytes>, ApiFailure> {
         let is_read = method == Method::GET;
+        let response = (self.api.answer)(self.build_request(method, path, body)?).await;
+        if is_read { self.accept_read(response) } else { require_success(response) }
+    }
+
+    fn build_request(&self, method: Method, path: ApiTarget, body: Bytes) -> Result<Request<Bytes>, ApiFailure> {
+        self.require_active_login()?;
+        let ApiTarget(target) = path.parameter("dc", &self.datacenter);
         let mut request = Request::new(body);
         *request.method_mut() = method;
-        *request.uri_mut() = target.parse().map_err(|error: http::uri::InvalidUri| ApiFailure {
-            status: StatusCode::BAD_REQUEST,
-            text: error.to_string(),
-        })?;
+        let invalid = |error: http::uri::InvalidUri| ApiFailure::new(StatusCode::BAD_REQUEST, error.to_string());
+        *request.uri_mut() = target.parse().map_err(invalid)?;
         if let Some(token) = &self.token {
             request.headers_mut().insert(TOKEN, token.clone());
         }
-        request.headers_mut().insert(CACHE_CONTROL, STALE_ANSWERS);
         request.headers_mut().insert(USER_AGENT, PROGRAM);
         request.extensions_mut().insert(self.reader);
+        Ok(request)
+    }
+
+    fn accept_read(&self, response: Response<Bytes>) -> Result<Response<Bytes>, ApiFailure> {
         self.require_active_login()?;
-        let (head, body) = (self.api.0)(request).await.into_parts();
-        if is_read {
-            self.require_active_login()?;
-        }
-        if head.status.is_success() {
-            return Ok((head.headers, body));
-        }
-        let text = String::from_utf8_lossy(&body).trim().to_owned();
-        let text = if text.is_empty() { head.status.to_string() } else { text };
-        Err(ApiFailure { status: head.status, text })
+        require_success(response)
     }
 
     /// Fails if the login session has ended, which can happen while a request waits for its body or for a change.
@@ -203,8 +267,33 @@ impl ApiSession {
         if self.login.as_ref().is_none_or(LoginSession::is_active) {
             return Ok(());
         }
-        Err(ApiFailure { status: StatusCode::FORBIDDEN, text: "the session has ended: log in again".to_owned() })
+        Err(ApiFailure::new(StatusCode::FORBIDDEN, "the session has ended: log in again"))
     }
+}
+
+fn require_success(response: Response<Bytes>) -> Result<Response<Bytes>, ApiFailure> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    let text = String::from_utf8_lossy(response.body()).trim().to_owned();
+    Err(ApiFailure::new(status, if text.is_empty() { status.to_string() } else { text }))
+}
+
+/// Decodes a response. The value may borrow from it.
+pub(crate) fn decode<'a, T: Deserialize<'a>>(response: &'a Response<Bytes>) -> Result<ApiAnswer<T>, ApiFailure> {
+    let value = serde_json::from_slice(response.body()).map_err(|error| {
+        ApiFailure::new(StatusCode::BAD_GATEWAY, format!("failed to decode the API response: {error}"))
+    })?;
+    Ok(ApiAnswer { value, index: header_number(response, INDEX).unwrap_or_default(), age: age_of(response) })
+}
+
+fn age_of(response: &Response<Bytes>) -> Option<Duration> {
+    header_number(response, AGE.as_str()).map(Duration::from_secs)
+}
+
+fn header_number(response: &Response<Bytes>, name: &str) -> Option<u64> {
+    response.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use tribune_api::clients::{ClientsBody, ServiceClientBody};
 
 use crate::api::{ApiSession, ApiTarget};
-use crate::components::{counted, lasting};
+use crate::components::{counted, lasting, panel, unavailable};
 use crate::page_request::PageRequest;
 
 const ROUTE: &str = "/v1/tribune/clients";
@@ -19,26 +19,24 @@ pub(crate) async fn rates(api: &ApiSession) -> HashMap<String, f64> {
     all.services.into_iter().map(|service| (service.service, service.per_second)).collect()
 }
 
-/// Returns the clients that query a service.
-pub(crate) async fn of_service(api: &ApiSession, name: &str) -> Vec<ServiceClientBody> {
-    let asked: ClientsBody = api.get_or_default(ApiTarget::new(ROUTE).parameter("service", name)).await;
-    asked.services.into_iter().flat_map(|service| service.clients).collect()
+/// Renders the clients that query a service.
+pub(crate) async fn section(visit: &PageRequest, name: &str) -> Markup {
+    let answer = visit.api.get::<ClientsBody>(ApiTarget::new(ROUTE).parameter("service", name)).await;
+    let body = answer.map_or_else(|failure| unavailable(&failure), |answer| list(visit, &answer.value));
+    panel("Clients", html! {}, body)
 }
 
-/// Renders the clients section of a service page.
-pub(crate) fn section(visit: &PageRequest, clients: &[ServiceClientBody]) -> Markup {
+fn list(visit: &PageRequest, body: &ClientsBody) -> Markup {
+    let clients: Vec<_> = body.services.iter().flat_map(|service| &service.clients).collect();
     html! {
-        section {
-            h2 { "Clients" }
-            @if clients.is_empty() {
-                p.muted { "The servers have received no queries for this service since they started." }
-            } @else {
-                table.list.clients { tbody {
-                    @for client in clients.iter().take(SHOWN_MAX) { (line(visit, client)) }
-                } }
-                @if clients.len() > SHOWN_MAX { p.muted { "… and " (clients.len() - SHOWN_MAX) " more" } }
+        @if clients.is_empty() { p.note { "The servers have recorded no queries since they started." } } @else {
+            table.list {
+                thead { tr { th { "Client" } th.number { "Queries" } } }
+                tbody { @for client in clients.iter().take(SHOWN_MAX) { (line(visit, client)) } }
             }
+            @if clients.len() > SHOWN_MAX { p.note { (clients.len() - SHOWN_MAX) " more" } }
         }
+        @for server in &body.unanswered { p.note { "Not included: " (server) } }
     }
 }
 
@@ -46,9 +44,11 @@ fn line(visit: &PageRequest, client: &ServiceClientBody) -> Markup {
     let rate = rate_text(client.per_second);
     html! {
         tr {
-            td { @if client.program.is_empty() { span.muted { "unnamed" } } @else { (client.program) } }
-            td { code { (client.address) } }
-            td.fill {
+            td {
+                @if client.program.is_empty() { span.muted { "unnamed" } } @else { (client.program) }
+                " " code.muted { (client.address) }
+            }
+            td.number {
                 @if client.waiting > 0 { (counted(client.waiting as usize, "watcher", "watchers")) }
                 @else if !rate.is_empty() { (rate) }
                 @else if let Ok(last) = client.last_asked.parse() { span.muted { (lasting(last, visit.now)) " ago" } }

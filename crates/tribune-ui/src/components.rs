@@ -1,10 +1,13 @@
-//! Components shared by several pages: status icons, durations, health bars and pagination.
+//! Components shared by several pages: status icons, durations, health bars, panels, dialogs and pagination.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use jiff::Timestamp;
 use maud::{Markup, html};
+use tribune_api::summary::{BriefService, MAINTENANCE, ServiceSummary};
 
+use crate::api::ApiFailure;
 use crate::duration_text::{duration_text, elapsed};
 use crate::page_request::PageRequest;
 
@@ -12,6 +15,8 @@ use crate::page_request::PageRequest;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Condition {
     Passing,
+    /// Out of service on purpose, which is not a failure.
+    Maintenance,
     Warning,
     Critical,
 }
@@ -21,6 +26,7 @@ impl Condition {
     pub(crate) fn of_status(status: &str) -> Self {
         match status {
             "passing" => Self::Passing,
+            MAINTENANCE => Self::Maintenance,
             "warning" => Self::Warning,
             _ => Self::Critical,
         }
@@ -29,6 +35,7 @@ impl Condition {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Passing => "passing",
+            Self::Maintenance => MAINTENANCE,
             Self::Warning => "warning",
             Self::Critical => "critical",
         }
@@ -38,36 +45,164 @@ impl Condition {
     pub(crate) fn class(self) -> &'static str {
         match self {
             Self::Passing => "ok",
+            Self::Maintenance => "maint",
             Self::Warning => "warn",
             Self::Critical => "bad",
         }
     }
 
-    /// Renders a dot, a triangle or a cross.
+    /// Renders a dot, a pause sign, a triangle or a cross.
     pub(crate) fn sign(self) -> Markup {
-        let shape = match self {
+        html! { svg.sign.(self.class()) viewBox="0 0 16 16" role="img" aria-label=(self.name()) { (self.shape()) } }
+    }
+
+    /// Renders the sign of a status, or a ring if it is unknown.
+    pub(crate) fn optional_sign(condition: Option<Self>) -> Markup {
+        condition.map_or_else(|| html! { span.sign.unknown role="img" aria-label="unknown" {} }, Self::sign)
+    }
+
+    /// Renders the sign around the origin of an enclosing drawing.
+    pub(crate) fn sign_in_drawing(self) -> Markup {
+        html! { g.sign.(self.class()) { (self.shape()) } }
+    }
+
+    fn shape(self) -> Markup {
+        match self {
             Self::Passing => html! { circle cx="8" cy="8" r="4.5" {} },
+            Self::Maintenance => html! { path d="M4 3h3v10H4zM9 3h3v10H9z" {} },
             Self::Warning => html! { path d="M8 2.5 14 13.5H2z" {} },
             Self::Critical => html! { path d="M3.5 3.5 12.5 12.5M12.5 3.5 3.5 12.5" {} },
-        };
-        html! { svg.sign.(self.class()) viewBox="0 0 16 16" role="img" aria-label=(self.name()) { (shape) } }
+        }
+    }
+
+    /// Returns the status as it follows "is".
+    pub(crate) fn words(self) -> &'static str {
+        if self == Self::Maintenance { "in maintenance" } else { self.name() }
+    }
+
+    /// Returns whether the status is a failure, as opposed to passing or planned.
+    pub(crate) fn is_failure(self) -> bool {
+        self >= Self::Warning
+    }
+
+    /// Renders the status in words, with the time for which it has lasted.
+    pub(crate) fn since(self, words: &str, since: Option<Timestamp>, now: Timestamp) -> Markup {
+        html! { span.state.(self.class()) { (words) @if let Some(since) = since { " for " (lasting(since, now)) } } }
     }
 }
 
-/// Renders a bar that shows the share of instances in each status.
-pub(crate) fn share_bar(passing: usize, warning: usize, critical: usize) -> Markup {
-    const WIDTH: usize = 100;
-    let all = (passing + warning + critical).max(1);
-    // The minimum width keeps one unhealthy instance in a thousand visible.
-    let width = |part: usize| if part == 0 { 0 } else { (part * WIDTH / all).max(3) };
-    let (bad, warn) = (width(critical), width(warning));
-    html! {
-        svg.share viewBox={ "0 0 " (WIDTH) " 6" } preserveAspectRatio="none" aria-hidden="true" {
-            rect.bad width=(bad) height="6" {}
-            rect.warn x=(bad) width=(warn) height="6" {}
-            rect.ok x=(bad + warn) width=(WIDTH.saturating_sub(bad + warn)) height="6" {}
+/// The numbers of a service's instances by status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct StatusCounts {
+    pub(crate) passing: usize,
+    pub(crate) warning: usize,
+    pub(crate) critical: usize,
+    pub(crate) maintenance: usize,
+}
+
+impl From<&BriefService<'_>> for StatusCounts {
+    fn from(&BriefService { passing, warning, critical, maintenance, .. }: &BriefService<'_>) -> Self {
+        Self { passing, warning, critical, maintenance }
+    }
+}
+
+impl StatusCounts {
+    pub(crate) fn of(service: &ServiceSummary) -> Self {
+        Self::from(&BriefService::from(service))
+    }
+
+    pub(crate) fn total(self) -> usize {
+        self.usable() + self.critical + self.maintenance
+    }
+
+    /// Returns the number of instances that DNS returns by default.
+    pub(crate) fn usable(self) -> usize {
+        self.passing + self.warning
+    }
+
+    /// Returns the status of the service as a whole: critical if it is down, and warning if it is degraded.
+    pub(crate) fn condition(self) -> Condition {
+        match self {
+            _ if self.critical > 0 && self.usable() == 0 => Condition::Critical,
+            _ if self.critical + self.warning > 0 => Condition::Warning,
+            _ if self.maintenance > 0 => Condition::Maintenance,
+            _ => Condition::Passing,
         }
     }
+
+    /// Returns [`Self::condition`] in words.
+    pub(crate) fn words(self) -> &'static str {
+        match self.condition() {
+            Condition::Critical => "down",
+            Condition::Warning => "degraded",
+            other => other.words(),
+        }
+    }
+
+    /// Renders a bar that shows the share of instances in each status.
+    pub(crate) fn bar(self) -> Markup {
+        const WIDTH: usize = 100;
+        // The minimum width keeps one unhealthy instance in a thousand visible.
+        let width = |part: usize| if part == 0 { 0 } else { (part * WIDTH / self.total()).max(3) };
+        let (bad, warn, maint) = (width(self.critical), width(self.warning), width(self.maintenance));
+        html! {
+            svg.share viewBox={ "0 0 " (WIDTH) " 6" } preserveAspectRatio="none" aria-hidden="true" {
+                rect.ok width=(WIDTH) height="6" {}
+                @if bad > 0 { rect.bad width=(bad) height="6" {} }
+                @if warn > 0 { rect.warn x=(bad) width=(warn) height="6" {} }
+                @if maint > 0 { rect.maint x=(bad + warn) width=(maint) height="6" {} }
+            }
+        }
+    }
+}
+
+/// Renders a titled box. `aside` goes into the opposite corner of its header.
+pub(crate) fn panel(title: &str, aside: Markup, body: Markup) -> Markup {
+    html! { section.panel { header { h2 { (title) } (aside) } (body) } }
+}
+
+/// Renders a button that opens a dialog with `body`. It needs no script.
+pub(crate) fn dialog(label: &str, id: &str, body: Markup) -> Markup {
+    html! {
+        button popovertarget=(id) { (label) }
+        div.dialog id=(id) popover role="dialog" aria-label=(label) { h2 { (label) } (body) }
+    }
+}
+
+/// Renders the button that closes the dialog `id`.
+pub(crate) fn cancel_button(id: &str) -> Markup {
+    html! { button type="button" popovertarget=(id) popovertargetaction="hide" { "Cancel" } }
+}
+
+/// Renders links that select one value of a query parameter.
+pub(crate) fn choice(visit: &PageRequest, label: &str, name: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+    html! {
+        div.choice role="group" aria-label=(label) {
+            @for (value, text) in options {
+                a href=(visit.link_with(name, value)) aria-current=[(*value == chosen).then_some("true")] { (text) }
+            }
+        }
+    }
+}
+
+/// Renders a text field that filters the page's list as the user types, keeping the parameters in `kept`.
+pub(crate) fn filter_field(visit: &PageRequest, label: &str, kept: &[&str]) -> Markup {
+    html! {
+        input type="search" name="filter" value=[visit.query.get("filter")] placeholder=(label) aria-label=(label)
+            spellcheck="false" data-live;
+        @for name in kept { @if let Some(value) = visit.query.get_non_empty(name) { input type="hidden" name=(name) value=(value); } }
+    }
+}
+
+/// Renders why a part of a page is missing, so that it does not look empty.
+pub(crate) fn unavailable(failure: &ApiFailure) -> Markup {
+    html! { p.note { "Unavailable: " (failure.text) } }
+}
+
+/// Renders key-value pairs with non-empty values.
+pub(crate) fn pairs(pairs: &BTreeMap<String, String>) -> Markup {
+    let set = pairs.iter().filter(|(_, value)| !value.is_empty());
+    html! { dl.pairs { @for (key, value) in set { dt { (key) } dd { code { (value) } } } } }
 }
 
 /// Renders the time elapsed since `since`, with the start time on hover. The script keeps it up to date.
@@ -135,9 +270,9 @@ impl Pages {
         html! {
             @if self.all > self.lines {
                 nav.pages aria-label="Pages" {
-                    @if self.page > 0 { a rel="prev" href=(link(self.page)) { "Previous" } }
+                    @if self.page > 0 { a.button rel="prev" href=(link(self.page)) { "Previous" } }
                     span.muted { (grouped(range.start + 1)) " to " (grouped(range.end)) " of " (grouped(self.all)) }
-                    @if range.end < self.all { a rel="next" href=(link(self.page + 2)) { "Next" } }
+                    @if range.end < self.all { a.button rel="next" href=(link(self.page + 2)) { "Next" } }
                 }
             }
         }
@@ -174,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_single_unhealthy_instance_of_many_has_its_place_in_the_bar() {
-        let bar = share_bar(9_999, 0, 1).into_string();
+        let bar = StatusCounts { passing: 9_999, critical: 1, ..StatusCounts::default() }.bar().into_string();
         assert!(bar.contains(r#"class="bad" width="3""#), "{bar}");
     }
 

@@ -1,28 +1,18 @@
 //! Instances and checks as returned by the health API, and the times at which checks started failing.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
+use maud::{Markup, html};
 use serde::Deserialize;
+use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
 use tribune_api::history::StatusSinceBody;
 
 use crate::api::{ApiSession, ApiTarget};
-use crate::components::{Condition, shortened};
+use crate::components::{Condition, StatusCounts, shortened};
 
 /// ID of the check that reports whether a node's agent is reachable.
 pub(crate) const LIVENESS_CHECK: &str = "serfHealth";
-/// Prefix of an instance's maintenance check ID. The instance ID follows.
-pub(crate) const INSTANCE_MAINTENANCE: &str = "_service_maintenance:";
-
-/// Returns whether the check marks a node or instance as in maintenance.
-pub(crate) fn is_maintenance_check(check_id: &str) -> bool {
-    check_id == "_node_maintenance" || check_id.starts_with(INSTANCE_MAINTENANCE)
-}
-
-/// Returns the operator's reason for maintenance, or an empty string if the notes are the default text.
-fn maintenance_reason(notes: &str) -> &str {
-    if notes.starts_with("Maintenance mode is enabled for this ") { "" } else { notes.trim() }
-}
 
 /// A check of a node or of an instance.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -52,7 +42,7 @@ pub(crate) struct ServiceEntry {
     #[serde(deserialize_with = "null_is_empty")]
     pub(crate) tags: Vec<String>,
     #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) meta: HashMap<String, String>,
+    pub(crate) meta: BTreeMap<String, String>,
 }
 
 /// A node without its services and checks.
@@ -63,8 +53,9 @@ pub(crate) struct NodeEntry {
     pub(crate) id: String,
     pub(crate) node: String,
     pub(crate) address: String,
+    pub(crate) datacenter: String,
     #[serde(deserialize_with = "null_is_empty")]
-    pub(crate) meta: HashMap<String, String>,
+    pub(crate) meta: BTreeMap<String, String>,
 }
 
 /// An instance with its node and the checks of both.
@@ -85,9 +76,27 @@ where
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
+/// Returns the condition that a check with this ID and status stands for.
+pub(crate) fn check_condition(check_id: &str, status: &str) -> Condition {
+    match Condition::of_status(status) {
+        Condition::Critical if is_maintenance_check(check_id) => Condition::Maintenance,
+        other => other,
+    }
+}
+
+/// Returns the condition of an instance or node from those of its checks. During maintenance, failures are expected.
+pub(crate) fn combined_condition(checks: impl Iterator<Item = Condition>) -> Condition {
+    checks.max_by_key(|it| (*it == Condition::Maintenance, *it)).unwrap_or(Condition::Passing)
+}
+
+/// Renders a check's output on one line: the cause first, then what was probed.
+pub(crate) fn cause_line(cause: &FailureCause) -> Markup {
+    html! { code.output { (shortened(&cause.cause)) @if !cause.target.is_empty() { " " span.muted { (shortened(&cause.target)) } } } }
+}
+
 impl CheckEntry {
     pub(crate) fn condition(&self) -> Condition {
-        Condition::of_status(&self.status)
+        check_condition(&self.check_id, &self.status)
     }
 
     /// Returns the display name. Built-in checks get a descriptive one.
@@ -95,7 +104,7 @@ impl CheckEntry {
         match (self.is_liveness(), self.condition()) {
             (true, Condition::Passing) => "Agent is reachable",
             (true, _) => "Agent is unreachable",
-            _ if self.is_maintenance() => "In maintenance",
+            (_, Condition::Maintenance) => "In maintenance",
             _ => &self.name,
         }
     }
@@ -109,27 +118,22 @@ impl CheckEntry {
         }
     }
 
-    /// Returns the first non-blank line of the details, or an empty string.
-    pub(crate) fn first_line(&self) -> &str {
-        self.details().lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default()
-    }
-
-    /// Returns the reason for the status as one truncated line.
-    pub(crate) fn reason(&self) -> String {
-        match self.first_line() {
-            "" => self.title().to_owned(),
-            line => shortened(line),
+    /// Returns the reason for the status, or the check's title if it has no output.
+    pub(crate) fn cause(&self) -> FailureCause {
+        match FailureCause::of(self.details()) {
+            it if it.cause.is_empty() && self.is_maintenance() => {
+                FailureCause { cause: "no reason given".to_owned(), ..it }
+            }
+            it if it.cause.is_empty() => FailureCause { cause: self.title().to_owned(), ..it },
+            it => it,
         }
     }
 
-    /// Returns the severity for display. Maintenance is deliberate, so it counts as a warning.
-    pub(crate) fn urgency(&self) -> Condition {
-        if self.is_maintenance() { Condition::Warning } else { self.condition() }
-    }
-
-    /// Returns the status as a sentence fragment.
-    pub(crate) fn state_words(&self) -> &'static str {
-        if self.is_maintenance() { "in maintenance" } else { self.condition().name() }
+    /// Renders the status with the time for which it has lasted.
+    pub(crate) fn state(&self, since: &FailingSince, now: Timestamp) -> Markup {
+        let condition = self.condition();
+        let words = if self.is_liveness() && condition.is_failure() { "unreachable" } else { condition.words() };
+        condition.since(words, since.of(self), now)
     }
 
     /// Returns whether this is the agent liveness check.
@@ -137,29 +141,49 @@ impl CheckEntry {
         self.check_id == LIVENESS_CHECK
     }
 
-    /// Returns whether this is a node or instance maintenance check.
+    /// Returns whether this check holds its node or instance in maintenance.
     pub(crate) fn is_maintenance(&self) -> bool {
-        is_maintenance_check(&self.check_id)
+        self.condition() == Condition::Maintenance
+    }
+}
+
+/// Groups equal causes, ignoring what was probed, and returns them with their counts, most frequent first.
+pub(crate) fn group_causes<'a>(checks: impl Iterator<Item = &'a CheckEntry>) -> Vec<(FailureCause, usize)> {
+    let mut groups: BTreeMap<String, (FailureCause, usize)> = BTreeMap::new();
+    for cause in checks.map(CheckEntry::cause) {
+        let (known, count) = groups.entry(cause.cause.clone()).or_insert_with(|| (cause.clone(), 0));
+        *count += 1;
+        if known.target != cause.target {
+            known.target.clear();
+        }
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    groups
+}
+
+/// Counts instances by their condition.
+pub(crate) fn count_instances(instances: &[InstanceEntry]) -> StatusCounts {
+    let count = |wanted| instances.iter().filter(|instance| instance.condition() == wanted).count();
+    StatusCounts {
+        passing: count(Condition::Passing),
+        warning: count(Condition::Warning),
+        critical: count(Condition::Critical),
+        maintenance: count(Condition::Maintenance),
     }
 }
 
 impl InstanceEntry {
-    /// Returns the status of the worst check.
     pub(crate) fn condition(&self) -> Condition {
-        self.checks.iter().map(CheckEntry::condition).max().unwrap_or(Condition::Passing)
+        combined_condition(self.checks.iter().map(CheckEntry::condition))
     }
 
-    /// Returns the severity for display, which is lower for an instance in maintenance.
-    pub(crate) fn urgency(&self) -> Condition {
-        self.worst_check().map_or(Condition::Passing, CheckEntry::urgency)
-    }
-
-    /// Returns the failing check that best explains why the instance is unhealthy.
-    pub(crate) fn worst_check(&self) -> Option<&CheckEntry> {
-        let unhealthy = self.checks.iter().filter(|check| check.condition() != Condition::Passing);
-        unhealthy.max_by_key(|check| {
-            (check.condition(), check.is_maintenance(), check.is_liveness(), !check.output.is_empty())
-        })
+    /// Returns the check that best explains why the instance is not passing. Of several, it is the one that failed
+    /// first: a node that dies later is not the cause.
+    pub(crate) fn worst_check(&self, since: &FailingSince) -> Option<&CheckEntry> {
+        let condition = Some(self.condition()).filter(|it| *it != Condition::Passing)?;
+        let worst = self.checks.iter().filter(|check| check.condition() == condition);
+        worst.min_by_key(|check| (since.of(check), !check.is_liveness(), check.output.is_empty()))
     }
 
     /// Returns the instance's address, falling back to the node's.
@@ -169,13 +193,25 @@ impl InstanceEntry {
 
     /// Returns the address that clients connect to, including the port if there is one.
     pub(crate) fn address(&self) -> String {
-        let own = self.address_without_port();
-        match (self.service.port, own.contains(':')) {
-            (0, _) => own.to_owned(),
-            (port, true) => format!("[{own}]:{port}"),
-            (port, false) => format!("{own}:{port}"),
-        }
+        host_and_port(self.address_without_port(), self.service.port)
     }
+}
+
+/// Formats an address with its port, if it has one.
+pub(crate) fn host_and_port(host: &str, port: u16) -> String {
+    match (port, host.contains(':')) {
+        (0, _) => host.to_owned(),
+        (port, true) => format!("[{host}]:{port}"),
+        (port, false) => format!("{host}:{port}"),
+    }
+}
+
+/// Returns the warning and critical checks of a datacenter, critical ones first.
+pub(crate) async fn failing_checks(api: &ApiSession) -> Vec<CheckEntry> {
+    let state = |status| api.get_or_default::<Vec<CheckEntry>>(ApiTarget::new("/v1/health/state").segment(status));
+    let (mut critical, warning) = tokio::join!(state("critical"), state("warning"));
+    critical.extend(warning);
+    critical
 }
 
 /// The time of each failing check's last status change, keyed by node and check ID.

@@ -8,8 +8,8 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Pages, copyable, counted};
+use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT, escape};
+use crate::components::{Pages, cancel_button, copyable, counted, dialog, shell_word};
 use crate::key::{self, KeyEntry};
 use crate::layout::{Content, Tab};
 use crate::page_request::{PageRequest, see_other};
@@ -45,8 +45,8 @@ async fn folder(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure
     let path = ApiTarget::new("/v1/kv").segment(prefix).parameter("keys", "");
     let path = if searched.is_some() { path } else { path.parameter("separator", "/") };
     let answer = match visit.known.as_deref() {
-        None => visit.api.get_current::<Vec<String>>(path).await,
-        known => visit.api.follow(path, known).await,
+        None => visit.api.get_latest::<Vec<String>>(path).await,
+        known => visit.api.follow(path, known, FOLLOW_WAIT).await,
     };
     // The API returns 404 for an empty prefix.
     let (names, version) = match answer {
@@ -64,14 +64,17 @@ async fn folder(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure
         div.heading {
             h1 { @if prefix.is_empty() { "Keys" } @else { (key::last_part(prefix)) } }
             p.muted { (counted(names.len(), "entry", "entries")) @if searched.is_some() { " found" } }
+            div.buttons { (actions(visit, prefix, &names).await) }
         }
         (search_form(visit))
         @if names.is_empty() { (nothing(visit, prefix, searched).await) }
         @else {
-            table.list { tbody { @for name in &names[pages.range()] { (line(visit, prefix, name)) } } }
+            section.panel { table.list {
+                thead { tr { th { "Name" } } }
+                tbody { @for name in &names[pages.range()] { (line(visit, prefix, name)) } }
+            } }
             (pages.links(visit))
         }
-        (actions(visit, prefix))
     };
     let content = Content::new(Tab::Keys, if prefix.is_empty() { "Keys" } else { prefix }, body);
     Ok(match version {
@@ -82,7 +85,7 @@ async fn folder(visit: &PageRequest, prefix: &str) -> Result<Content, ApiFailure
 
 /// Renders the empty state: no search results, no keys, or no permission to read them.
 async fn nothing(visit: &PageRequest, prefix: &str, searched: Option<&str>) -> Markup {
-    let is_open = matches!(Reader::find(&visit.api).await, Reader::Everybody);
+    let is_open = matches!(Reader::find(&visit.own_api()).await, Reader::Everybody);
     html! {
         section.empty {
             @if let Some(text) = searched {
@@ -94,7 +97,7 @@ async fn nothing(visit: &PageRequest, prefix: &str, searched: Option<&str>) -> M
             } @else {
                 h2 { "No keys yet" }
                 p { "Create one with:" }
-                (copyable(&format!("tribune kv put {prefix}name value")))
+                (copyable(&format!("tribune kv put {} value", shell_word(&format!("{prefix}name")))))
             }
             @if !is_open { p.muted { "Keys that your token cannot read are not shown." } }
         }
@@ -129,38 +132,40 @@ fn line(visit: &PageRequest, prefix: &str, name: &str) -> Markup {
     let shown = name.strip_prefix(prefix).unwrap_or(name);
     html! {
         tr data-key={ "key " (name) } {
-            td.sign-column { @if name.ends_with('/') { span.folder role="img" aria-label="Folder" {} } }
-            td.rest { a.row-link href=(visit.link_below("kv", name)) { (shown) } }
+            td.name {
+                @if name.ends_with('/') { span.sign.folder role="img" aria-label="Folder" {} } @else { span.sign aria-hidden="true" {} }
+                a.row-link href=(visit.link_below("kv", name)) { (shown) }
+            }
         }
     }
 }
 
-fn actions(visit: &PageRequest, prefix: &str) -> Markup {
-    html! {
-        section.actions {
-            details {
-                summary { "New key" }
-                form method="post" action=(visit.link(&["kv-open"])) {
-                    (visit.form_token.field())
-                    input type="hidden" name="prefix" value=(prefix);
-                    label { "Name, relative to " code { @if prefix.is_empty() { "/" } @else { (prefix) } }
-                        input name="name" required spellcheck="false" placeholder="folder/name";
-                    }
-                    button { "Continue" }
-                }
+/// Renders the export link, and the dialogs that write if the user may write the folder or one of its first entries.
+async fn actions(visit: &PageRequest, prefix: &str, names: &[String]) -> Markup {
+    const ENTRIES_CHECKED: usize = 32;
+    let checked: Vec<_> = [prefix].into_iter().chain(names.iter().take(ENTRIES_CHECKED).map(String::as_str)).collect();
+    let may_write = !visit.api.may_write_each("key", &checked).await.is_empty();
+    let create = html! {
+        form method="post" action=(visit.link(&["kv-open"])) {
+            (visit.form_token.field())
+            input type="hidden" name="prefix" value=(prefix);
+            label {
+                "Name, relative to " code { @if prefix.is_empty() { "/" } @else { (prefix) } }
+                input name="name" required spellcheck="false" placeholder="folder/name";
             }
-            details {
-                summary { "Export and import" }
-                p { a download href={ (visit.link(&["kv-export"])) "?prefix=" (crate::api::escape(prefix)) } { "Export as JSON" } }
-                form method="post" action=(visit.link(&["kv-import"])) {
-                    (visit.form_token.field())
-                    label { "JSON from this page or from consul kv export"
-                        textarea name="keys" rows="6" required spellcheck="false" {}
-                    }
-                    button { "Import and overwrite existing keys" }
-                }
-            }
+            div.buttons { button.primary { "Continue" } (cancel_button("create")) }
         }
+    };
+    let import = html! {
+        form method="post" action=(visit.link(&["kv-import"])) {
+            (visit.form_token.field())
+            label { "JSON from Export or from consul kv export" textarea name="keys" rows="8" required spellcheck="false" {} }
+            div.buttons { button.danger { "Import and overwrite" } (cancel_button("import")) }
+        }
+    };
+    html! {
+        @if may_write { (dialog("New key", "create", create)) (dialog("Import", "import", import)) }
+        a.button download href={ (visit.link(&["kv-export"])) "?prefix=" (escape(prefix)) } { "Export" }
     }
 }
 
@@ -210,10 +215,7 @@ pub(crate) async fn import(visit: PageRequest, body: Bytes) -> Response {
             let operations: Vec<_> = part.iter().map(write).collect();
             visit.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await?;
         }
-        Ok(())
+        Ok(visit.link(&["kv"]))
     };
-    match done.await {
-        Ok(()) => see_other(&visit.link(&["kv"])),
-        Err(failure) => visit.respond(Err(failure)).await,
-    }
+    visit.redirect(done.await).await
 }

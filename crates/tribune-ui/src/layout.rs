@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use axum::response::Response;
 use http::StatusCode;
+use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use tribune_api::agent::ProvisionalSummary;
 
-use crate::api::ApiFailure;
+use crate::api::{ApiFailure, CURRENT_AGE_MAX};
 use crate::assets::asset_path;
-use crate::duration_text::duration_text;
+use crate::components::{Condition, lasting};
+use crate::duration_text::{duration_text, elapsed};
+use crate::federation::FederationState;
 use crate::page_request::PageRequest;
 use crate::session::Reader;
-
-/// A response older than this was served from the cache because its datacenter is unreachable.
-const CURRENT_AGE_MAX: Duration = Duration::from_secs(15);
 
 const NOT_LOGGED_IN: &str = "You are not logged in";
 
@@ -45,42 +45,79 @@ impl Content {
 
     /// Makes the browser refresh the page every few seconds.
     pub(crate) fn polled(self) -> Self {
-        Self { is_polled: true, ..self }
+        Self { is_polled: true, version: None, ..self }
+    }
+
+    /// Makes the browser poll instead of block while `is_incomplete`.
+    pub(crate) fn polled_if(self, is_incomplete: bool) -> Self {
+        if is_incomplete { self.polled() } else { self }
+    }
+
+    /// Makes a live page poll, because blocking queries to its datacenter would fail.
+    pub(crate) fn without_blocking(self) -> Self {
+        let is_live = self.version.is_some();
+        self.polled_if(is_live)
+    }
+
+    /// Returns whether the data is too old to pass as current.
+    pub(crate) fn is_cached(&self) -> bool {
+        self.age > Some(CURRENT_AGE_MAX)
     }
 }
 
 /// The data that the shared layout needs.
 #[derive(Debug)]
 pub(crate) struct Surroundings {
-    /// All datacenters, nearest first.
-    pub(crate) datacenters: Vec<String>,
+    pub(crate) federation: FederationState,
+    /// Whether the agent's own datacenter has a leader.
     pub(crate) has_leader: bool,
     /// The servers with a provisional catalog, by name. Only looked up without a leader.
     pub(crate) provisional: Vec<(String, ProvisionalSummary)>,
     pub(crate) reader: Reader,
 }
 
-/// The top-level navigation tabs.
+/// The entries of the navigation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Overview,
     Services,
     Nodes,
     Keys,
+    Sessions,
+    Queries,
     History,
     Servers,
     Access,
+    Matrix,
+    Datacenters,
     None,
 }
 
-const TABS: [(Tab, &str, &[&str]); 7] = [
-    (Tab::Overview, "Overview", &[]),
-    (Tab::Services, "Services", &["services"]),
-    (Tab::Nodes, "Nodes", &["nodes"]),
-    (Tab::Keys, "Keys", &["kv"]),
-    (Tab::History, "History", &["history"]),
-    (Tab::Servers, "Servers", &["servers"]),
-    (Tab::Access, "Access", &["access"]),
+/// A navigation entry: its label, its path below the datacenter, and the outline of its 16-pixel icon.
+type NavigationEntry = (Tab, &'static str, &'static [&'static str], &'static str);
+
+/// The pages about one datacenter.
+pub(crate) const SECTIONS: [NavigationEntry; 9] = [
+    (Tab::Overview, "Overview", &[], "M1.5 8h3l2-5 3 10 2-5h3"),
+    (Tab::Services, "Services", &["services"], "M8 1.5 14 5v6l-6 3.5L2 11V5zM2 5l6 3.5L14 5M8 8.5v6"),
+    (Tab::Nodes, "Nodes", &["nodes"], "M2 3h12v8H2zM5.5 14h5M8 11v3"),
+    (Tab::Keys, "Keys", &["kv"], "M2 3h4.5l1.5 2h6v8H2z"),
+    (Tab::Sessions, "Sessions", &["sessions"], "M3 7h10v7H3zM5.5 7V4.5a2.5 2.5 0 0 1 5 0V7"),
+    (Tab::Queries, "Queries", &["queries"], "M2 3h12L9.5 8.5V14l-3-1.5v-4z"),
+    (Tab::History, "History", &["history"], "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M8 4.5V8l2.5 1.5"),
+    (Tab::Servers, "Servers", &["servers"], "M2 2.5h12V7H2zM2 9h12v4.5H2zM4.5 4.8h1M4.5 11.3h1"),
+    (Tab::Access, "Access", &["access"], "M8 1.5 13.5 3.5V8c0 3-2 5.2-5.5 6.5C4.5 13.2 2.5 11 2.5 8V3.5z"),
+];
+
+/// The pages about all datacenters.
+pub(crate) const FEDERATION_SECTIONS: [NavigationEntry; 2] = [
+    (Tab::Matrix, "All services", &["federation"], "M2 2h12v12H2zM2 6h12M2 10h12M6 2v12M10 2v12"),
+    (
+        Tab::Datacenters,
+        "Datacenters",
+        &["datacenters"],
+        "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M2 8h12M8 2c-3.3 3-3.3 9 0 12 3.3-3 3.3-9 0-12",
+    ),
 ];
 
 /// Renders the complete HTML document.
@@ -98,11 +135,12 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surround
                 link rel="stylesheet" href={ (base) (asset_path("style.css")) };
                 script src={ (base) (asset_path("live.js")) } defer {}
             }
-            body data-now=(visit.now) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
+            body data-now=(Timestamp::now()) data-version=[&content.version] data-polled=[content.is_polled.then_some("")] {
                 a.skip href="#main" { "Skip to content" }
-                (header(visit, content.tab, around))
+                (header(visit, around))
+                (navigation(visit, content.tab, around))
                 main #main {
-                    (notices(visit, content.age, around))
+                    (notices(visit, content, around))
                     (content.body)
                 }
                 (key_help())
@@ -111,36 +149,52 @@ pub(crate) fn document(visit: &PageRequest, content: &Content, around: &Surround
     }
 }
 
-fn header(visit: &PageRequest, open: Tab, around: &Surroundings) -> Markup {
+fn header(visit: &PageRequest, around: &Surroundings) -> Markup {
     html! {
         header.top {
-            div.bar {
-                a.brand href=(visit.link(&[])) { (mark()) "Tribune" }
-                (datacenter_menu(visit, &around.datacenters))
-                form.search role="search" action=(visit.link(&["search"])) {
-                    input type="search" name="q" placeholder="Service, node, address, key" aria-label="Search"
-                        value=[visit.query.get("q")] autocomplete="off" spellcheck="false";
-                    kbd aria-hidden="true" { "/" }
-                }
-                (reader_link(visit, &around.reader))
+            a.brand href=(visit.link(&[])) aria-label="Tribune" { (mark()) span { "Tribune" } }
+            (datacenter_menu(visit, &around.federation))
+            form.search role="search" action=(visit.link(&["search"])) {
+                input type="search" name="q" placeholder="Search" aria-label="Search all datacenters"
+                    value=[visit.query.get("q")] autocomplete="off" spellcheck="false";
+                kbd aria-hidden="true" { "/" }
             }
-            nav.tabs aria-label="Sections" {
-                @for (tab, name, path) in TABS {
-                    a href=(visit.link(path)) aria-current=[(tab == open).then_some("page")] { (name) }
-                }
-            }
+            button.open-navigation popovertarget="navigation" aria-label="Menu" { (icon("M2 4h12M2 8h12M2 12h12")) }
         }
     }
 }
 
+/// Renders the sidebar. On small screens it is a popover, which needs no script.
+fn navigation(visit: &PageRequest, open: Tab, around: &Surroundings) -> Markup {
+    let links = |entries: &[NavigationEntry]| {
+        html! {
+            @for (tab, name, path, outline) in entries {
+                a href=(visit.link(path)) aria-current=[(*tab == open).then_some("page")] { (icon(outline)) (name) }
+            }
+        }
+    };
+    html! {
+        nav #navigation popover aria-label="Sections" {
+            @if around.federation.is_federated() { p { "Federation" } (links(&FEDERATION_SECTIONS)) }
+            p { "Datacenter " (visit.api.datacenter) }
+            div.sections { (links(&SECTIONS)) }
+            (reader_link(visit, &around.reader))
+        }
+    }
+}
+
+fn icon(outline: &str) -> Markup {
+    html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(outline) {} } }
+}
+
 /// Renders the current user as a link to the login page. Renders nothing if ACLs are disabled.
 fn reader_link(visit: &PageRequest, reader: &Reader) -> Markup {
-    let login = visit.login_link();
+    let (login, person) = (visit.login_link(), icon("M11 5a3 3 0 1 1-6 0 3 3 0 0 1 6 0M2.5 14c1-5 10-5 11 0"));
     html! {
         @match reader {
             Reader::Everybody => "",
-            Reader::Anonymous => a.reader href=(login) { "Log in" },
-            Reader::Named(name) => a.reader href=(login) title="Your token" { (name) },
+            Reader::Anonymous => a.reader href=(login) { (person) "Log in" },
+            Reader::Named(name) => a.reader href=(login) title="Your token" { (person) span { (name) } },
         }
     }
 }
@@ -156,17 +210,18 @@ fn mark() -> Markup {
     }
 }
 
-/// Renders the datacenter switcher.
-fn datacenter_menu(visit: &PageRequest, datacenters: &[String]) -> Markup {
+/// Renders the datacenter switcher, whose links lead to the same page.
+fn datacenter_menu(visit: &PageRequest, federation: &FederationState) -> Markup {
     let current = &visit.api.datacenter;
     html! {
         details.menu {
-            summary aria-label={ "Datacenter " (current) } { (current) }
+            summary.button aria-label={ "Datacenter " (current) } { (current) }
             ul {
-                @for datacenter in datacenters {
+                @for datacenter in federation.members() {
+                    @let name = &datacenter.name;
                     li {
-                        a href=(visit.link_in(datacenter, &[])) aria-current=[(datacenter == current).then_some("true")] {
-                            (datacenter)
+                        a href=(visit.link_elsewhere(name)) aria-current=[(name == current).then_some("true")] {
+                            (name) @if datacenter.is_cut_off() { " " span.bad { (datacenter.state) } }
                         }
                     }
                 }
@@ -176,21 +231,31 @@ fn datacenter_menu(visit: &PageRequest, datacenters: &[String]) -> Markup {
 }
 
 /// Renders a warning if the page's data may be stale.
-fn notices(visit: &PageRequest, age: Option<Duration>, around: &Surroundings) -> Markup {
-    let age = age.filter(|age| *age > CURRENT_AGE_MAX);
+fn notices(visit: &PageRequest, content: &Content, around: &Surroundings) -> Markup {
+    let name = &visit.api.datacenter;
+    let cut_off = around.federation.datacenter(name).filter(|it| it.is_cut_off());
+    let is_about_all = matches!(content.tab, Tab::Matrix | Tab::Datacenters);
     html! {
-        @if let Some(age) = age {
+        @if (cut_off.is_some() && !is_about_all) || content.is_cached() {
             p.notice.warn role="status" {
-                strong { (visit.api.datacenter) " is unreachable. " }
-                "Showing cached data from " (duration_text(age)) " ago."
+                (Condition::Warning.sign())
+                strong {
+                    (name) " "
+                    @match cut_off.and_then(|it| Some((it, it.since.parse().ok()?))) {
+                        Some((it, since)) => { "has been " (it.state) " for " (lasting(since, visit.now)) ". " },
+                        None => "is not responding. ",
+                    }
+                }
+                @if let Some(age) = content.age { "Showing cached data from " (duration_text(age)) " ago." }
             }
         } @else if !around.has_leader && !visit.api.is_remote {
             p.notice.bad role="status" {
+                (Condition::Critical.sign())
                 strong { "No leader. " }
                 "Reads may be stale, and writes fail until a quorum of servers is available."
                 @for (server, catalog) in &around.provisional {
                     " " (server) " has kept discovery current in a provisional catalog for "
-                    (duration_text(Duration::try_from(visit.now.duration_since(catalog.since)).unwrap_or_default()))
+                    (duration_text(elapsed(catalog.since, visit.now)))
                     " (nodes that differ: " (catalog.differing_nodes) ")."
                 }
             }
@@ -203,7 +268,7 @@ fn key_help() -> Markup {
         ("/", "search"),
         ("j  k", "next or previous row"),
         ("Enter", "open the selected row"),
-        ("1 – 7", "switch section"),
+        ("1 – 9", "switch section"),
         ("u", "go up one level"),
         ("?", "show this help"),
     ];
@@ -224,7 +289,7 @@ fn key_help() -> Markup {
 /// Renders a login prompt in place of an empty service list. Every datacenter has services, so an empty list means that
 /// the user cannot read them. Returns `None` if ACLs are disabled.
 pub(crate) async fn unreadable(visit: &PageRequest) -> Option<Markup> {
-    let (title, advice) = match Reader::find(&visit.api).await {
+    let (title, advice) = match Reader::find(&visit.own_api()).await {
         Reader::Everybody => return None,
         Reader::Anonymous => (NOT_LOGGED_IN, "Anonymous users have no read access here. Log in with an ACL token."),
         Reader::Named(_) => ("Your token has no read access here", "Log in with a token whose policies grant it."),
@@ -237,7 +302,8 @@ fn login_button(visit: &PageRequest) -> Markup {
 }
 
 /// Renders an error page that states the problem and the next step.
-pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure) -> Content {
+pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure, is_cut_off: bool) -> Content {
+    let is_transient = failure.status.is_server_error() && !visit.is_submission;
     let (title, advice) = match failure.status {
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED if visit.api.token.is_none() => {
             (NOT_LOGGED_IN, "This page requires an ACL token with read access.")
@@ -246,14 +312,16 @@ pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure) -> Content {
             ("Access denied", "Log in with a token that has the required permission.")
         }
         StatusCode::NOT_FOUND => ("Not found", "It may have been removed, or it may be in another datacenter."),
-        StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE => {
-            ("Temporarily unavailable", "This page retries automatically.")
+        _ if is_transient && is_cut_off => {
+            ("No cached data", "This agent has no copy of this page. It loads as soon as the datacenter is back.")
         }
+        _ if is_transient => ("Temporarily unavailable", "This page retries automatically."),
+        status if status.is_server_error() => ("Request failed", "Check whether it took effect before you try again."),
         _ => ("Request failed", "Go back and try again."),
     };
     let is_refused = matches!(failure.status, StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED);
     let body = html! {
-        section.empty data-retry=[failure.status.is_server_error().then_some("")] {
+        section.empty data-retry=[is_transient.then_some("")] {
             h1 { (title) }
             p { (advice) }
             p.muted { code { (failure.text) } }
@@ -264,6 +332,5 @@ pub(crate) fn failure(visit: &PageRequest, failure: &ApiFailure) -> Content {
 }
 
 pub(crate) async fn not_found(visit: PageRequest) -> Response {
-    let text = "page not found".to_owned();
-    visit.respond(Err(ApiFailure { status: StatusCode::NOT_FOUND, text })).await
+    visit.respond(Err(ApiFailure::new(StatusCode::NOT_FOUND, "page not found"))).await
 }

@@ -11,6 +11,7 @@
 
 mod api;
 mod duration_text;
+mod permissions;
 
 mod assets;
 mod login_sessions;
@@ -19,21 +20,27 @@ mod render_limit;
 mod session;
 
 mod components;
+mod difference;
 mod layout;
 
 mod clients;
 mod health;
 mod history;
+mod timeline;
 
+mod federation;
 mod overview;
 mod service;
 mod services;
 
+mod maintenance;
 mod node;
 mod nodes;
 
 mod key;
 mod keys;
+mod locks;
+mod queries;
 
 mod access;
 mod search;
@@ -98,9 +105,11 @@ pub fn router(api: Api, config: Config) -> Router {
         .route("/login", get(session::show_login).post(session::log_in))
         .route("/logout", post(session::log_out))
         .route("/{dc}", get(overview::show))
+        .route("/{dc}/federation", get(federation::matrix::show))
+        .route("/{dc}/datacenters", get(federation::datacenters::show))
+        .route("/{dc}/maintenance", get(maintenance::show).post(maintenance::submit))
         .route("/{dc}/services", get(services::show))
         .route("/{dc}/services/{name}", get(service::show))
-        .route("/{dc}/services/{name}/maintenance", post(service::set_maintenance))
         .route("/{dc}/services/{name}/checks", post(service::run_checks_now))
         .route("/{dc}/services/{name}/{tab}", get(page_request::redirect_up))
         .route("/{dc}/nodes", get(nodes::show))
@@ -110,16 +119,16 @@ pub fn router(api: Api, config: Config) -> Router {
         .route("/{dc}/kv", get(keys::show))
         .route("/{dc}/kv/{*name}", get(keys::show))
         .route("/{dc}/kv-open", post(keys::open))
-        .route("/{dc}/kv-save/{*name}", post(key::save))
-        .route("/{dc}/kv-copy/{*name}", post(key::copy))
-        .route("/{dc}/kv-delete/{*name}", post(key::delete))
+        .route("/{dc}/kv-save/{*name}", post(key::edit::save))
+        .route("/{dc}/kv-copy/{*name}", post(key::edit::copy))
+        .route("/{dc}/kv-delete/{*name}", post(key::edit::delete))
         .route("/{dc}/kv-export", get(keys::export))
         .route("/{dc}/kv-import", post(keys::import))
         .route("/{dc}/history", get(history::show))
         .route("/{dc}/servers", get(servers::show))
-        .route("/{dc}/access", get(access::show))
-        .route("/{dc}/access/{id}", get(access::show_policy).post(access::save_policy))
-        .route("/{dc}/access-why", post(access::explain))
+        .route("/{dc}/sessions", get(locks::show))
+        .route("/{dc}/queries", get(queries::show))
+        .merge(access::routes())
         .route("/{dc}/search", get(search::show))
         .fallback(layout::not_found)
         .with_state(site.clone());

@@ -1,4 +1,4 @@
-//! The node page: its service instances and checks.
+//! The node page: its checks, its service instances and their past.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,54 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tribune_api::agent::MemberBody;
 
-use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, counted, lasting, tag_list};
-use crate::health::{CheckEntry, FailingSince, InstanceEntry, NodeEntry, ServiceEntry, null_is_empty};
-use crate::history;
+use crate::api::{ApiAnswer, ApiFailure, ApiTarget};
+use crate::components::{Condition, cancel_button, counted, dialog, pairs, panel, tag_list};
+use crate::federation::{self, REFRESH_WAIT};
+use crate::health::{
+    CheckEntry, FailingSince, InstanceEntry, NodeEntry, ServiceEntry, combined_condition, null_is_empty,
+};
 use crate::layout::{Content, Tab};
-use crate::page_request::{PageRequest, see_other};
-use crate::service::check_list;
+use crate::page_request::PageRequest;
+use crate::service::{check_list, instance_state};
+use crate::timeline::StateTimeline;
+use crate::{history, maintenance};
 
-/// A node with its service instances.
+/// A node with its service instances by ID, as the catalog returns it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct NodeContent {
+pub(crate) struct NodeContent {
     node: NodeEntry,
     #[serde(deserialize_with = "null_is_empty")]
-    services: BTreeMap<String, ServiceEntry>,
+    pub(crate) services: BTreeMap<String, ServiceEntry>,
+}
+
+/// A node with everything on it.
+pub(crate) struct NodeDetails {
+    node: NodeEntry,
+    /// The checks of the node and of its instances, worst first.
+    pub(crate) checks: Vec<CheckEntry>,
+    pub(crate) instances: Vec<InstanceEntry>,
+}
+
+impl NodeDetails {
+    /// Reads a node, after waiting for a change if the page version is `known`.
+    pub(crate) async fn load(
+        visit: &PageRequest,
+        name: &str,
+        known: Option<&str>,
+    ) -> Result<ApiAnswer<Self>, ApiFailure> {
+        let path = ApiTarget::new("/v1/health/node").segment(name);
+        let checks = visit.api.follow::<Vec<CheckEntry>>(path, known, REFRESH_WAIT).await?;
+        let found = visit.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
+        let Some(NodeContent { node, services }) = found.value else {
+            let text = format!("datacenter {} has no node {name} visible to your token", visit.api.datacenter);
+            return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
+        };
+        Ok(checks.map(|mut checks| {
+            checks.sort_by_key(|check| std::cmp::Reverse(check.condition()));
+            Self { instances: instances(&node, services, &checks), node, checks }
+        }))
+    }
 }
 
 pub(crate) async fn show(visit: PageRequest) -> Response {
@@ -33,47 +66,43 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
-    let path = ApiTarget::new("/v1/health/node").segment(name);
-    let checks = visit.api.follow::<Vec<CheckEntry>>(path, visit.known.as_deref()).await?;
-    let found = visit.api.get::<Option<NodeContent>>(ApiTarget::new("/v1/catalog/node").segment(name)).await?;
-    let Some(NodeContent { node, services }) = found.value else {
-        let text = format!("datacenter {} has no node {name} visible to your token", visit.api.datacenter);
-        return Err(ApiFailure { status: StatusCode::NOT_FOUND, text });
-    };
-    let about = [("node", name)];
-    let (since, changes) = tokio::join!(FailingSince::load(&visit.api), history::recent(visit, &about));
-    let (index, age) = (checks.index, checks.age);
-    let mut checks = checks.value;
-    checks.sort_by_key(|check| std::cmp::Reverse(check.condition()));
-    let worst = checks.first().map_or(Condition::Passing, CheckEntry::condition);
+    let ApiAnswer { value, index, age } = NodeDetails::load(visit, name, visit.known.as_deref()).await?;
+    let (visit, NodeDetails { node, checks, instances }) = (&visit.after_wait(), value);
+    let since = FailingSince::load(&visit.api).await;
     let own: Vec<_> = checks.iter().filter(|check| check.service_id.is_empty()).cloned().collect();
-    let removable = Removable::of(&own);
-    let is_ill = own.first().is_some_and(|check| check.condition() == Condition::Critical);
-    let instances = instances(&node, services, &checks);
+    let mut services: Vec<_> = instances.iter().map(|instance| instance.service.service.as_str()).collect();
+    services.sort_unstable();
+    services.dedup();
+    let (timeline, may_write, writable, removal) = tokio::join!(
+        StateTimeline::of_node(visit, checks.iter().filter_map(|check| since.of(check)).min()),
+        visit.api.may_write("node", name),
+        visit.api.may_write_each("service", &services),
+        removal(visit, &own, instances.len()),
+    );
+    let of_node = combined_condition(own.iter().map(CheckEntry::condition));
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["nodes"])) { "Nodes" } }
         div.heading {
-            h1 { (worst.sign()) (node.node) }
+            h1 { (instances.iter().map(InstanceEntry::condition).fold(of_node, Ord::max).sign()) (node.node) }
             p.muted { code { (node.address) } " · " (counted(instances.len(), "instance", "instances")) }
+            div.buttons { @if may_write { (maintenance::node_button(visit, name, &own)) } (removal) }
         }
-        @if removable == Some(Removable::AgentIsGone) {
-            div.notice.bad { p { strong { "This node's agent is not responding." } } (remove_for_good(visit, &node.node, instances.len())) }
+        @if Removable::of(&own) == Some(Removable::AgentIsGone) && of_node != Condition::Maintenance {
+            p.notice.bad { (Condition::Critical.sign()) strong { "This node's agent is not responding." } }
         }
-        section {
-            h2 { "Node checks" }
-            @if own.is_empty() { p.muted { "No node checks." } } @else { (check_list(&own, &since, visit)) }
-            @if removable == Some(Removable::HasNoAgent) {
-                details open[is_ill] {
-                    summary { "This node has no agent and stays registered until it is removed" }
-                    (remove_for_good(visit, &node.node, instances.len()))
-                }
+        div.columns {
+            div { (instance_table(visit, &instances, &since, &writable)) (timeline.section(visit, &instances)) }
+            aside {
+                (panel("Node checks", html! {}, html! {
+                    @if own.is_empty() { p.note { "None. This node has no agent." } } @else { div.padded { (check_list(&own, &since, visit)) } }
+                }))
+                @if node.meta.values().any(|value| !value.is_empty()) { (panel("Metadata", html! {}, html! { div.padded { (pairs(&node.meta)) } })) }
+                (history::section(visit, &timeline.page, &[("node", name)]))
             }
         }
-        section { h2 { "Instances" } (instance_table(visit, &instances, &since)) }
-        (metadata(&node))
-        (history::section(visit, &changes, &about))
     };
-    Ok(Content::new(Tab::Nodes, name, body).following(index, age))
+    let version = format!("{index}/{}", federation::refresh_period());
+    Ok(Content::new(Tab::Nodes, name, body).following(version, age).polled_if(timeline.lags_behind(index)))
 }
 
 /// Returns the node's instances, worst first. Each includes the node's checks, because it fails when the node does.
@@ -89,71 +118,30 @@ fn instances(node: &NodeEntry, services: BTreeMap<String, ServiceEntry>, checks:
     instances
 }
 
-fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
-    html! {
-        @if instances.is_empty() { p.muted { "No service instances." } } @else {
-            table.list.stacked {
-                tbody { @for instance in instances { (instance_line(visit, instance, since)) } }
+/// Renders the instances. `writable` names the services whose maintenance the user may change.
+fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, writable: &[&str]) -> Markup {
+    let line = |instance: &InstanceEntry| {
+        let service = &instance.service;
+        let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
+        html! {
+            tr data-key={ "instance " (service.id) } {
+                td.name {
+                    (instance.condition().sign()) a.row-link href=(visit.link(&["services", &service.service])) { (service.id) }
+                    div { (tag_list(&service.tags)) }
+                }
+                td.one-piece { code.muted { (instance.address()) } }
+                td.fill { details { summary { (instance_state(visit, instance, since)) } (check_list(&own, since, visit)) (pairs(&service.meta)) } }
+                td.action { @if writable.contains(&service.service.as_str()) { (maintenance::instance_button(visit, instance)) } }
             }
         }
-    }
-}
-
-fn instance_line(visit: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
-    let service = &instance.service;
-    let own: Vec<_> = instance.checks.iter().filter(|check| !check.service_id.is_empty()).cloned().collect();
-    let state = match instance.worst_check() {
-        None => html! { span.muted { (counted(own.len(), "check passing", "checks passing")) } },
-        Some(check) if check.service_id.is_empty() => {
-            html! { (failing_state(visit, check, since)) " " span.output { "due to a node check" } }
-        }
-        Some(check) => trouble(visit, check, since, ""),
     };
     html! {
-        tr data-key={ "instance " (service.id) } {
-            td.sign-column { (instance.condition().sign()) }
-            td { a.row-link href=(visit.link(&["services", &service.service])) { (service.id) } }
-            td.one-piece { code { (instance.address()) } }
-            td.wide { (tag_list(&service.tags)) }
-            td.fill {
-                @if own.is_empty() { (state) } @else { details { summary { (state) } (check_list(&own, since, visit)) } }
-            }
-        }
-    }
-}
-
-/// Renders a failing check's status, duration and output. A non-empty `subject` prefixes the output.
-pub(crate) fn trouble(visit: &PageRequest, check: &CheckEntry, since: &FailingSince, subject: &str) -> Markup {
-    let said = if check.first_line().is_empty() { &check.name } else { check.first_line() };
-    html! {
-        (failing_state(visit, check, since))
-        // The output of the liveness check adds no information.
-        @if !check.is_liveness() {
-            " " span.output { @if !subject.is_empty() && subject != said { (subject) ": " } (said) }
-        }
-    }
-}
-
-fn failing_state(visit: &PageRequest, check: &CheckEntry, since: &FailingSince) -> Markup {
-    let state = match check.condition() {
-        Condition::Critical if check.is_liveness() => "unreachable",
-        _ => check.state_words(),
-    };
-    html! {
-        span.(check.urgency().class()) {
-            (state) @if let Some(since) = since.of(check) { " for " (lasting(since, visit.now)) }
-        }
-    }
-}
-
-fn metadata(node: &NodeEntry) -> Markup {
-    let mut pairs: Vec<_> = node.meta.iter().filter(|(_, value)| !value.is_empty()).collect();
-    pairs.sort_unstable();
-    html! {
-        @if !pairs.is_empty() {
-            section {
-                h2 { "Metadata" }
-                dl.pairs { @for (key, value) in pairs { dt { (key) } dd { code { (value) } } } }
+        section.panel {
+            @if instances.is_empty() { p.note { "No service instances." } } @else {
+                table.list.stacked.instances {
+                    thead { tr { th { "Instance" } th { "Address" } th { "Status" } th { span.hidden { "Actions" } } } }
+                    tbody { @for instance in instances { (line(instance)) } }
+                }
             }
         }
     }
@@ -176,40 +164,53 @@ impl Removable {
     }
 }
 
-/// Renders the form that removes the node, and describes the consequences.
-fn remove_for_good(visit: &PageRequest, node: &str, instances: usize) -> Markup {
-    html! {
-        form method="post" action=(visit.link(&["nodes", node, "remove"])) {
+/// Renders the dialog that removes the node, if that is possible and allowed.
+async fn removal(visit: &PageRequest, node_checks: &[CheckEntry], instances: usize) -> Markup {
+    let is_offered = match Removable::of(node_checks) {
+        Some(Removable::HasNoAgent) => visit.api.may_write("node", visit.name()).await,
+        // Only a member of the node's own gossip pool can remove it from there.
+        Some(Removable::AgentIsGone) => !visit.api.is_remote && visit.api.may_write("operator", "").await,
+        None => false,
+    };
+    let form = html! {
+        form method="post" action=(visit.link(&["nodes", visit.name(), "remove"])) {
             (visit.form_token.field())
             p {
-                "Remove this node if it is permanently gone. "
-                @if instances > 0 { "This deregisters " (counted(instances, "instance", "instances")) " from service discovery and " }
-                @else { "This " }
-                "releases the locks that the node holds."
+                "Remove " strong { (visit.name()) } " only if it is permanently gone. This deregisters "
+                (counted(instances, "instance", "instances")) " and releases the locks that the node holds."
             }
-            button.danger { "Remove node" }
+            div.buttons { button.danger { "Remove node" } (cancel_button("remove")) }
         }
-    }
+    };
+    html! { @if is_offered { (dialog("Remove", "remove", form)) } }
 }
 
 /// Removes a failed node from the gossip pool, which also removes it from the catalog.
 pub(crate) async fn remove(visit: PageRequest, body: Bytes) -> Response {
-    let name = visit.name().to_owned();
+    let name = visit.name();
     let done = async {
         visit.form_token.accept(&body)?;
-        let members: Vec<MemberBody> = visit.api.get_or_default(ApiTarget::new("/v1/agent/members")).await;
+        // The agent's members are those of its own datacenter, where the same name is another host.
+        let members: Vec<MemberBody> = if visit.api.is_remote {
+            Vec::new()
+        } else {
+            visit.api.get(ApiTarget::new("/v1/agent/members")).await?.value
+        };
         // A node without an agent exists only in the catalog.
         if members.iter().any(|member| member.name == name) {
-            let path = ApiTarget::new("/v1/agent/force-leave").segment(&name).parameter("prune", "");
-            return visit.api.put(path, Bytes::new()).await;
+            visit
+                .api
+                .put(ApiTarget::new("/v1/agent/force-leave").segment(name).parameter("prune", ""), Bytes::new())
+                .await?;
+        } else {
+            visit
+                .api
+                .put(ApiTarget::new("/v1/catalog/deregister"), serde_json::json!({"Node": name}).to_string())
+                .await?;
         }
-        let target = serde_json::json!({"Node": name}).to_string();
-        visit.api.put(ApiTarget::new("/v1/catalog/deregister"), target).await
+        Ok(visit.link(&["nodes"]))
     };
-    match done.await {
-        Ok(_) => see_other(&visit.link(&["nodes"])),
-        Err(failure) => visit.respond(Err(failure)).await,
-    }
+    visit.redirect(done.await).await
 }
 
 #[cfg(test)]

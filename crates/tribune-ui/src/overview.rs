@@ -1,35 +1,33 @@
-//! The overview page: current problems, connectivity to other datacenters, and recent changes.
+//! The overview page: current problems, planned maintenance, the other datacenters, and recent changes.
 
 mod causes;
-mod datacenters;
+mod headline;
 
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use tribune_api::operator::AutopilotState;
+use tribune_api::federation::DatacenterBody;
 use tribune_api::summary::ServiceSummary;
 
+use self::causes::{Causes, UnhealthyNode};
 use crate::Site;
-use crate::api::{ApiFailure, ApiTarget, escape};
-use crate::components::{Condition, counted, grouped, lasting};
-use crate::health::CheckEntry;
-use crate::history;
-use crate::layout::{self, Content, Tab};
+use crate::api::{ApiFailure, escape};
+use crate::components::{Condition, StatusCounts, counted, grouped, panel};
+use crate::federation::{self, DatacenterHealth, FederationState, datacenters, map};
+use crate::health::{cause_line, group_causes};
+use crate::history::{self, PastChanges};
+use crate::layout::{self, Content, FEDERATION_SECTIONS, SECTIONS, Tab};
 use crate::page_request::{PageRequest, see_other};
 use crate::services;
 
-use causes::{Causes, UnhealthyNode};
-use datacenters::FederationOverview;
-
-/// Maximum number of unhealthy services shown. The services page lists the rest.
-const UNHEALTHY_MAX: usize = 10;
+/// Maximum number of entries in each list. The services page lists the rest.
+const LISTED_MAX: usize = 10;
+/// Maximum number of distinct causes shown for a service.
+const CAUSES_MAX: usize = 2;
 /// Number of one-second polls for changes before the browser must send a new request.
-const LOOKS_MAX: usize = 45;
-
-/// The top-level pages of a datacenter.
-const SECTIONS: [&str; 6] = ["services", "nodes", "kv", "history", "servers", "access"];
+const POLLS_MAX: usize = 45;
 
 /// Redirects to the agent's own datacenter.
 pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
@@ -38,8 +36,9 @@ pub(crate) async fn redirect_home(State(site): State<Arc<Site>>) -> Response {
 
 pub(crate) async fn show(visit: PageRequest) -> Response {
     // A hand-typed URL may omit the datacenter.
-    let named = &visit.api.datacenter;
-    if SECTIONS.contains(&named.as_str()) && !visit.datacenters().await.contains(named) {
+    let named = visit.api.datacenter.as_str();
+    let is_section = SECTIONS.iter().chain(&FEDERATION_SECTIONS).any(|(_, _, path, _)| *path == [named]);
+    if is_section && FederationState::load(&visit).await.datacenter(named).is_none() {
         return see_other(&visit.link_in(&visit.site.config.datacenter, &[named]));
     }
     let content = content(&visit).await;
@@ -47,214 +46,187 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 }
 
 /// The data used to detect changes. It is small, so that an open page costs almost nothing.
-struct Signs {
-    federation: FederationOverview,
-    changes: Vec<history::ChangeEntry>,
+struct ChangeSignals {
+    federation: FederationState,
+    has_leader: bool,
+    /// The cursor of the newest visible change.
+    cursor: String,
     version: String,
 }
 
-impl Signs {
+impl ChangeSignals {
     async fn read(visit: &PageRequest) -> Self {
-        let (federation, changes) = tokio::join!(FederationOverview::load(visit), history::recent(visit, &[]));
-        let version = format!("{}/{}", last_cursor(&changes), federation.version());
-        Self { federation, changes, version }
+        let own = visit.own_api();
+        let (federation, has_leader, newest) =
+            tokio::join!(FederationState::load(visit), own.ask_leader(), history::read(&visit.api, 1, &[]));
+        let cursor =
+            newest.ok().and_then(|mut page| page.changes.pop()).map(|change| change.cursor).unwrap_or_default();
+        let state = |it: &DatacenterBody| format!("{}{}", it.state.replace(' ', "-"), it.servers_alive);
+        let links: Vec<_> = federation.members().map(state).collect();
+        let period = if federation.is_federated() { federation::refresh_period() } else { 0 };
+        let version = format!("{cursor}/{}/{}/{has_leader}/{period}", links.join(","), federation.body.problems.len());
+        Self { federation, has_leader, cursor, version }
     }
-}
-
-fn last_cursor(changes: &[history::ChangeEntry]) -> &str {
-    changes.first().map_or("", |change| change.cursor.as_str())
 }
 
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let is_known = |signs: &Signs| visit.known.as_deref() == Some(signs.version.as_str());
-    let mut signs = Signs::read(visit).await;
+    let is_known = |signals: &ChangeSignals| visit.known.as_ref() == Some(&signals.version);
+    let mut signals = ChangeSignals::read(visit).await;
     // A network partition does not change the catalog, so poll.
-    for _ in 0..LOOKS_MAX {
-        if !is_known(&signs) {
+    for _ in 0..POLLS_MAX {
+        if !is_known(&signals) {
             break;
         }
-        history::wait_for_change(&visit.api, last_cursor(&signs.changes), &[], "1s").await?;
-        signs = Signs::read(visit).await;
+        history::wait_for_change(&visit.api, &signals.cursor, &[], "1s").await?;
+        signals = ChangeSignals::read(visit).await;
     }
-    let version = signs.version.clone();
-    if is_known(&signs) {
-        return Ok(Content::new(Tab::Overview, "Overview", html! {}).following(version, None));
+    let live = |body, age| Content::new(Tab::Overview, "Overview", body).following(&signals.version, age);
+    if is_known(&signals) {
+        return Ok(live(html! {}, None));
     }
-    let services = visit.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await?;
-    let unreadable = if services.value.is_empty() { layout::unreadable(visit).await } else { None };
-    let body = match unreadable {
-        Some(body) => body,
-        None => page(visit, services.value, signs).await,
+    let count_others = async {
+        if signals.federation.is_federated() { signals.federation.count_services(visit).await } else { Vec::new() }
     };
-    Ok(Content::new(Tab::Overview, "Overview", body).following(version, services.age))
+    let (services, causes, changes, datacenters) = tokio::join!(
+        services::load(visit, None),
+        Causes::load(&visit.api),
+        history::recent(&visit.api, &[]),
+        count_others
+    );
+    let services = services?;
+    if services.value.is_empty()
+        && let Some(body) = layout::unreadable(visit).await
+    {
+        return Ok(live(body, services.age));
+    }
+    let overview = OverviewData { services: services.value, causes, changes, datacenters, signals: &signals };
+    let is_loading = overview.datacenters.iter().any(DatacenterHealth::is_loading);
+    Ok(live(overview.render(visit).await, services.age).polled_if(is_loading))
 }
 
-async fn page(visit: &PageRequest, mut services: Vec<ServiceSummary>, signs: Signs) -> Markup {
-    let Signs { federation, changes, .. } = signs;
-    let causes = Causes::load(&visit.api).await;
-    let tolerance = failure_tolerance(visit, &causes).await;
-    services::sort(&mut services, "");
-    let all_unhealthy = services.iter().filter(|it| services::condition_of(it) != Condition::Passing);
-    let unhealthy: Vec<_> = all_unhealthy.filter(|it| causes.is_own_trouble(it)).collect();
-    let instances: usize = services.iter().map(ServiceSummary::instances).sum();
-    html! {
-        div.heading {
-            (headline(&troubles(visit, &unhealthy, &causes, tolerance, &federation)))
-            p.muted {
-                a href=(visit.link(&["services"])) { (counted(services.len(), "service", "services")) }
-                " with " (counted(instances, "instance", "instances"))
+/// Everything that the page shows.
+struct OverviewData<'a> {
+    services: Vec<ServiceSummary>,
+    causes: Causes,
+    changes: Result<PastChanges, ApiFailure>,
+    /// All datacenters, or none if there is only one.
+    datacenters: Vec<DatacenterHealth<'a>>,
+    signals: &'a ChangeSignals,
+}
+
+impl OverviewData<'_> {
+    async fn render(mut self, visit: &PageRequest) -> Markup {
+        services::sort(&mut self.services, "");
+        let is_listed =
+            |it: &&ServiceSummary| StatusCounts::of(it).condition().is_failure() && self.causes.is_own_trouble(it);
+        let unhealthy: Vec<_> = self.services.iter().filter(is_listed).collect();
+        let instances: usize = self.services.iter().map(ServiceSummary::instances).sum();
+        let all_unhealthy = html! { a href={ (visit.link(&["services"])) "?status=unhealthy" } { "View all" } };
+        html! {
+            div.heading {
+                (headline::render(visit, &self, &unhealthy).await)
+                p.muted {
+                    a href=(visit.link(&["services"])) { (counted(self.services.len(), "service", "services")) }
+                    @if instances > 0 { " with " (counted(instances, "instance", "instances")) } " in " (visit.api.datacenter)
+                }
+            }
+            div.columns {
+                div {
+                    @if !unhealthy.is_empty() || !self.causes.nodes.is_empty() {
+                        (panel("Problems", all_unhealthy, self.problems(visit, &unhealthy)))
+                    }
+                    @if !self.causes.planned.is_empty() { (panel("In maintenance", html! {}, self.planned(visit))) }
+                    @if self.services.is_empty() { (services::nothing(visit, 0)) }
+                    @if !self.datacenters.is_empty() {
+                        @let details = html! { a href=(visit.link(&["datacenters"])) { "Details" } };
+                        (panel("Federation", details, map::render(visit, &self.datacenters)))
+                    }
+                    @if self.signals.federation.failure.is_none() { (datacenters::problems(&self.signals.federation)) }
+                }
+                aside { (history::section(visit, &self.changes, &[])) }
             }
         }
-        div.columns.wide-left {
-            div {
-                @if !unhealthy.is_empty() || !causes.nodes.is_empty() { (unhealthy_list(visit, &unhealthy, &causes, &services)) }
-                @if services.is_empty() { (services::nothing(visit, 0)) }
-                (federation.section(visit))
+    }
+
+    /// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
+    fn problems(&self, visit: &PageRequest, unhealthy: &[&ServiceSummary]) -> Markup {
+        html! {
+            ul.problems {
+                @for service in unhealthy.iter().take(LISTED_MAX) { (self.unhealthy_service(visit, service)) }
+                @for node in &self.causes.nodes { (self.unhealthy_node(visit, node)) }
             }
-            div { (history::section(visit, &changes, &[])) }
+            @if unhealthy.len() > LISTED_MAX { p.note { (counted(unhealthy.len() - LISTED_MAX, "more service", "more services")) } }
+            @if self.causes.nodes_left_out > 0 {
+                p.note { a href=(visit.link(&["nodes"])) { (grouped(self.causes.nodes_left_out)) " more nodes" } }
+            }
         }
     }
-}
 
-/// A short description of one problem.
-struct Trouble {
-    condition: Condition,
-    words: Markup,
-}
-
-/// Returns all current problems, worst first.
-fn troubles(
-    visit: &PageRequest,
-    unhealthy: &[&ServiceSummary],
-    causes: &Causes,
-    tolerance: Option<usize>,
-    federation: &FederationOverview,
-) -> Vec<Trouble> {
-    let mut troubles = Vec::new();
-    let mut add = |condition, words| troubles.push(Trouble { condition, words });
-    let (servers, nodes): (Vec<_>, Vec<_>) = causes.nodes.iter().partition(|node| node.is_gone() && node.is_server());
-    if !servers.is_empty() {
-        let names: Vec<_> = servers.iter().map(|node| node.node()).collect();
-        let (subject, verb) = if names.len() == 1 { ("Server", "is") } else { ("Servers", "are") };
-        let condition = if tolerance.is_some_and(|more| more > 0) { Condition::Warning } else { Condition::Critical };
-        let rest = match tolerance {
-            None => String::new(),
-            Some(0) => ": the cluster cannot tolerate another failure".to_owned(),
-            Some(more) => format!(": the cluster can tolerate {more} more"),
-        };
-        add(condition, html! { (subject) " " (names.join(", ")) " " (verb) " down" (rest) });
-    }
-    let critical: Vec<_> = unhealthy.iter().filter(|it| causes.urgency_of(it) == Condition::Critical).collect();
-    match (&critical[..], unhealthy) {
-        ([], []) => {}
-        ([], [service]) => add(Condition::Warning, html! { (service.name) " needs attention" }),
-        ([], _) => add(Condition::Warning, html! { (grouped(unhealthy.len())) " services need attention" }),
-        ([service], _) => add(Condition::Critical, html! { (service.name) " has critical instances" }),
-        _ => add(Condition::Critical, html! { (grouped(critical.len())) " services have critical instances" }),
-    }
-    let worst = nodes.iter().map(|node| node.check.urgency()).max().unwrap_or(Condition::Warning);
-    match (&nodes[..], nodes.len() + causes.nodes_left_out) {
-        ([], _) => {}
-        ([node], 1) if node.is_gone() => add(worst, html! { "Node " (node.node()) " is unreachable" }),
-        ([node], 1) => add(worst, html! { "Node " (node.node()) " needs attention" }),
-        (_, all) => add(worst, html! { (grouped(all)) " nodes need attention" }),
-    }
-    troubles.extend(federation.troubles(visit));
-    troubles.sort_by_key(|trouble| std::cmp::Reverse(trouble.condition));
-    troubles
-}
-
-fn headline(troubles: &[Trouble]) -> Markup {
-    html! {
-        @match troubles {
-            [] => h1 { (Condition::Passing.sign()) "All services are healthy" },
-            [first, others @ ..] => {
-                h1 { (first.condition.sign()) span { (first.words) } }
-                @for other in others { p.also { (other.condition.sign()) span { (other.words) } } }
-            },
+    fn unhealthy_service(&self, visit: &PageRequest, service: &ServiceSummary) -> Markup {
+        let (counts, since) =
+            (StatusCounts::of(service), service.since.as_deref().and_then(|since| since.parse().ok()));
+        let causes = group_causes(self.causes.own.get(&service.name).into_iter().flatten());
+        html! {
+            li data-key={ "service " (service.name) } {
+                (counts.condition().sign())
+                div {
+                    a.row-link href=(visit.link(&["services", &service.name])) { (service.name) }
+                    " " (counts.condition().since(counts.words(), since, visit.now))
+                    " " span.muted { (service.passing) " of " (service.instances()) " passing" }
+                    @for (cause, count) in causes.iter().take(CAUSES_MAX) {
+                        div.one-line { @if *count > 1 { span.times { (count) "×" } " " } (cause_line(cause)) }
+                    }
+                }
+            }
         }
     }
-}
 
-/// Returns how many more server failures the cluster tolerates, if a server is down and the user can read that.
-async fn failure_tolerance(visit: &PageRequest, causes: &Causes) -> Option<usize> {
-    if !causes.nodes.iter().any(|node| node.is_gone() && node.is_server()) {
-        return None;
-    }
-    let state = visit.api.get::<AutopilotState>(ApiTarget::new("/v1/operator/autopilot/state")).await.ok()?.value;
-    (!state.servers.is_empty()).then_some(state.failure_tolerance)
-}
-
-/// Renders the services with failing checks of their own, then the unhealthy nodes and the services they affect.
-fn unhealthy_list(
-    visit: &PageRequest,
-    unhealthy: &[&ServiceSummary],
-    causes: &Causes,
-    services: &[ServiceSummary],
-) -> Markup {
-    html! {
-        ul.unhealthy {
-            @for service in unhealthy.iter().take(UNHEALTHY_MAX) {
-                @let condition = causes.urgency_of(service);
-                @let check = causes.own.get(&service.name);
-                li data-key={ "service " (service.name) } {
-                    (condition.sign())
-                    div {
-                        a.row-link href=(visit.link(&["services", &service.name])) { (service.name) }
-                        " " (service.passing) " of " (service.instances()) " passing"
-                        @if let Some(since) = service.since.as_deref().and_then(|since| since.parse().ok()) {
-                            ", " span.(condition.class()) {
-                                (check.map_or(condition.name(), CheckEntry::state_words)) " for " (lasting(since, visit.now))
+    /// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
+    fn unhealthy_node(&self, visit: &PageRequest, node: &UnhealthyNode) -> Markup {
+        const NAMED_MAX: usize = 5;
+        let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.affected.contains(&it.name);
+        let lost: Vec<_> = self.services.iter().filter(is_lost).collect();
+        html! {
+            li data-key={ "node " (node.node()) } {
+                (node.check.condition().sign())
+                div {
+                    a.row-link href=(visit.link(&["nodes", node.node()])) { (node.node()) }
+                    " " (node.check.state(&self.causes.since, visit.now)) " "
+                    span.muted { @match (node.affected.first(), node.affected.len()) {
+                        (None, _) => "",
+                        (Some(service), 1) => { "affects " (service) },
+                        (_, count) => { "affects " (count) " services" },
+                    } }
+                    @if !node.is_gone() { div.one-line { (cause_line(&node.check.cause())) } }
+                    @if !lost.is_empty() {
+                        div {
+                            "No healthy instances of "
+                            @for (at, service) in lost.iter().take(NAMED_MAX).enumerate() {
+                                @if at > 0 { ", " }
+                                a href=(visit.link(&["services", &service.name])) { (service.name) }
                             }
+                            @if lost.len() > NAMED_MAX { " and " (lost.len() - NAMED_MAX) " more" }
                         }
-                        @if let Some(check) = check { div.output.one-line { (check.reason()) } }
                     }
                 }
-            }
-            @if unhealthy.len() > UNHEALTHY_MAX {
-                li { span {} a href={ (visit.link(&["services"])) "?status=unhealthy" } { "All " (unhealthy.len()) " services" } }
-            }
-            @for node in &causes.nodes { (unhealthy_node(visit, node, services)) }
-            @if causes.nodes_left_out > 0 {
-                li { span {} a href=(visit.link(&["nodes"])) { (grouped(causes.nodes_left_out)) " more nodes" } }
             }
         }
     }
-}
 
-/// Renders an unhealthy node, the services it affects, and those left without a healthy instance.
-fn unhealthy_node(visit: &PageRequest, node: &UnhealthyNode, services: &[ServiceSummary]) -> Markup {
-    const NAMED_MAX: usize = 5;
-    let is_lost = |it: &&ServiceSummary| it.passing + it.warning == 0 && node.services.contains(&it.name);
-    let lost: Vec<_> = services.iter().filter(is_lost).collect();
-    let condition = node.check.urgency();
-    let affected = node.affected();
-    html! {
-        li data-key={ "node " (node.node()) } {
-            (condition.sign())
-            div {
-                a.row-link href=(visit.link(&["nodes", node.node()])) { (node.node()) }
-                " " span.(condition.class()) {
-                    @if node.is_gone() { "unreachable" } @else { (node.check.state_words()) }
-                    @if let Some(since) = node.since { " for " (lasting(since, visit.now)) }
-                }
-                @match affected[..] {
-                    [] => "",
-                    [service] => { ", affects " (service) },
-                    _ => { ", affects " (affected.len()) " services" },
-                }
-                @if !node.is_gone() { div.output.one-line { (node.check.reason()) } }
-                @if !lost.is_empty() {
+    fn planned(&self, visit: &PageRequest) -> Markup {
+        let planned = &self.causes.planned;
+        html! {
+            ul.problems { @for check in planned.iter().take(LISTED_MAX) {
+                li data-key={ (check.node) " " (check.check_id) } {
+                    (Condition::Maintenance.sign())
                     div {
-                        "No healthy instances of "
-                        @for (at, service) in lost.iter().take(NAMED_MAX).enumerate() {
-                            @if at > 0 { ", " }
-                            a href=(visit.link(&["services", &service.name])) { (service.name) }
-                        }
-                        @if lost.len() > NAMED_MAX { " and " (lost.len() - NAMED_MAX) " more" }
+                        @if check.service_id.is_empty() { a.row-link href=(visit.link(&["nodes", &check.node])) { (check.node) } }
+                        @else { a.row-link href=(visit.link(&["services", &check.service_name])) { (check.service_id) } }
+                        " " (check.state(&self.causes.since, visit.now)) " " span.muted { (check.cause().cause) }
                     }
                 }
-            }
+            } }
+            @if planned.len() > LISTED_MAX { p.note { (planned.len() - LISTED_MAX) " more" } }
         }
     }
 }

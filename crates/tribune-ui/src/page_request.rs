@@ -12,13 +12,15 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, VARY};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use jiff::Timestamp;
 use tribune_api::QueryParameters;
 use tribune_api::agent::{MemberBody, ProvisionalSummary};
+use tribune_api::federation::DatacenterBody;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
+use crate::federation::FederationState;
 use crate::layout::{self, Content, Surroundings};
 use crate::render_limit::ReaderAddress;
 use crate::session::{self, FormToken, Reader};
@@ -41,6 +43,8 @@ pub(crate) struct PageRequest {
     pub(crate) query: QueryParameters,
     /// The requested path.
     pub(crate) path: String,
+    /// Whether the request submits a form. The browser cannot reload such a page by itself.
+    pub(crate) is_submission: bool,
     pub(crate) now: Timestamp,
     /// The page version that the browser shows, if it is waiting for a newer one.
     pub(crate) known: Option<String>,
@@ -68,6 +72,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
             turn: site.turns.begin(reader).await,
             api: site.api.clone(),
             token,
+            is_silent: Arc::default(),
             login,
             is_remote: datacenter.as_ref().is_some_and(|datacenter| *datacenter != site.config.datacenter),
             datacenter: datacenter.unwrap_or_else(|| site.config.datacenter.clone()),
@@ -79,6 +84,7 @@ impl FromRequestParts<Arc<Site>> for PageRequest {
             api,
             query,
             path: site.full_path(&parts.uri),
+            is_submission: parts.method == Method::POST,
             now: Timestamp::now(),
             known,
             form_token,
@@ -94,6 +100,11 @@ impl PageRequest {
         self.names.first().map_or("", String::as_str)
     }
 
+    /// Returns the request with the current time, which a blocking query has let pass.
+    pub(crate) fn after_wait(&self) -> Self {
+        Self { now: Timestamp::now(), ..self.clone() }
+    }
+
     /// Returns the host and port at which the browser reached the agent.
     pub(crate) fn host(&self) -> &str {
         self.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("localhost:8500")
@@ -106,7 +117,17 @@ impl PageRequest {
 
     /// Returns the URL of the login page, which redirects back to this page.
     pub(crate) fn login_link(&self) -> String {
-        format!("{}login?from={}", self.site.config.content_path, escape(&self.path))
+        format!("{}login?from={}", self.site.config.content_path, escape(&self.link_elsewhere(&self.api.datacenter)))
+    }
+
+    /// Returns the URL of this page in another datacenter, or that of its overview if the page has no counterpart.
+    pub(crate) fn link_elsewhere(&self, datacenter: &str) -> String {
+        let below =
+            self.path.strip_prefix(self.site.config.content_path.as_str()).and_then(|path| path.split_once('/'));
+        match below.filter(|_| !self.is_submission) {
+            Some((_, page)) => self.with_query(&format!("{}/{page}", self.link_in(datacenter, &[])), &[]),
+            None => self.link_in(datacenter, &[]),
+        }
     }
 
     /// Returns the URL of a page in the given datacenter.
@@ -122,51 +143,64 @@ impl PageRequest {
     /// Returns the URL of a page for a key. Slashes stay unescaped unless the key has a `.` or `..` segment, which a
     /// browser would resolve to another key.
     pub(crate) fn link_below(&self, section: &str, key: &str) -> String {
+        self.link_below_in(&self.api.datacenter, section, key)
+    }
+
+    /// Like [`Self::link_below`], in the given datacenter.
+    pub(crate) fn link_below_in(&self, datacenter: &str, section: &str, key: &str) -> String {
         let leads_elsewhere = key.split('/').any(|part| [".", ".."].contains(&part));
         let escaped = escape(key);
-        format!("{}/{}", self.link(&[section]), if leads_elsewhere { escaped } else { escaped.replace("%2F", "/") })
+        format!(
+            "{}/{}",
+            self.link_in(datacenter, &[section]),
+            if leads_elsewhere { escaped } else { escaped.replace("%2F", "/") }
+        )
     }
 
     /// Returns this page's URL with one parameter changed, or removed if `value` is empty.
     pub(crate) fn link_with(&self, name: &str, value: &str) -> String {
-        let kept = self
-            .query
-            .pairs()
-            .filter(|(key, text)| *key != name && *key != "page" && *key != "before" && !text.is_empty());
-        let own = Some((name, value)).filter(|(_, value)| !value.is_empty());
-        let pairs: Vec<_> = kept.chain(own).map(|(key, value)| format!("{}={}", escape(key), escape(value))).collect();
-        format!("{}{}{}", self.path, if pairs.is_empty() { "" } else { "?" }, pairs.join("&"))
+        self.with_query(&self.path, &[(name, value)])
+    }
+
+    /// Appends this page's parameters with `changes`, except the position in a list. Empty values are omitted.
+    fn with_query(&self, path: &str, changes: &[(&str, &str)]) -> String {
+        let is_kept = |key: &str| !["page", "before"].contains(&key) && changes.iter().all(|(name, _)| *name != key);
+        let pairs: Vec<_> = self.query.pairs().filter(|(key, _)| is_kept(key)).chain(changes.iter().copied()).collect();
+        with_parameters(path, &pairs)
+    }
+
+    /// Returns the API scoped to a datacenter.
+    pub(crate) fn api_in(&self, datacenter: &str) -> ApiSession {
+        self.api.in_datacenter(datacenter, &self.site.config.datacenter)
     }
 
     /// Returns the API scoped to the agent's own datacenter.
     pub(crate) fn own_api(&self) -> ApiSession {
-        ApiSession { datacenter: self.site.config.datacenter.clone(), is_remote: false, ..self.api.clone() }
-    }
-
-    /// Returns all datacenters, nearest first.
-    pub(crate) async fn datacenters(&self) -> Vec<String> {
-        self.own_api().get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await
+        self.api_in(&self.site.config.datacenter)
     }
 
     async fn provisional_catalogs(&self) -> Vec<(String, ProvisionalSummary)> {
-        let members: Vec<MemberBody> = self.api.get_or_default(ApiTarget::new("/v1/agent/members")).await;
+        let members: Vec<MemberBody> = self.own_api().get_or_default(ApiTarget::new("/v1/agent/members")).await;
         members.iter().filter_map(|member| Some((member.name.clone(), member.provisional_catalog()?))).collect()
     }
 
     /// Builds the response: the page, 204 if the browser's version is current, or an error page.
     pub(crate) async fn respond(&self, content: Result<Content, ApiFailure>) -> Response {
+        let federation = FederationState::load(self).await;
+        let is_cut_off = federation.datacenter(&self.api.datacenter).is_some_and(DatacenterBody::is_cut_off);
         let (status, content) = match content {
+            Ok(content) if is_cut_off || content.is_cached() => (StatusCode::OK, content.without_blocking()),
             Ok(content) if content.version.is_some() && content.version == self.known => {
                 return StatusCode::NO_CONTENT.into_response();
             }
             Ok(content) => (StatusCode::OK, content),
-            Err(failure) => (failure.status, layout::failure(self, &failure)),
+            Err(failure) => (failure.status, layout::failure(self, &failure, is_cut_off)),
         };
         let version = content.version.as_deref().and_then(|version| HeaderValue::from_str(version).ok());
-        let (datacenters, has_leader, reader) =
-            tokio::join!(self.datacenters(), self.api.ask_leader(), Reader::find(&self.api));
+        let own = self.own_api();
+        let (has_leader, reader) = tokio::join!(own.ask_leader(), Reader::find(&own));
         let provisional = if has_leader { Vec::new() } else { self.provisional_catalogs().await };
-        let around = Surroundings { datacenters, has_leader, provisional, reader };
+        let around = Surroundings { federation, has_leader, provisional, reader };
         let text = Bytes::from(layout::document(self, &content, &around).into_string());
         let mut response = compress(status.into_response(), text, &self.headers);
         session::remove_token_cookie(&self.site, &self.headers, &mut response);
@@ -178,6 +212,21 @@ impl PageRequest {
         }
         secure(response)
     }
+
+    /// Redirects to the link that a form submission yields, or shows its failure.
+    pub(crate) async fn redirect(&self, link: Result<String, ApiFailure>) -> Response {
+        match link {
+            Ok(link) => see_other(&link),
+            Err(failure) => self.respond(Err(failure)).await,
+        }
+    }
+}
+
+/// Appends the parameters that have a value to a path.
+pub(crate) fn with_parameters(path: &str, pairs: &[(&str, &str)]) -> String {
+    let pairs = pairs.iter().filter(|(_, value)| !value.is_empty());
+    let pairs: Vec<_> = pairs.map(|(key, value)| format!("{}={}", escape(key), escape(value))).collect();
+    format!("{path}{}{}", if pairs.is_empty() { "" } else { "?" }, pairs.join("&"))
 }
 
 /// Redirects the browser after a form submission.

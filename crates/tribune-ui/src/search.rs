@@ -1,172 +1,150 @@
-//! Global search across services, instances, nodes and keys.
+//! Search for services, nodes, instances and keys in all datacenters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use axum::response::Response;
+use futures::future::join_all;
 use maud::{Markup, html};
-use serde::Deserialize;
-use tribune_api::summary::{NodeSummary, ServiceSummary};
+use tribune_api::federation::DatacenterBody;
+use tribune_api::summary::{InstanceSummary, NodeSummary, SearchBody, ServiceSummary};
 
-use crate::api::ApiTarget;
-use crate::components::Condition;
-use crate::health::{InstanceEntry, ServiceEntry};
+use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, StatusCounts, panel};
+use crate::federation::FederationState;
+use crate::health::host_and_port;
 use crate::layout::{Content, Tab};
-use crate::nodes::{self, NodeTroubles};
 use crate::page_request::{PageRequest, see_other};
-use crate::services;
 
 /// Maximum number of results shown per kind.
 const LINES_MAX: usize = 20;
-/// Number of instances to request. It exceeds the number shown, because instances of matching services are omitted.
-const INSTANCES_MAX: &str = "50";
+/// The time that another datacenter has to search, in addition to two round trips, and the limit of that sum.
+const SEARCH_TIME: Duration = Duration::from_millis(300);
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Redirects to the only match, or lists all matches. Instances have no page of their own, so they are always listed.
+/// The results by datacenter, the page's own first.
+struct SearchResults<'a> {
+    found: Vec<(&'a str, SearchBody)>,
+    failed: Vec<(&'a str, ApiFailure)>,
+}
+
+/// Redirects to the only match, or lists all matches.
 pub(crate) async fn show(visit: PageRequest) -> Response {
-    let wanted = visit.query.get("q").unwrap_or_default().trim().to_lowercase();
-    let found = search(&visit, &wanted).await;
-    if let [only] = &found.links()[..]
-        && found.instances.is_empty()
-        && !wanted.is_empty()
-    {
-        return see_other(&only.link(&visit));
+    let wanted = visit.query.get("q").unwrap_or_default().trim();
+    let federation = FederationState::load(&visit).await;
+    let mut members: Vec<_> = federation.members().collect();
+    members.sort_by_key(|member| member.name != visit.api.datacenter);
+    let mut results = SearchResults { found: Vec::new(), failed: Vec::new() };
+    for (member, result) in members.iter().zip(join_all(members.iter().map(|it| search(&visit, it, wanted))).await) {
+        match result {
+            Ok(body) => results.found.push((&member.name, body)),
+            Err(failure) => results.failed.push((&member.name, failure)),
+        }
     }
-    let troubles = NodeTroubles::load(&visit.api).await;
-    let page = page(&visit, &wanted, &found, &troubles);
-    visit.respond(Ok(Content::new(Tab::None, "Search", page))).await
+    match results.only_link(&visit).filter(|_| !wanted.is_empty()) {
+        Some(link) => see_other(&link),
+        None => visit.respond(Ok(Content::new(Tab::None, "Search", results.render(&visit, wanted)))).await,
+    }
 }
 
-/// An instance whose ID or address matches the search.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct FoundInstance {
-    service: String,
-    #[serde(rename = "ServiceID")]
-    service_id: String,
-    node: String,
-    address: String,
-    port: u16,
-    status: String,
+async fn search(visit: &PageRequest, datacenter: &DatacenterBody, wanted: &str) -> Result<SearchBody, ApiFailure> {
+    let (api, limit) = (visit.api_in(&datacenter.name), (LINES_MAX + 1).to_string());
+    let request =
+        api.get_current(ApiTarget::new("/v1/tribune/search").parameter("matching", wanted).parameter("limit", &limit));
+    let round_trip =
+        datacenter.round_trip.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
+    let limit = SEARCH_TIME.saturating_add(round_trip.saturating_mul(2)).min(SEARCH_TIME_MAX);
+    Ok(if api.is_remote { api.within(limit, request).await } else { request.await }?.value)
 }
 
-impl FoundInstance {
-    fn line(&self, visit: &PageRequest) -> Markup {
-        let service = ServiceEntry { address: self.address.clone(), port: self.port, ..ServiceEntry::default() };
-        let address = InstanceEntry { service, ..InstanceEntry::default() }.address();
+impl SearchResults<'_> {
+    /// Returns the results of one kind from all datacenters.
+    fn all<T>(&self, kind: fn(&SearchBody) -> &Vec<T>) -> Vec<(&str, &T)> {
+        self.found.iter().flat_map(|(datacenter, body)| kind(body).iter().map(|it| (*datacenter, it))).collect()
+    }
+
+    /// Returns the page of the only match. A service counts once, because its page lists its datacenters. Instances have
+    /// no page of their own.
+    fn only_link(&self, visit: &PageRequest) -> Option<String> {
+        let (services, nodes, keys) = (self.all(|it| &it.services), self.all(|it| &it.nodes), self.all(|it| &it.keys));
+        let names: BTreeSet<_> = services.iter().map(|(_, service)| &service.name).collect();
+        if names.len() + nodes.len() + keys.len() != 1 || !self.all(|it| &it.instances).is_empty() {
+            return None;
+        }
+        let service = services.first().map(|(datacenter, it)| visit.link_in(datacenter, &["services", &it.name]));
+        let node = nodes.first().map(|(datacenter, it)| visit.link_in(datacenter, &["nodes", &it.node]));
+        service.or(node).or_else(|| keys.first().map(|(datacenter, key)| visit.link_below_in(datacenter, "kv", key)))
+    }
+
+    fn render(&self, visit: &PageRequest, wanted: &str) -> Markup {
+        let mut services: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (datacenter, service) in self.all(|it| &it.services) {
+            services.entry(&service.name).or_default().push((datacenter, service));
+        }
+        let services: Vec<_> = services.into_values().collect();
+        let (nodes, instances, keys) =
+            (self.all(|it| &it.nodes), self.all(|it| &it.instances), self.all(|it| &it.keys));
         html! {
-            tr data-key={ "instance " (self.node) " " (self.service_id) } {
-                td.sign-column { (Condition::of_status(&self.status).sign()) }
-                td { a.row-link href=(visit.link(&["services", &self.service])) { (self.service_id) } }
-                td.one-piece { code { (address) } }
-                td.fill { "on " a href=(visit.link(&["nodes", &self.node])) { (self.node) } }
+            div.heading { h1 { "Results for “" (wanted) "”" } }
+            @for (datacenter, failure) in &self.failed {
+                p.notice.warn { (Condition::Warning.sign()) strong { (datacenter) " was not searched: " } (failure.text) }
             }
-        }
-    }
-}
-
-struct Found {
-    services: Vec<ServiceSummary>,
-    instances: Vec<FoundInstance>,
-    nodes: Vec<NodeSummary>,
-    keys: Vec<String>,
-}
-
-enum FoundLink<'a> {
-    Service(&'a str),
-    Node(&'a str),
-    Key(&'a str),
-}
-
-impl FoundLink<'_> {
-    fn link(&self, visit: &PageRequest) -> String {
-        match self {
-            Self::Service(name) => visit.link(&["services", name]),
-            Self::Node(name) => visit.link(&["nodes", name]),
-            Self::Key(name) => visit.link_below("kv", name),
-        }
-    }
-}
-
-impl Found {
-    fn links(&self) -> Vec<FoundLink<'_>> {
-        let services = self.services.iter().map(|service| FoundLink::Service(&service.name));
-        let nodes = self.nodes.iter().map(|node| FoundLink::Node(&node.node));
-        services.chain(nodes).chain(self.keys.iter().map(|key| FoundLink::Key(key))).take(2).collect()
-    }
-}
-
-async fn search(visit: &PageRequest, wanted: &str) -> Found {
-    let by_address =
-        ApiTarget::new("/v1/tribune/instances").parameter("matching", wanted).parameter("limit", INSTANCES_MAX);
-    let (mut services, mut instances, mut nodes, mut keys) = tokio::join!(
-        visit.api.get_or_default::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")),
-        visit.api.get_or_default::<Vec<FoundInstance>>(by_address),
-        visit.api.get_or_default::<Vec<NodeSummary>>(ApiTarget::new("/v1/tribune/nodes")),
-        visit.api.get_or_default::<Vec<String>>(ApiTarget::new("/v1/kv/").parameter("keys", "")),
-    );
-    let holds = |text: &str| text.to_lowercase().contains(wanted);
-    services.retain(|service| holds(&service.name) || service.tags.iter().any(|tag| holds(tag)));
-    nodes.retain(|node| holds(&node.node) || has_address(&node.address, wanted));
-    // Omit an instance if its service matches, or if its node matches by address.
-    let is_on =
-        |node: &NodeSummary, instance: &FoundInstance| node.node == instance.node && node.address.starts_with(wanted);
-    instances.retain(|it| !holds(&it.service) && !nodes.iter().any(|node| is_on(node, it)));
-    keys.retain(|key| holds(key));
-    Found { services, instances, nodes, keys }
-}
-
-/// Returns whether `typed` is a prefix of `address`. Input with a port must match the whole host.
-fn has_address(address: &str, typed: &str) -> bool {
-    let is_host = |(host, _): (&str, &str)| host.trim_matches(['[', ']']) == address;
-    address.starts_with(typed) || typed.rsplit_once(':').is_some_and(is_host)
-}
-
-fn page(visit: &PageRequest, wanted: &str, found: &Found, troubles: &NodeTroubles) -> Markup {
-    let Found { services, instances, nodes, keys } = found;
-    let is_empty = services.is_empty() && instances.is_empty() && nodes.is_empty() && keys.is_empty();
-    html! {
-        div.heading { h1 { "Results for “" (wanted) "”" } }
-        (section("Services", services, |shown| lines(shown, |it| services::line(visit, it, &html! {}))))
-        (section("Nodes", nodes, |shown| nodes::table(visit, &shown.iter().collect::<Vec<_>>(), troubles)))
-        (section("Instances", instances, |shown| lines(shown, |it| it.line(visit))))
-        (section("Keys", keys, |shown| lines(shown, |key| {
-            html! { tr { td { a.row-link href=(visit.link_below("kv", key)) { (key) } } } }
-        })))
-        @if is_empty {
-            section.empty {
-                h2 { "No results" }
-                p.muted { "No service, node or key name matches, and no instance or node address." }
+            (section("Services", &["Service", "Datacenters"], &services, |places| service_line(visit, places)))
+            (section("Nodes", &["Node", "Datacenter", "Address"], &nodes, |(datacenter, it)| node_line(visit, datacenter, it)))
+            (section("Instances", &["Instance", "Datacenter", "Address", "Node"], &instances, |(datacenter, it)| {
+                instance_line(visit, datacenter, it)
+            }))
+            (section("Keys", &["Key", "Datacenter"], &keys, |(datacenter, key)| html! {
+                td { a.row-link href=(visit.link_below_in(datacenter, "kv", key)) { (key) } } td.fill { (datacenter) }
+            }))
+            @if services.len() + nodes.len() + instances.len() + keys.len() == 0 {
+                section.empty { h2 { "No results" } p.muted { "No name, tag or address that your token can read matches." } }
             }
         }
     }
 }
 
 /// Renders the first results of one kind.
-fn section<T>(name: &str, found: &[T], table: impl Fn(&[T]) -> Markup) -> Markup {
-    html! {
-        @if !found.is_empty() {
-            section {
-                h2 { (name) }
-                (table(&found[..found.len().min(LINES_MAX)]))
-                @if found.len() > LINES_MAX { p.muted { (found.len() - LINES_MAX) " more. Refine the search to see them." } }
-            }
+fn section<T>(title: &str, columns: &[&str], found: &[T], cells: impl Fn(&T) -> Markup) -> Markup {
+    let table = html! {
+        table.list.stacked.results {
+            thead { tr { @for column in columns { th { (column) } } } }
+            tbody { @for it in found.iter().take(LINES_MAX) { tr { (cells(it)) } } }
         }
+        @if found.len() > LINES_MAX { p.note { "There are more. Refine the search to see them." } }
+    };
+    html! { @if !found.is_empty() { (panel(title, html! {}, table)) } }
+}
+
+fn service_line(visit: &PageRequest, places: &[(&str, &ServiceSummary)]) -> Markup {
+    let link =
+        |(datacenter, service): &(&str, &ServiceSummary)| visit.link_in(datacenter, &["services", &service.name]);
+    html! {
+        td { @if let Some(first) = places.first() { a.row-link href=(link(first)) { (first.1.name) } } }
+        td.fill { span.tags { @for place @ (datacenter, service) in places {
+            a.tag href=(link(place)) {
+                (StatusCounts::of(service).condition().sign()) (datacenter) " " (service.passing) "/" (service.instances())
+            }
+        } } }
     }
 }
 
-fn lines<T>(found: &[T], line: impl Fn(&T) -> Markup) -> Markup {
-    html! { table.list.stacked { tbody { @for it in found { (line(it)) } } } }
+fn node_line(visit: &PageRequest, datacenter: &str, node: &NodeSummary) -> Markup {
+    html! {
+        td.name { (Condition::of_status(&node.status).sign()) a.row-link href=(visit.link_in(datacenter, &["nodes", &node.node])) { (node.node) } }
+        td { (datacenter) }
+        td.fill { code { (node.address) } }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_found_as_people_have_them() {
-        for typed in ["10.0.2", "10.0.2.7", "10.0.2.7:8000"] {
-            assert!(has_address("10.0.2.7", typed), "{typed}");
+fn instance_line(visit: &PageRequest, datacenter: &str, instance: &InstanceSummary) -> Markup {
+    html! {
+        td.name {
+            (Condition::of_status(&instance.status).sign())
+            a.row-link href=(visit.link_in(datacenter, &["services", &instance.service])) { (instance.service_id) }
         }
-        for typed in ["0.2.7", "10.0.2.70", "10.0.2:8000"] {
-            assert!(!has_address("10.0.2.7", typed), "{typed}");
-        }
-        assert!(has_address("fd00::7", "fd00:") && has_address("fd00::7", "[fd00::7]:8000"));
+        td { (datacenter) }
+        td.one-piece { code { (host_and_port(&instance.address, instance.port)) } }
+        td.fill { a href=(visit.link_in(datacenter, &["nodes", &instance.node])) { (instance.node) } }
     }
 }

@@ -1,29 +1,25 @@
-//! The servers page: Raft roles, replication lag, failure tolerance and certificate expiry.
+//! The servers page: Raft roles, replication lag, failure tolerance, disk usage and certificate expiry.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::response::Response;
-use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
-use tribune_api::agent::MemberBody;
-use tribune_api::operator::{AutopilotServer, AutopilotState, KeyringPool};
+use tribune_api::operator::{AutopilotState, KeyringPool};
+use tribune_api::servers::{DiskUsageBody, ServerBody, ServersBody};
 
 use crate::api::{ApiFailure, ApiTarget};
-use crate::components::{Condition, copyable, counted, lasting};
-use crate::duration_text::{duration_text, elapsed};
-use crate::health::LIVENESS_CHECK;
-use crate::health::{CheckEntry, FailingSince};
+use crate::components::{Condition, copyable, counted, panel, shell_word};
+use crate::federation::datacenters::expiry;
+use crate::health::{CheckEntry, FailingSince, LIVENESS_CHECK};
 use crate::layout::{Content, Tab};
 use crate::page_request::PageRequest;
 
-/// Gossip tag with the expiry of a member's certificate, in seconds since the Unix epoch.
-const CERTIFICATE_END_TAG: &str = "tls_ends";
-/// Gossip tag with a member's Tribune version.
-const VERSION_TAG: &str = "tribune";
-/// The gossip status of a live member.
-const ALIVE: u8 = 1;
-const LEFT: u8 = 3;
-/// Certificates that expire in fewer days than this are highlighted.
-const CERTIFICATE_DAYS_MIN: i64 = 14;
+/// Maximum wait for the parts that need the leader or every member.
+const DETAIL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A disk with a smaller share of free space is highlighted.
+const FREE_PERCENT_MIN: u64 = 10;
 
 /// The relevant part of `/v1/agent/self`.
 #[derive(Debug, Default, Deserialize)]
@@ -45,176 +41,144 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 }
 
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let (state, members, pools, own, since) = tokio::join!(
-        visit.api.get::<AutopilotState>(ApiTarget::new("/v1/operator/autopilot/state")),
-        visit.api.get_or_default::<Vec<MemberBody>>(ApiTarget::new("/v1/agent/members")),
-        visit.api.get_or_default::<Vec<KeyringPool>>(ApiTarget::new("/v1/operator/keyring")),
-        visit.api.get_or_default::<OwnAgent>(ApiTarget::new("/v1/agent/self")),
-        FailingSince::load(&visit.api),
+    let api = &visit.api;
+    let (answer, state, pools, since, log) = tokio::join!(
+        api.get::<ServersBody>(ApiTarget::new("/v1/tribune/servers")),
+        api.within(DETAIL_WAIT_MAX, api.get::<AutopilotState>(ApiTarget::new("/v1/operator/autopilot/state"))),
+        api.within(DETAIL_WAIT_MAX, api.get::<Vec<KeyringPool>>(ApiTarget::new("/v1/operator/keyring"))),
+        FailingSince::load(api),
+        log(visit),
     );
-    // The autopilot state requires a leader and read access. Show the error if it is unavailable.
-    let (state, refused) = match state {
-        Ok(answer) => (answer.value, None),
-        Err(failure) => (AutopilotState::default(), Some(failure)),
-    };
-    let agents: Vec<_> = members.iter().filter(|member| member.status != LEFT).collect();
-    let servers: Vec<_> = agents.iter().filter(|it| it.tags.get("role").is_some_and(|role| role == "consul")).collect();
+    let (answer, pools) = (answer?, pools.map(|answer| answer.value).unwrap_or_default());
+    let (ServersBody { servers, versions }, autopilot) = (&answer.value, state.as_ref().ok().map(|it| &it.value));
+    let backup =
+        format!("tribune snapshot save {} backup.snap", shell_word(&format!("-datacenter={}", api.datacenter)));
     let body = html! {
-        div.heading {
-            h1 { "Servers" }
-            p.muted { (tolerance(&state, servers.len())) }
+        div.heading { h1 { "Servers" } p.muted { (tolerance(autopilot, servers.len())) } }
+        section.panel {
+            table.list.stacked {
+                thead { tr {
+                    th { "Server" } th { "Address" } th { "Role" } th.wide { "Lag" } th { "Disk" } th.wide { "Version" }
+                    th.wide { "Certificate expires" }
+                } }
+                tbody { @for server in servers { (line(visit, server, autopilot, &since)) } }
+            }
+            // The autopilot state requires a leader and read access.
+            @if let Err(failure) = &state { p.note { "Roles are unavailable: " (failure.text) } }
         }
-        table.list {
-            thead { tr {
-                th.sign-column { span.hidden { "Status" } }
-                th { "Server" }
-                th { "Role" }
-                th.wide { "Lag" }
-                th.wide { "Version" }
-                th.wide { "Certificate expires" }
-            } }
-            tbody { @for server in &servers { (line(visit, server, &state, &since)) } }
-        }
-        @if let Some(refused) = refused { p.muted { "Roles are unavailable: " (refused.text) } }
-        (versions(&agents))
-        (gossip_keys(&pools))
-        (log(&own))
-        section {
-            h2 { "Snapshot" }
-            p { "To back up the servers' entire state to a file:" }
-            (copyable("tribune snapshot save backup.snap"))
+        div.columns.even {
+            div { (version_counts(versions)) (gossip_keys(&pools)) (log) }
+            div { (panel("Backup", html! {}, html! { div.padded { p { "To save the servers' entire state to a file:" } (copyable(&backup)) } })) }
         }
     };
-    Ok(Content::new(Tab::Servers, "Servers", body).polled())
+    Ok(Content::new(Tab::Servers, "Servers", body).following("", answer.age).polled())
 }
 
-fn tolerance(state: &AutopilotState, servers: usize) -> String {
+fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
     let all = counted(servers, "server", "servers");
-    match state.failure_tolerance {
-        _ if state.servers.is_empty() => all,
-        0 if servers == 1 => format!("{all}; writes fail if it goes down"),
-        0 => format!("{all}; cannot tolerate a failure"),
-        more => format!("{all}; failure tolerance: {more}"),
+    match state.filter(|state| !state.servers.is_empty()).map(|state| state.failure_tolerance) {
+        None => all,
+        Some(0) if servers == 1 => format!("{all}; writes fail if it goes down"),
+        Some(0) => format!("{all}; cannot tolerate a failure"),
+        Some(more) => format!("{all}; failure tolerance: {more}"),
     }
 }
 
-fn line(visit: &PageRequest, member: &MemberBody, state: &AutopilotState, since: &FailingSince) -> Markup {
-    let report = state.servers.values().find(|it| it.name == member.name);
-    let furthest = state.servers.values().map(|it| it.last_index).max().unwrap_or_default();
-    let condition = match (member.status == ALIVE, report.is_none_or(|report| report.healthy)) {
+fn line(visit: &PageRequest, server: &ServerBody, state: Option<&AutopilotState>, since: &FailingSince) -> Markup {
+    let reports = || state.into_iter().flat_map(|state| state.servers.values());
+    let report = reports().find(|it| it.name == server.name);
+    let lag = report
+        .filter(|it| it.status != "leader")
+        .map(|it| reports().map(|it| it.last_index).max().unwrap_or_default() - it.last_index);
+    let condition = match (server.alive, report.is_none_or(|report| report.healthy)) {
         (false, _) => Condition::Critical,
         (true, false) => Condition::Warning,
         (true, true) => Condition::Passing,
     };
+    let liveness =
+        CheckEntry { node: server.name.clone(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
     html! {
-        tr data-key={ "server " (member.name) } {
-            td.sign-column { (condition.sign()) }
-            td { a.row-link href=(visit.link(&["nodes", &member.name])) { (member.name) } " " code { (member.addr) } }
-            td {
+        tr data-key={ "server " (server.name) } {
+            td.name { (condition.sign()) a.row-link href=(visit.link(&["nodes", &server.name])) { (server.name) } }
+            td.one-piece { code.muted { (server.address) } }
+            td.one-piece {
                 @match report.map(|report| report.status.as_str()) {
-                    _ if condition == Condition::Critical => span.bad { (gone(visit, &member.name, since)) },
-                    Some("leader") => strong { "leader" },
-                    Some("voter") => "voter",
-                    Some(_) => "non-voter",
-                    None => "–",
+                    _ if !server.alive => (condition.since("Down", since.of(&liveness), visit.now)),
+                    Some("leader") => strong { "Leader" },
+                    Some("voter") => "Follower",
+                    Some(_) => "Non-voter",
+                    None => span.muted { "unknown" },
                 }
             }
-            td.wide { (behind(report, furthest)) }
-            td.wide { (version(member)) }
-            td.wide { (certificate_end(member, visit.now)) }
-        }
-    }
-}
-
-/// Renders that a server is down, and for how long if the catalog records it.
-fn gone(visit: &PageRequest, node: &str, since: &FailingSince) -> Markup {
-    let check = CheckEntry { node: node.to_owned(), check_id: LIVENESS_CHECK.to_owned(), ..CheckEntry::default() };
-    html! { "down" @if let Some(since) = since.of(&check) { " for " (lasting(since, visit.now)) } }
-}
-
-fn behind(report: Option<&AutopilotServer>, furthest: u64) -> Markup {
-    html! {
-        @match report {
-            Some(report) if report.status == "leader" => "",
-            Some(report) => {
-                @match furthest.saturating_sub(report.last_index) { 0 => "none", lag => (entries(lag)) }
-            },
-            None => "",
-        }
-    }
-}
-
-fn entries(count: u64) -> String {
-    counted(usize::try_from(count).unwrap_or(usize::MAX), "entry", "entries")
-}
-
-fn version(member: &MemberBody) -> &str {
-    member.tags.get(VERSION_TAG).or_else(|| member.tags.get("build")).map_or("", String::as_str)
-}
-
-fn certificate_end(member: &MemberBody, now: Timestamp) -> Markup {
-    let end = member.tags.get(CERTIFICATE_END_TAG).and_then(|text| Timestamp::from_second(text.parse().ok()?).ok());
-    html! {
-        @match end {
-            None => span.muted { "no TLS" },
-            Some(end) if end < now => span.bad { "expired " (lasting(end, now)) " ago" },
-            Some(end) => {
-                @let is_soon = end.as_second() - now.as_second() < CERTIFICATE_DAYS_MIN * 86_400;
-                span.warn[is_soon] title=(end) { "in " (duration_text(elapsed(now, end))) }
+            td.wide { @if let Some(lag) = lag { (counted(usize::try_from(lag).unwrap_or(usize::MAX), "entry", "entries")) } }
+            td.one-piece { @if let Some(disk) = &server.disk { (disk_usage(disk)) } }
+            td.wide { (server.version) }
+            td.wide.one-piece {
+                @match server.certificate_expires.as_deref().and_then(|end| end.parse().ok()) {
+                    Some(end) => (expiry(end, visit.now)),
+                    None => span.muted { "no TLS" },
+                }
             }
         }
     }
+}
+
+fn disk_usage(disk: &DiskUsageBody) -> Markup {
+    let is_low = disk.available_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN;
+    html! {
+        (bytes_text(disk.data_bytes)) " used, "
+        span.(if is_low { "warn" } else { "muted" }) { (bytes_text(disk.available_bytes)) " of " (bytes_text(disk.total_bytes)) " free" }
+    }
+}
+
+fn bytes_text(bytes: u64) -> String {
+    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB")];
+    let (size, unit) = units.into_iter().find(|(size, _)| bytes as f64 >= *size).unwrap_or((1e3, "kB"));
+    format!("{:.1} {unit}", bytes as f64 / size)
 }
 
 /// Renders the number of agents per version, if versions differ.
-fn versions(agents: &[&MemberBody]) -> Markup {
-    let mut all: Vec<&str> = agents.iter().map(|agent| version(agent)).collect();
-    all.sort_unstable();
-    let groups: Vec<_> = all.chunk_by(|a, b| a == b).map(|group| (group[0], group.len())).collect();
-    html! {
-        @if groups.len() > 1 {
-            section {
-                h2 { "Versions" }
-                p.muted { "Agents run different versions. An upgrade is in progress or incomplete." }
-                dl.pairs { @for (version, count) in groups { dt { (version) } dd { (counted(count, "agent", "agents")) } } }
-            }
+fn version_counts(versions: &BTreeMap<String, usize>) -> Markup {
+    let body = html! {
+        div.padded {
+            p.muted { "Agents run different versions. An upgrade is in progress or incomplete." }
+            dl.pairs { @for (version, count) in versions { dt { (version) } dd { (counted(*count, "agent", "agents")) } } }
         }
-    }
+    };
+    html! { @if versions.len() > 1 { (panel("Versions", html! {}, body)) } }
 }
 
-/// Renders the serving agent's log level and the command for streaming more detail.
-fn log(own: &OwnAgent) -> Markup {
+/// Renders the serving agent's log level and the command for streaming more detail. That agent has no part in another
+/// datacenter.
+async fn log(visit: &PageRequest) -> Markup {
+    let own: OwnAgent = if visit.api.is_remote {
+        OwnAgent::default()
+    } else {
+        visit.api.get_or_default(ApiTarget::new("/v1/agent/self")).await
+    };
     let LogSettings { node_name, log_level } = &own.debug_config;
-    html! {
-        @if !log_level.is_empty() {
-            section {
-                h2 { "Log" }
-                p { (node_name) " logs at level " (log_level) ". To stream debug logs without a restart:" }
-                (copyable("tribune monitor -log-level=debug"))
-            }
+    let body = html! {
+        div.padded {
+            p { (node_name) " logs at level " (log_level) ". To stream debug logs without a restart:" }
+            (copyable("tribune monitor -log-level=debug"))
         }
-    }
+    };
+    html! { @if !log_level.is_empty() { (panel("Log", html! {}, body)) } }
 }
 
 fn gossip_keys(pools: &[KeyringPool]) -> Markup {
     let rows: Vec<_> =
         pools.iter().flat_map(|pool| pool.keys.iter().map(move |(key, count)| (pool, key, count))).collect();
-    html! {
-        @if !rows.is_empty() {
-            section {
-                h2 { "Gossip keys" }
-                table.list { tbody {
-                    @for (pool, key, count) in rows {
-                        // A short prefix identifies a key without disclosing it.
-                        tr {
-                            td.one-piece { code { (key.chars().take(6).collect::<String>()) "…" } }
-                            td.one-piece { @if pool.wan { "WAN" } @else { (pool.datacenter) } }
-                            td.one-piece { "on " (count) " of " (counted(pool.num_nodes, "node", "nodes")) }
-                            td.rest { @if pool.primary_keys.contains_key(key) { "primary" } }
-                        }
-                    }
-                } }
-            }
+    let table = html! {
+        table.list {
+            thead { tr { th { "Key" } th { "Pool" } th { "Installed on" } } }
+            tbody { @for (pool, key, count) in &rows { tr {
+                // A short prefix identifies a key without disclosing it.
+                td { code { (key.chars().take(6).collect::<String>()) "…" } @if pool.primary_keys.contains_key(*key) { " " span.tag { "primary" } } }
+                td { @if pool.wan { "WAN" } @else { (pool.datacenter) } }
+                td { (count) " of " (counted(pool.num_nodes, "node", "nodes")) }
+            } } }
         }
-    }
+    };
+    html! { @if !rows.is_empty() { (panel("Gossip keys", html! {}, table)) } }
 }

@@ -1,26 +1,34 @@
-//! The service page: its instances, their failing checks, and the current DNS and HTTP results.
+//! The service page: its instances and their causes of failure, its past, and its state in other datacenters.
+
+mod discovery;
+mod elsewhere;
 
 use std::collections::HashMap;
-use std::fmt::Write;
 
 use axum::response::Response;
 use bytes::Bytes;
 use http::StatusCode;
+use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
-use serde_json::json;
 
-use crate::api::{ApiFailure, ApiSession, ApiTarget, escape};
-use crate::clients;
-use crate::components::{Condition, Pages, copyable, counted, lasting, shell_word, tag_list};
-use crate::health::{CheckEntry, FailingSince, INSTANCE_MAINTENANCE, InstanceEntry};
-use crate::history;
+use self::elsewhere::OtherDatacenters;
+use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, Pages, counted, pairs, panel, tag_list, unavailable};
+use crate::federation::{self, FederationState, REFRESH_WAIT};
+use crate::health::{CheckEntry, FailingSince, InstanceEntry, cause_line, count_instances, group_causes};
+use crate::history::{self, ChangeEntry};
 use crate::layout::{Content, Tab};
-use crate::page_request::{PageRequest, see_other};
+use crate::page_request::PageRequest;
+use crate::timeline::StateTimeline;
+use crate::{clients, maintenance};
 
 /// Number of rows per page.
-const PAGE_LINES: usize = 100;
-/// Maximum number of instances in the DNS preview.
-const TOLD_MAX: usize = 8;
+const PAGE_LINES: usize = 50;
+/// Maximum number of distinct causes shown above the instances.
+const CAUSES_MAX: usize = 3;
+/// How far before a failure the page looks for changes, and how many of them it lists.
+const LOOKBACK: SignedDuration = SignedDuration::from_mins(15);
+const SUSPECTS_MAX: usize = 6;
 
 pub(crate) async fn show(visit: PageRequest) -> Response {
     let content = content(&visit).await;
@@ -30,94 +38,119 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
     let name = visit.name();
     let path = ApiTarget::new("/v1/health/service").segment(name);
-    let answer = visit.api.follow::<Vec<InstanceEntry>>(path, visit.known.as_deref()).await?;
+    let answer = visit.api.follow::<Vec<InstanceEntry>>(path, visit.known.as_deref(), REFRESH_WAIT).await?;
+    let visit = &visit.after_wait();
     let mut instances = answer.value;
-    instances.sort_by_key(|instance| std::cmp::Reverse(instance.urgency()));
-    let nodes: Vec<_> = instances.iter().map(|instance| instance.node.node.as_str()).collect();
-    let (since, changes, asking) = tokio::join!(
-        FailingSince::load(&visit.api),
-        history::recent_of_service(visit, name, &nodes),
-        clients::of_service(&visit.api, name)
+    instances.sort_by(|a, b| b.condition().cmp(&a.condition()).then_with(|| a.service.id.cmp(&b.service.id)));
+    let (since, federation) = tokio::join!(FailingSince::load(&visit.api), FederationState::load(visit));
+    let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(&since));
+    let first_failure = failing.filter_map(|check| Some((since.of(check)?, check))).min_by_key(|(time, _)| *time);
+    let (timeline, others, (discovery, is_discovery_late), clients, may_write) = tokio::join!(
+        StateTimeline::of_service(visit, &instances, first_failure.map(|(time, _)| time)),
+        OtherDatacenters::load(visit, &federation),
+        discovery::section(visit, &instances),
+        clients::section(visit, name),
+        visit.api.may_write("service", name),
     );
-    // Show a service without instances if it has history: that is when users are most likely to look for it.
-    if instances.is_empty() && changes.is_empty() && visit.known.is_none() {
+    let changes = timeline.page.as_ref().map_or(&[][..], |page| &page.changes);
+    // A service without instances is shown if it has a past or runs elsewhere: that is when users look for it.
+    if instances.is_empty() && changes.is_empty() && !others.may_have_instances() && visit.known.is_none() {
         let text = format!("datacenter {} has no instance of {name} visible to your token", visit.api.datacenter);
-        return Err(ApiFailure { status: StatusCode::NOT_FOUND, text });
+        return Err(ApiFailure::new(StatusCode::NOT_FOUND, text));
     }
+    let suspects = match first_failure {
+        Some((time, check)) => before_failure(visit, changes, time, check).await,
+        None => html! {},
+    };
+    let is_incomplete = timeline.lags_behind(answer.index) || others.is_loading() || is_discovery_late;
     let pages = Pages::of(visit, instances.len(), PAGE_LINES);
     let body = html! {
         nav.path aria-label="Breadcrumb" { a rel="up" href=(visit.link(&["services"])) { "Services" } }
-        (heading(name, &instances))
-        (instance_list(visit, &instances[pages.range()], &since))
-        (pages.links(visit))
-        (told_now(visit, name, &instances))
-        (clients::section(visit, &asking))
-        (history::section(visit, &changes, &[("service", name)]))
+        (heading(visit, &instances, &since, &others))
+        div.columns {
+            div {
+                @if !instances.is_empty() { (instance_table(visit, &instances[pages.range()], &since, may_write)) (pages.links(visit)) }
+                (timeline.section(visit, &instances))
+                (suspects)
+                (history::section(visit, &timeline.into_service_history(), &[("service", name)]))
+            }
+            aside { (others.section(visit)) (discovery) (clients) }
+        }
     };
-    Ok(Content::new(Tab::Services, name, body).following(answer.index, answer.age))
+    let version = format!("{}/{}", answer.index, federation::refresh_period());
+    Ok(Content::new(Tab::Services, name, body).following(version, answer.age).polled_if(is_incomplete))
 }
 
-fn heading(name: &str, instances: &[InstanceEntry]) -> Markup {
-    let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
-    let worst = instances.first().map_or(Condition::Critical, InstanceEntry::urgency);
+fn heading(
+    visit: &PageRequest,
+    instances: &[InstanceEntry],
+    since: &FailingSince,
+    others: &OtherDatacenters<'_>,
+) -> Markup {
+    let counts = count_instances(instances);
+    let failing = instances.iter().filter(|it| it.condition().is_failure()).filter_map(|it| it.worst_check(since));
     html! {
         div.heading {
-            h1 { (worst.sign()) (name) }
+            h1 { (Condition::optional_sign((counts.total() > 0).then(|| counts.condition()))) (visit.name()) }
             p.muted {
-                @match (passing, instances.len()) {
+                @match (counts.passing, counts.total()) {
                     (_, 0) => "No instances",
-                    (_, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
-                    (_, all) => { (passing) " of " (all) " passing" },
+                    (_, all) if counts.condition() == Condition::Critical => { span.state.bad { "Down" } ": 0 of " (all) " passing" },
+                    (passing, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
+                    (passing, all) => { (passing) " of " (all) " passing" },
                 }
+                " in " (visit.api.datacenter)
+                @if counts.maintenance > 0 { ", " (counts.maintenance) " in maintenance" }
+                @if counts.passing < counts.total().max(1) { (others.best_alternative(visit)) }
             }
-            (tag_list(&all_tags(instances)))
+            @for (cause, count) in group_causes(failing).iter().take(CAUSES_MAX) {
+                p.cause { span.times { (count) "×" } " " (cause_line(cause)) }
+            }
         }
     }
 }
 
-fn all_tags(instances: &[InstanceEntry]) -> Vec<String> {
-    let mut tags: Vec<String> = instances.iter().flat_map(|instance| instance.service.tags.iter().cloned()).collect();
-    tags.sort_unstable();
-    tags.dedup();
-    tags
-}
-
-/// Renders one row per instance, wrapped on small screens. Check details use the full width.
-fn instance_list(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince) -> Markup {
-    html! {
-        ul.instances {
-            @for instance in instances {
-                @let (service, node) = (&instance.service, &instance.node.node);
-                li.unhealthy-line[instance.condition() != Condition::Passing] data-key={ "instance " (node) " " (service.id) } {
-                    (instance.urgency().sign())
-                    strong { (service.id) }
-                    span.place {
-                        code { (instance.address()) }
-                        " " a href=(visit.link(&["nodes", node])) { (node) }
-                    }
-                    details.why {
-                        summary { (why(instance, since, visit)) }
+/// Renders one row per instance, which expands to its checks and metadata.
+fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &FailingSince, may_write: bool) -> Markup {
+    let line = |instance: &InstanceEntry| {
+        let (service, node) = (&instance.service, &instance.node.node);
+        html! {
+            tr data-key={ "instance " (node) " " (service.id) } {
+                td.name { (instance.condition().sign()) strong { (service.id) } div { (tag_list(&service.tags)) } }
+                td.one-piece { a href=(visit.link(&["nodes", node])) { (node) } div { code.muted { (instance.address()) } } }
+                td.fill {
+                    details {
+                        summary { (instance_state(visit, instance, since)) }
                         (check_list(&instance.checks, since, visit))
-                        @if is_own(visit, instance) { (run_checks(visit, instance)) }
+                        (pairs(&service.meta))
+                        @if may_write && is_own(visit, instance) { (run_checks(visit, instance)) }
                     }
-                    (maintenance(visit, instance))
                 }
+                @if may_write { td.action { (maintenance::instance_button(visit, instance)) } }
             }
         }
-    }
-}
-
-/// Renders a one-line summary of an instance's health.
-fn why(instance: &InstanceEntry, since: &FailingSince, visit: &PageRequest) -> Markup {
-    let Some(check) = instance.worst_check() else {
-        return html! { span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) } };
     };
     html! {
-        span.(check.urgency().class()) {
-            (check.state_words())
-            @if let Some(since) = since.of(check) { " for " (lasting(since, visit.now)) }
+        section.panel {
+            table.list.stacked.instances {
+                thead { tr { th { "Instance" } th { "Node" } th { "Status" } @if may_write { th { span.hidden { "Actions" } } } } }
+                tbody { @for instance in instances { (line(instance)) } }
+            }
         }
-        @if !check.is_maintenance() || !check.first_line().is_empty() { " " span.output { (check.reason()) } }
+    }
+}
+
+/// Renders an instance's status and, on a line of its own, the cause.
+pub(crate) fn instance_state(visit: &PageRequest, instance: &InstanceEntry, since: &FailingSince) -> Markup {
+    html! {
+        @match instance.worst_check(since) {
+            None => span.muted { (counted(instance.checks.len(), "check passing", "checks passing")) },
+            Some(check) => {
+                (check.state(since, visit.now))
+                @if check.service_id.is_empty() { " " span.muted { "(whole node)" } }
+                @if !check.is_liveness() { span.one-line { (cause_line(&check.cause())) } }
+            },
+        }
     }
 }
 
@@ -127,8 +160,8 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Pa
         ul.checks {
             @for check in checks {
                 li {
-                    (check.urgency().sign()) strong { (check.title()) }
-                    @if let Some(since) = since.of(check) { " " span.muted { "for " (lasting(since, visit.now)) } }
+                    (check.condition().sign()) strong { (check.title()) }
+                    @if check.condition().is_failure() { " " (check.state(since, visit.now)) }
                     @if !check.details().is_empty() { pre { (check.details()) } }
                 }
             }
@@ -136,37 +169,27 @@ pub(crate) fn check_list(checks: &[CheckEntry], since: &FailingSince, visit: &Pa
     }
 }
 
-/// Renders the maintenance control: a button if the instance belongs to this agent or has no agent, and otherwise the
-/// command to run on the agent that owns it.
-fn maintenance(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
-    let (service, node) = (&instance.service, &instance.node);
-    let is_out = instance.checks.iter().any(|check| check.is_maintenance() && check.service_id == service.id);
-    let word = if is_out { "Disable maintenance" } else { "Enable maintenance" };
-    let is_own = is_own(visit, instance);
-    let has_agent = instance.checks.iter().any(CheckEntry::is_liveness);
-    let switch = if is_out { "-disable" } else { "-enable" };
-    html! {
-        @if is_own || !has_agent {
-            form.control method="post" action=(visit.link(&["services", &service.service, "maintenance"])) {
-                (visit.form_token.field())
-                input type="hidden" name="id" value=(service.id);
-                @if !is_own { input type="hidden" name="node" value=(node.node); }
-                input type="hidden" name="enable" value=(!is_out);
-                button { (word) }
-            }
-        } @else {
-            details.control {
-                summary { (word) }
-                p.muted { "On " (node.node) ":" }
-                (copyable(&format!("tribune maint {switch} {}", shell_word(&format!("-service={}", service.id)))))
-            }
+/// Renders what changed anywhere in the datacenter shortly before `check` began to fail at `time`.
+async fn before_failure(visit: &PageRequest, changes: &[ChangeEntry], time: Timestamp, check: &CheckEntry) -> Markup {
+    let is_failure =
+        |it: &&ChangeEntry| it.node == check.node && it.check_id == check.check_id && it.to == check.status;
+    let Some(failure) = changes.iter().find(is_failure) else { return html! {} };
+    let since = (time - LOOKBACK).to_string();
+    let filters = [("kind", "key,instance,node,acl,leader,datacenter"), ("before", &failure.cursor), ("since", &since)];
+    let body = match history::recent(&visit.api, &filters).await {
+        Err(failure) => unavailable(&failure),
+        Ok(page) if page.changes.is_empty() => {
+            html! { p.note { "No keys, registrations or ACLs changed in the 15 minutes before." } }
         }
-    }
+        Ok(page) => history::change_list(visit, &page.changes, SUSPECTS_MAX),
+    };
+    let title = format!("Changes before the failure at {}", time.strftime("%H:%M:%S"));
+    panel(&title, history::view_all(visit, &filters[1..2]), body)
 }
 
 /// Returns whether the instance belongs to the agent that serves this page.
 fn is_own(visit: &PageRequest, instance: &InstanceEntry) -> bool {
-    visit.site.config.node == instance.node.node && visit.api.datacenter == visit.site.config.datacenter
+    visit.site.config.node == instance.node.node && !visit.api.is_remote
 }
 
 /// Renders a button that runs the checks immediately, to confirm a fix without waiting for the next interval.
@@ -194,89 +217,7 @@ pub(crate) async fn run_checks_now(visit: PageRequest, body: Bytes) -> Response 
                 ran => drop(ran?),
             }
         }
-        Ok(())
+        Ok(visit.link(&["services", visit.name()]))
     };
-    match done.await {
-        Ok(()) => see_other(&visit.link(&["services", visit.name()])),
-        Err(failure) => visit.respond(Err(failure)).await,
-    }
-}
-
-/// Enables or disables maintenance mode for an instance.
-pub(crate) async fn set_maintenance(visit: PageRequest, body: Bytes) -> Response {
-    let done = async {
-        let fields = visit.form_token.accept(&body)?;
-        let field = |name| fields.get(name).unwrap_or_default();
-        let (id, node, enable) = (field("id"), field("node"), field("enable") != "false");
-        if !node.is_empty() {
-            return set_catalog_maintenance(&visit.api, node, id, enable).await;
-        }
-        let path = ApiTarget::new("/v1/agent/service/maintenance").segment(id);
-        let path = path.parameter("enable", if enable { "true" } else { "false" }).parameter("reason", "web UI");
-        visit.api.put(path, Bytes::new()).await
-    };
-    match done.await {
-        Ok(_) => see_other(&visit.link(&["services", visit.name()])),
-        Err(failure) => visit.respond(Err(failure)).await,
-    }
-}
-
-/// Sets maintenance mode for an instance without an agent, through the check that an agent would register.
-async fn set_catalog_maintenance(api: &ApiSession, node: &str, id: &str, enable: bool) -> Result<Bytes, ApiFailure> {
-    let check_id = format!("{INSTANCE_MAINTENANCE}{id}");
-    if !enable {
-        let body = json!({"Node": node, "CheckID": check_id});
-        return api.put(ApiTarget::new("/v1/catalog/deregister"), body.to_string()).await;
-    }
-    let check = json!({"CheckID": check_id, "Name": "Service Maintenance Mode", "ServiceID": id, "Status": "critical",
-        "Notes": "web UI"});
-    // The address is required but ignored.
-    let body = json!({"Node": node, "Address": "unchanged", "SkipNodeUpdate": true, "Check": check});
-    api.put(ApiTarget::new("/v1/catalog/register"), body.to_string()).await
-}
-
-/// Renders what DNS and the HTTP API currently return for the service.
-fn told_now(visit: &PageRequest, name: &str, instances: &[InstanceEntry]) -> Markup {
-    let config = &visit.site.config;
-    let worst = if config.dns_only_passing { Condition::Passing } else { Condition::Warning };
-    let by_dns: Vec<_> = instances.iter().filter(|instance| instance.condition() <= worst).collect();
-    let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
-    let is_own = visit.api.datacenter == config.datacenter;
-    let place = if is_own { String::new() } else { format!("{}.", visit.api.datacenter) };
-    let host = visit.host().rsplit_once(':').map_or(visit.host(), |(host, _)| host).trim_matches(['[', ']']);
-    let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
-    let asked = shell_word(&format!("{name}.service.{place}{}", config.dns_domain));
-    let question = format!("dig {}{asked} SRV", server.unwrap_or_default());
-    let parameter = if is_own { String::new() } else { format!("&dc={}", escape(&visit.api.datacenter)) };
-    let address = format!("{}/v1/health/service/{}?passing{parameter}", visit.host(), escape(name));
-    let request = format!("curl {}", shell_word(&address));
-    html! {
-        section {
-            h2 { "Current discovery results" }
-            div.columns {
-                div {
-                    (copyable(&question))
-                    pre.answer { (dns_lines(&by_dns)) }
-                }
-                div {
-                    (copyable(&request))
-                    pre.answer { (counted(passing, "instance", "instances")) }
-                }
-            }
-        }
-    }
-}
-
-fn dns_lines(instances: &[&InstanceEntry]) -> String {
-    let mut text = String::new();
-    for instance in instances.iter().take(TOLD_MAX) {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "{:<6} {}", instance.service.port, instance.address_without_port());
-    }
-    match instances.len() {
-        0 => text.push_str("no instances (NXDOMAIN)"),
-        all if all > TOLD_MAX => text.push_str(&format!("… and {} more", all - TOLD_MAX)),
-        _ => {}
-    }
-    text
+    visit.redirect(done.await).await
 }

@@ -6,9 +6,10 @@ use axum::response::Response;
 use maud::{Markup, html};
 use tribune_api::summary::ServiceSummary;
 
-use crate::api::{ApiFailure, ApiTarget};
+use crate::api::{ApiAnswer, ApiFailure, ApiTarget, FOLLOW_WAIT};
 use crate::clients::{self, rate_text};
-use crate::components::{Condition, Pages, counted, grouped, lasting, share_bar, tag_list};
+use crate::components::{Condition, Pages, StatusCounts, choice, copyable, counted, filter_field, grouped, tag_list};
+use crate::federation::count_services_in;
 use crate::layout::{self, Content, Tab};
 use crate::page_request::PageRequest;
 
@@ -20,9 +21,29 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
     visit.respond(content).await
 }
 
+/// Returns the services of the page's datacenter. If that is unreachable, returns whatever the agent has cached, which
+/// may be only names without instances.
+pub(crate) async fn load(
+    visit: &PageRequest,
+    known: Option<&str>,
+) -> Result<ApiAnswer<Vec<ServiceSummary>>, ApiFailure> {
+    let failure = match visit.api.follow(ApiTarget::new("/v1/tribune/services"), known, FOLLOW_WAIT).await {
+        Err(failure) if visit.api.is_remote && failure.status.is_server_error() => failure,
+        answer => return answer,
+    };
+    let summary = |(name, StatusCounts { passing, warning, critical, maintenance })| ServiceSummary {
+        name,
+        passing,
+        warning,
+        critical,
+        maintenance,
+        ..ServiceSummary::default()
+    };
+    Ok(count_services_in(&visit.api).await.map_err(|_| failure)?.map(|all| all.into_iter().map(summary).collect()))
+}
+
 async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
-    let path = ApiTarget::new("/v1/tribune/services");
-    let answer = visit.api.follow::<Vec<ServiceSummary>>(path, visit.known.as_deref()).await?;
+    let answer = load(visit, visit.known.as_deref()).await?;
     let rates = clients::rates(&visit.api).await;
     let all = answer.value.len();
     if all == 0
@@ -47,27 +68,23 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
         @if services.is_empty() {
             (nothing(visit, all))
         } @else {
-            (table(visit, &services[pages.range()], &rates))
+            section.panel { (table(visit, &services[pages.range()], &rates)) }
             (pages.links(visit))
         }
     };
-    Ok(Content::new(Tab::Services, "Services", body).following(answer.index, answer.age))
+    // The cached short form has no index to wait on.
+    Ok(Content::new(Tab::Services, "Services", body).following(answer.index, answer.age).polled_if(answer.index == 0))
 }
 
-/// Returns the status of the service's worst instance.
-pub(crate) fn condition_of(service: &ServiceSummary) -> Condition {
-    match (service.critical, service.warning) {
-        (0, 0) => Condition::Passing,
-        (0, _) => Condition::Warning,
-        _ => Condition::Critical,
-    }
+fn condition_of(service: &ServiceSummary) -> Condition {
+    StatusCounts::of(service).condition()
 }
 
 fn is_selected(service: &ServiceSummary, wanted: &str, status: &str) -> bool {
     let is_named = |text: &str| text.to_lowercase().contains(wanted);
     let has_status = match status {
         "" => true,
-        "unhealthy" => condition_of(service) != Condition::Passing,
+        "unhealthy" => condition_of(service).is_failure(),
         status => condition_of(service).name() == status,
     };
     has_status && (is_named(&service.name) || service.tags.iter().any(|tag| is_named(tag)))
@@ -87,18 +104,12 @@ pub(crate) fn sort(services: &mut [ServiceSummary], order: &str) {
 }
 
 fn filters(visit: &PageRequest) -> Markup {
-    const STATUSES: [(&str, &str); 3] = [("", "All"), ("unhealthy", "Need attention"), ("passing", "Passing")];
-    let chosen = visit.query.get("status").unwrap_or_default();
+    const STATUSES: [(&str, &str); 4] =
+        [("", "All"), ("unhealthy", "Down or degraded"), ("maintenance", "In maintenance"), ("passing", "Passing")];
     html! {
         form.filters {
-            input type="search" name="filter" value=[visit.query.get("filter")] placeholder="Filter by name or tag"
-                aria-label="Filter by name or tag" spellcheck="false" data-live;
-            @if !chosen.is_empty() { input type="hidden" name="status" value=(chosen); }
-            div.choice role="group" aria-label="Status" {
-                @for (status, name) in STATUSES {
-                    a href=(visit.link_with("status", status)) aria-current=[(status == chosen).then_some("true")] { (name) }
-                }
-            }
+            (filter_field(visit, "Filter by name or tag", &["status", "sort"]))
+            (choice(visit, "Status", "status", visit.query.get("status").unwrap_or_default(), &STATUSES))
         }
     }
 }
@@ -109,10 +120,10 @@ pub(crate) fn nothing(visit: &PageRequest, all: usize) -> Markup {
             @if all == 0 {
                 h2 { "No services yet" }
                 p { "Register one, and it appears here within a second:" }
-                (crate::components::copyable("tribune services register -name=web -port=8080"))
+                (copyable("tribune services register -name=web -port=8080"))
             } @else {
                 h2 { "No matching services" }
-                p { a href=(visit.link(&["services"])) { "Show all services" } }
+                p { a.button href=(visit.link(&["services"])) { "View all" } }
             }
         }
     }
@@ -126,48 +137,36 @@ fn table(visit: &PageRequest, services: &[ServiceSummary], rates: &HashMap<Strin
     html! {
         table.list {
             thead { tr {
-                th.sign-column { (heading("", "")) span.hidden { "Status" } }
                 th { (heading("name", "Service")) }
                 th { (heading("instances", "Instances")) }
-                th.wide { "Since" }
-                th.wide { "Queries" }
+                th.wide { (heading("", "Status")) }
+                th.wide.number { "Queries" }
                 th.wide.fill { "Tags" }
             } }
             tbody {
                 @for service in services {
-                    @let rate = rates.get(&service.name.to_lowercase()).copied().unwrap_or_default();
-                    (line(visit, service, &html! { td.wide { (rate_text(rate)) } }))
+                    (line(visit, service, rates.get(&service.name.to_lowercase()).copied().unwrap_or_default()))
                 }
             }
         }
     }
 }
 
-/// Renders a service row: status, passing instances, time unhealthy, the cells in `more`, and tags.
-pub(crate) fn line(visit: &PageRequest, service: &ServiceSummary, more: &Markup) -> Markup {
-    let condition = condition_of(service);
-    let since = service.since.as_deref().and_then(|since| since.parse().ok());
+fn line(visit: &PageRequest, service: &ServiceSummary, rate: f64) -> Markup {
+    let (counts, since) = (StatusCounts::of(service), service.since.as_deref().and_then(|since| since.parse().ok()));
+    let condition = (counts.total() > 0).then(|| counts.condition());
     html! {
         tr data-key={ "service " (service.name) } {
-            td.sign-column { (condition.sign()) }
-            td { a.row-link href=(visit.link(&["services", &service.name])) { (service.name) } }
-            td.share-column {
-                (share_bar(service.passing, service.warning, service.critical))
-                span { (instances_text(service)) }
+            td.name { (Condition::optional_sign(condition)) a.row-link href=(visit.link(&["services", &service.name])) { (service.name) } }
+            td.one-piece {
+                @if condition.is_some() { (counts.bar()) (counts.passing) " of " (counts.total()) } @else { span.muted { "unknown" } }
             }
-            td.wide {
-                @if let Some(since) = since { span.(condition.class()) { (lasting(since, visit.now)) } }
+            td.wide.one-piece {
+                @if let Some(condition) = condition.filter(|it| *it != Condition::Passing) { (condition.since(counts.words(), since, visit.now)) }
             }
-            (more)
+            td.wide.number { (rate_text(rate)) }
             td.wide.fill { (tag_list(&service.tags)) }
         }
-    }
-}
-
-fn instances_text(service: &ServiceSummary) -> String {
-    match service.instances() {
-        all if all == service.passing => all.to_string(),
-        all => format!("{} of {all}", service.passing),
     }
 }
 

@@ -57,8 +57,9 @@ impl FormToken {
 
     /// Parses a submitted form. Fails with 409 if its CSRF token does not match.
     pub(crate) fn accept(&self, body: &Bytes) -> Result<QueryParameters, ApiFailure> {
-        let text = str::from_utf8(body).ok();
-        let fields = text.and_then(|text| QueryParameters::parse(text).ok()).unwrap_or_default();
+        let text = str::from_utf8(body).unwrap_or_default();
+        let fields =
+            QueryParameters::parse(text).map_err(|error| ApiFailure::new(StatusCode::BAD_REQUEST, error.message))?;
         if fields.get(FORM_FIELD) == Some(self.0.as_str()) {
             return Ok(fields);
         }
@@ -141,13 +142,13 @@ pub(crate) async fn show_login(visit: PageRequest) -> Response {
 fn login_form(visit: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -> Markup {
     let base = &visit.site.config.content_path;
     html! {
-        section.empty {
+        section.empty.panel.form {
             @if let Some(own) = own {
                 h1 { "Logged in" }
                 p { strong { (own.description) } " " code { (own.accessor_id) } }
                 form method="post" action={ (base) "logout" } {
                     (visit.form_token.field())
-                    button { "Log out" }
+                    div.buttons { button { "Log out" } }
                 }
             } @else {
                 h1 { "Log in" }
@@ -159,7 +160,7 @@ fn login_form(visit: &PageRequest, own: Option<OwnToken>, error: Option<&str>) -
                         input type="password" name="token" autocomplete="off" required autofocus;
                     }
                     @if let Some(error) = error { p.bad role="alert" { (error) } }
-                    button.primary { "Log in" }
+                    div.buttons { button.primary { "Log in" } }
                 }
             }
         }

@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+#[path = "pages/accuracy.rs"]
+mod accuracy;
+
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -45,9 +48,9 @@ impl Site {
             notes.lock().unwrap().push((method, path, token, body));
             let (status, body) = found.map_or((404, String::new()), |(_, answer)| (200, answer().to_string()));
             let response = Response::builder().status(status).header("x-consul-index", "7").body(body.into()).unwrap();
-            // Nothing ever happens.
-            let is_waiting =
-                request.uri().query().is_some_and(|query| query.contains("&wait=") && query.contains("=quiet"));
+            // Nothing ever happens, and the datacenter `silent` never responds.
+            let query = request.uri().query().unwrap_or_default();
+            let is_waiting = query.contains("&wait=") && query.contains("=quiet") || query.ends_with("dc=silent");
             Box::pin(async move { if is_waiting { std::future::pending().await } else { response } })
         });
         let config = Config {
@@ -93,10 +96,23 @@ const HOSTILE_AGENT: Answers = &[
     ("/v1/catalog/datacenters", || json!([HOSTILE])),
     ("/v1/status/leader", || json!("10.0.0.1:8300")),
     ("/v1/tribune/services", || json!([{"Name": HOSTILE, "Tags": [HOSTILE], "Critical": 1}])),
-    ("/v1/tribune/instances", || json!([{"Service": "x", "ServiceID": HOSTILE, "Node": HOSTILE, "Address": HOSTILE}])),
+    ("/v1/tribune/search", || {
+        json!({"Services": [{"Name": HOSTILE}], "Nodes": [{"Node": HOSTILE, "Address": HOSTILE}], "Keys": [HOSTILE],
+            "Instances": [{"Service": "x", "ServiceID": HOSTILE, "Node": HOSTILE, "Address": HOSTILE}]})
+    }),
+    ("/v1/tribune/servers", || json!({"Servers": [{"Name": HOSTILE, "Address": HOSTILE, "Version": HOSTILE}]})),
+    ("/v1/tribune/locks", || json!([{"Key": HOSTILE, "Session": HOSTILE}])),
+    ("/v1/session/list", || json!([{"ID": HOSTILE, "Name": HOSTILE, "Node": HOSTILE, "TTL": HOSTILE}])),
+    (
+        "/v1/query",
+        || json!([{"Name": HOSTILE, "Service": {"Service": HOSTILE, "Failover": {"Datacenters": [HOSTILE]}}}]),
+    ),
+    ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
+    ("/v1/acl/role/", || json!({"Name": HOSTILE, "Description": HOSTILE, "NodeIdentities": [{"NodeName": HOSTILE}]})),
     ("/v1/tribune/datacenters", || {
         json!({"Problems": [HOSTILE], "Datacenters": [{"Name": HOSTILE, "State": HOSTILE, "Since": HOSTILE,
-            "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1}]})
+            "Reason": HOSTILE, "Primary": HOSTILE, "Version": HOSTILE, "ClusterID": HOSTILE, "CacheAge": -1},
+            {"Name": "dc1", "State": format!("relayed via {HOSTILE}"), "RoundTrip": -1}]})
     }),
     ("/v1/tribune/nodes", || json!([{"Node": HOSTILE, "Address": HOSTILE, "Status": HOSTILE}])),
     ("/v1/tribune/history", || {
@@ -105,6 +121,8 @@ const HOSTILE_AGENT: Answers = &[
              "Service": HOSTILE, "ServiceID": HOSTILE, "CheckName": HOSTILE, "From": HOSTILE, "To": HOSTILE, "Output": HOSTILE},
             {"Kind": "key", "What": HOSTILE, "Key": HOSTILE, "Value": "PHNjcmlwdD4="},
             {"Kind": "key", "What": HOSTILE, "Key": HOSTILE, "Value": "PHNjcmlwdD4="},
+            {"Kind": "acl", "What": HOSTILE, "Object": HOSTILE, "ObjectName": HOSTILE, "Value": "PHNjcmlwdD4=",
+             "Author": {"AccessorID": HOSTILE, "Description": HOSTILE, "Address": HOSTILE, "Agent": HOSTILE}},
             {"Kind": "session", "What": HOSTILE, "Session": HOSTILE, "SessionName": HOSTILE, "Node": HOSTILE, "Reason": HOSTILE},
         ]})
     }),
@@ -155,13 +173,26 @@ async fn what_strangers_write_stays_text() {
         "/history",
         "/servers",
         "/access",
-        "/access/x",
-        "/access?token=x",
+        "/access/tokens/x",
+        "/access/tokens/x?edit",
+        "/access/policies",
+        "/access/policies/x",
+        "/access/policies/x?edit",
+        "/access/roles",
+        "/access/roles/x",
+        "/access/roles/x?edit",
+        "/access/check",
+        "/federation",
+        "/datacenters",
+        "/sessions",
+        "/queries",
+        "/maintenance?node=%3Cscript%3E",
         "/search?q=a",
     ] {
         for datacenter in ["dc1", name] {
             let page = site.get(&format!("/ui/{datacenter}{path}")).await;
             assert_eq!(page.status, StatusCode::OK, "{path}: {}", page.text);
+            assert!(read_text(&page).contains("&lt;script&gt;") || path.ends_with("edit"), "{path} shows none of it");
             assert!(page.text.contains("&lt;script&gt;"), "{path} shows none of it");
             let ours = "<script src=\"/ui/assets/live.js?v=";
             assert_eq!(page.text.matches("<script").count(), page.text.matches(ours).count(), "{path}: {}", page.text);
@@ -198,8 +229,14 @@ async fn form_token(site: &Site) -> String {
 #[tokio::test]
 async fn forms_of_other_sites_change_nothing() {
     let site = Site::over(&[("/v1/kv/", || json!(true)), ("/v1/catalog/deregister", || json!(true))]);
-    for path in
-        ["kv-save/a", "kv-delete/a", "kv-copy/a", "kv-import", "nodes/n/remove", "services/s/maintenance", "access/x"]
+    for path in ["kv-save/a", "kv-delete/a", "kv-copy/a", "kv-import", "nodes/n/remove", "maintenance?node=n"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(
+            ["tokens", "policies", "roles"]
+                .iter()
+                .flat_map(|it| ["new", "x", "x/delete"].map(|path| format!("access/{it}/{path}"))),
+        )
     {
         for body in ["value=x&confirmed=1&index=0", "form_token=&confirmed=1&index=0"] {
             let page = site.send(Request::post(format!("/ui/dc1/{path}")), body).await;
@@ -210,7 +247,7 @@ async fn forms_of_other_sites_change_nothing() {
     let body = format!("form_token={}&value=new&confirmed=1&index=3", form_token(&site).await);
     let saved = site.send(Request::post("/ui/dc1/kv-save/a/b"), &body).await;
     assert_eq!((saved.status, &saved.headers[LOCATION]), (StatusCode::SEE_OTHER, &"/ui/dc1/kv/a/b".parse().unwrap()));
-    assert!(site.has_asked("PUT /v1/kv/a%2Fb?cas=3&dc=dc1"), "{:?}", site.asked);
+    assert!(site.has_asked("PUT /v1/kv/a%2Fb?cas=3&flags=0&dc=dc1"), "{:?}", site.asked);
 }
 
 #[tokio::test]
@@ -231,9 +268,11 @@ async fn readers_are_who_their_token_says() {
 
 const WEB: Answers = &[
     ("/v1/tribune/services", || json!([{"Name": "web", "Passing": 7}])),
+    ("/v1/tribune/search?matching=web&", || json!({"Services": [{"Name": "web", "Passing": 7}]})),
+    ("/v1/tribune/search?matching=10.0.2.1&", || json!({"Nodes": [{"Node": "n7"}]})),
     (
-        "/v1/tribune/instances?matching=",
-        || json!([{"Service": "web", "ServiceID": "web-7", "Node": "n7", "Address": "10.0.3.7", "Port": 8000, "Status": "critical"}]),
+        "/v1/tribune/search?matching=",
+        || json!({"Instances": [{"Service": "web", "ServiceID": "web-7", "Node": "n7", "Address": "10.0.3.7", "Port": 8000}]}),
     ),
     ("/v1/tribune/nodes", || json!([{"Node": "n7", "Address": "10.0.2.1", "Status": "critical", "Instances": 2}])),
     ("/v1/health/state/critical", || {
@@ -260,8 +299,8 @@ async fn an_address_finds_what_listens_there() {
 
 #[tokio::test]
 async fn a_node_says_what_is_wrong_with_it() {
-    let page = Site::over(WEB).get("/ui/dc1/nodes").await.text;
-    assert!(page.contains("Disk: full") && page.contains("and 1 more"), "{page}");
+    let text = read_text(&Site::over(WEB).get("/ui/dc1/nodes").await);
+    assert!(text.contains("critical Disk, and 1 more full"), "{text}");
 }
 
 #[tokio::test]
@@ -273,10 +312,9 @@ async fn tokens_say_where_their_rights_come_from() {
         }),
         ("/v1/acl/roles", || json!([{"Name": "shop", "ServiceIdentities": [{"ServiceName": "web"}]}])),
     ]);
-    let page = site.get("/ui/dc1/access").await.text;
-    for source in ["role shop: <span class=\"muted\">service web<", "node n1 in dc1", "builtin/service for cart"] {
-        assert!(page.contains(source), "{source}: {page}");
-    }
+    let text = read_text(&site.get("/ui/dc1/access").await);
+    assert!(text.contains("role shop node n1:dc1 template builtin/service=cart"), "{text}");
+    assert!(read_text(&site.get("/ui/dc1/access/roles").await).contains("shop service web"));
 }
 
 /// As they are shown, they can be pasted into a terminal.
@@ -329,7 +367,7 @@ async fn an_unhealthy_node_is_one_trouble_whatever_runs_there() {
         ),
     ];
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
-    assert!(text.starts_with("web has critical instances Node n7 needs attention"), "{text}");
+    assert!(text.starts_with("Node n7 needs attention web is degraded"), "{text}");
     assert_eq!(text.matches("disk full").count(), 1, "{text}");
     assert!(text.find("503 pool exhausted").unwrap() < text.find("disk full").unwrap(), "{text}");
     assert!(text.contains("affects 2 services disk full No healthy instances of b"), "{text}");
@@ -346,7 +384,7 @@ async fn a_dead_server_is_named_with_what_it_means() {
     ];
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
     assert!(text.starts_with("Server srv-3 is down: the cluster cannot tolerate another failure"), "{text}");
-    assert!(!text.contains("consul has critical instances"), "{text}");
+    assert!(!text.contains("consul is"), "{text}");
 }
 
 #[tokio::test]
@@ -363,12 +401,8 @@ async fn a_datacenter_that_is_cut_off_is_in_the_headline() {
     ];
     let site = Site::over(ANSWERS);
     let page = site.get("/ui/dc1").await;
-    assert!(
-        ["Check the network.", "timed out", "primary dc1"].iter().all(|it| page.text.contains(it)),
-        "{}",
-        page.text
-    );
-    assert!(!site.asked.lock().unwrap().iter().any(|(_, path, ..)| path.contains("dc=dc2")));
+    assert!(page.text.contains("Check the network."), "{}", page.text);
+    assert!(read_text(&site.get("/ui/dc1/datacenters").await).contains("timed out"));
     assert!(read_text(&page).starts_with("dc2 unreachable for"), "{}", page.text);
     assert!(page.text.contains("<time datetime=\"2026-12-20T08:31:07Z\""), "{}", page.text);
 }
@@ -395,11 +429,11 @@ async fn who_may_see_nothing_is_not_told_that_all_is_well() {
 async fn a_service_without_instances_still_has_its_history() {
     const ANSWERS: Answers = &[
         ("/v1/health/service/", || json!([])),
-        ("/v1/tribune/history?reverse&limit=12&service=orders", || {
+        ("/v1/tribune/history?reverse&limit=1000&service=orders", || {
             json!({"Changes": [{"Kind": "instance", "What": "added", "Node": "h9", "Service": "orders",
                 "ServiceID": "orders-1", "Time": "2026-12-20T08:00:00Z"}]})
         }),
-        ("/v1/tribune/history?reverse&limit=50&node=h9", || {
+        ("/v1/tribune/history?reverse&limit=1000&kind=check%2Cnode&node-level&node=h9", || {
             json!({"Changes": [
                 {"Kind": "check", "What": "changed", "Node": "h9", "CheckID": "serfHealth", "From": "passing",
                  "To": "critical", "Time": "2026-12-20T09:00:00Z"},
@@ -427,20 +461,6 @@ async fn maintenance_is_no_failure_in_the_history() {
     let text = read_text(&Site::over(ANSWERS).get("/ui/dc1/history").await);
     assert!(text.contains("web-1 left maintenance") && text.contains("web-1 entered maintenance"), "{text}");
     assert!(!text.contains("critical") && text.matches(", UTC").count() == 1, "{text}");
-}
-
-#[tokio::test]
-async fn an_instance_without_an_agent_is_taken_out_of_service_in_the_catalog() {
-    const ANSWERS: Answers = &[("/v1/catalog/", || json!(true))];
-    let site = Site::over(ANSWERS);
-    let form = form_token(&site).await;
-    for enable in ["true", "false"] {
-        let body = format!("form_token={form}&id=web-1&node=ext&enable={enable}");
-        let done = site.send(Request::post("/ui/dc1/services/web/maintenance"), &body).await;
-        assert_eq!(done.status, StatusCode::SEE_OTHER, "{}", done.text);
-    }
-    assert!(site.has_asked("PUT /v1/catalog/register") && site.has_asked("PUT /v1/catalog/deregister"));
-    assert!(!site.has_asked("PUT /v1/agent"));
 }
 
 #[tokio::test]

@@ -33,8 +33,8 @@
   // Whether the next update is a data change. Rows that appear or disappear while filtering are not highlighted.
   let isNews = true;
 
-  // Returns a row's HTML without the elapsed times, which change every second.
-  const said = (line) => line.innerHTML.replace(/<time[^>]*>[^<]*/g, "");
+  // Returns a row's HTML without times and round trips, which change all the time.
+  const said = (line) => line.innerHTML.replace(/<time[^>]*>[^<]*|\d[\d.]* (ms|s|min|h|d)\b/g, "");
 
   function copyAttributes(old, fresh) {
     for (const { name } of [...old.attributes]) {
@@ -54,6 +54,8 @@
       return;
     }
     if (old.contains(document.activeElement) && old.matches("input, textarea, select")) return;
+    // An open dialog keeps what the user has typed, and the version of the data that it was opened for.
+    if (old.matches("[popover]:popover-open")) return;
     const isLine = old.dataset.key !== undefined;
     const before = isLine ? said(old) : "";
     copyAttributes(old, fresh);
@@ -107,7 +109,7 @@
     document.title = page.title;
     skew = Date.now() - Date.parse(page.body.dataset.now);
     copyAttributes(body, page.body);
-    morph(document.getElementById("main"), page.getElementById("main"));
+    for (const part of ["#main", ".menu ul"]) morph(document.querySelector(part), page.querySelector(part));
   }
 
   document.addEventListener("pointerover", (event) => {
@@ -140,11 +142,12 @@
   });
 
   async function follow() {
-    for (;;) {
+    // The first poll is early, because it brings the datacenters that were still loading.
+    for (let interval = 600; ; interval = 2000) {
       const { version, polled } = body.dataset;
       const isSilent = body.classList.contains("silent") || document.querySelector("[data-retry]");
       if (version === undefined && polled === undefined && !isSilent) return;
-      if (version === undefined) await sleep(2000);
+      if (version === undefined) await sleep(interval);
       while (document.hidden) await sleep(500);
       let isWell = false;
       try {
@@ -216,7 +219,7 @@
     const isTyping = event.target.matches("input, textarea, select");
     if (isTyping && event.key === "Escape") event.target.blur();
     if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-    const action = KEYS[event.key] ?? (/^[1-9]$/.test(event.key) && (() => all(".tabs a")[event.key - 1]?.click()));
+    const action = KEYS[event.key] ?? (/^[1-9]$/.test(event.key) && (() => all(".sections a")[event.key - 1]?.click()));
     if (!action) return;
     event.preventDefault();
     action();

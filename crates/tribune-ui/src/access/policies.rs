@@ -1,0 +1,183 @@
+//! The policy pages. A change is reviewed before it is saved: its diff, the linter's warnings, and the tokens it affects.
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::grants::ObjectLink;
+use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
+use super::{read, require_unchanged, respond, tokens, wants_form};
+use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, Pages, panel};
+use crate::difference::difference;
+use crate::health::null_is_empty;
+use crate::layout::Content;
+use crate::page_request::{PageRequest, see_other};
+
+/// A policy. List responses omit `rules`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct ListedPolicy {
+    #[serde(rename = "ID", skip_serializing)]
+    id: String,
+    name: String,
+    description: String,
+    pub(super) rules: String,
+    #[serde(deserialize_with = "null_is_empty")]
+    datacenters: Vec<String>,
+    #[serde(skip_serializing)]
+    hash: String,
+}
+
+/// The permissions that one token would gain and lose.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct TokenRightsChange {
+    #[serde(rename = "AccessorID")]
+    accessor_id: String,
+    description: String,
+    gained: Vec<String>,
+    lost: Vec<String>,
+}
+
+impl ListedPolicy {
+    fn scope(&self) -> String {
+        if self.datacenters.is_empty() { "all".to_owned() } else { self.datacenters.join(", ") }
+    }
+
+    /// Returns the text from which a diff shows every change.
+    fn text(&self) -> String {
+        format!("name: {}\ndescription: {}\ndatacenters: {}\n{}", self.name, self.description, self.scope(), self.rules)
+    }
+}
+
+pub(super) async fn list(visit: PageRequest) -> Response {
+    let content = async {
+        let policies: Vec<ListedPolicy> = read(&visit, ApiTarget::new("/v1/acl/policies")).await?;
+        let pages = Pages::of(&visit, policies.len(), PAGE_LINES);
+        let body = html! {
+            section.panel { table.list.stacked {
+                thead { tr { th { "Policy" } th { "Description" } th.wide { "Datacenters" } } }
+                tbody { @for policy in &policies[pages.range()] { tr {
+                    td { a.row-link href=(visit.link(&["access", "policies", &policy.id])) { (policy.name) } }
+                    td.fill { (policy.description) }
+                    td.wide { (policy.scope()) }
+                } } }
+            } }
+            (pages.links(&visit))
+        };
+        Ok(list_page(&visit, "policies", Some("Create policy"), body).await)
+    };
+    respond(&visit, content.await).await
+}
+
+async fn load(visit: &PageRequest) -> Result<ListedPolicy, ApiFailure> {
+    if visit.name() == NEW { Ok(ListedPolicy::default()) } else { read(visit, object_path(visit, "policy")).await }
+}
+
+pub(super) async fn show(visit: PageRequest) -> Response {
+    let content = async {
+        let policy = load(&visit).await?;
+        if wants_form(&visit).await? {
+            return Ok(page(&visit, &policy, form(&visit, &policy, None)));
+        }
+        let body = html! {
+            section.panel { div.padded { dl.pairs {
+                dt { "ID" } dd { code { (policy.id) } }
+                @if !policy.description.is_empty() { dt { "Description" } dd { (policy.description) } }
+                dt { "Datacenters" } dd { (policy.scope()) }
+            } } }
+            (panel("Rules", html! {}, html! { pre.value { (policy.rules.trim()) } }))
+            (tokens::users(&visit, "policy", &policy.id).await?)
+        };
+        let consequence = "Every token and role with this policy loses its permissions at once.";
+        Ok(object_page(&visit, "policies", &policy.name, object_actions(&visit, "policies", consequence).await, body))
+    };
+    respond(&visit, content.await).await
+}
+
+fn page(visit: &PageRequest, policy: &ListedPolicy, body: Markup) -> Content {
+    let title = if visit.name() == NEW { "Create a policy".to_owned() } else { format!("Edit {}", policy.name) };
+    object_page(visit, "policies", &title, html! {}, body)
+}
+
+fn form(visit: &PageRequest, policy: &ListedPolicy, error: Option<&ApiFailure>) -> Markup {
+    let fields = html! {
+        label { "Name" input name="name" value=(policy.name) required spellcheck="false"; }
+        label { "Description" input name="description" value=(policy.description); }
+        label { "Datacenters" input name="datacenters" value=(policy.datacenters.join(" ")) placeholder="All" spellcheck="false"; }
+        label {
+            "Rules"
+            textarea name="rules" rows="14" spellcheck="false" placeholder="service_prefix \"\" { policy = \"read\" }" { "\n" (policy.rules) }
+        }
+        (form_buttons(visit, "policies", "Review changes"))
+    };
+    object_form(visit, "policies", &policy.hash, error, fields)
+}
+
+/// Shows the review of a change, or saves it once the user has confirmed.
+pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
+    let loaded = async { Ok((visit.form_token.accept(&body)?, load(&visit).await?)) };
+    let (fields, current) = match loaded.await {
+        Ok(loaded) => loaded,
+        Err(failure) => return respond(&visit, Err(failure)).await,
+    };
+    let policy = ListedPolicy {
+        id: current.id.clone(),
+        name: field(&fields, "name"),
+        description: field(&fields, "description"),
+        rules: field(&fields, "rules"),
+        datacenters: field(&fields, "datacenters").replace(',', " ").split_whitespace().map(str::to_owned).collect(),
+        hash: current.hash.clone(),
+    };
+    let done = async {
+        require_unchanged(&fields, &current.hash)?;
+        if fields.has_flag("confirmed") {
+            let saved: ObjectLink =
+                visit.api.send_json(Method::PUT, object_path(&visit, "policy"), &json!(policy)).await?;
+            return Ok(see_other(&visit.link(&["access", "policies", &saved.id])));
+        }
+        let review = review(&visit, &current, &policy).await?;
+        Ok(respond(&visit, Ok(page(&visit, &policy, review))).await)
+    };
+    match done.await {
+        Ok(response) => response,
+        Err(failure) => respond(&visit, Ok(page(&visit, &policy, form(&visit, &policy, Some(&failure))))).await,
+    }
+}
+
+async fn review(visit: &PageRequest, current: &ListedPolicy, policy: &ListedPolicy) -> Result<Markup, ApiFailure> {
+    let (path, body) = (object_path(visit, "policy").parameter("dry-run", ""), json!(policy));
+    let changes: Vec<TokenRightsChange> = visit.api.send_json(Method::PUT, path.clone(), &body).await?;
+    let checked = visit.api.put(path.parameter("strict", ""), body.to_string()).await;
+    let warnings = checked.err().filter(|failure| failure.status == StatusCode::BAD_REQUEST);
+    let confirmation = html! {
+        (difference(&if visit.name() == NEW { String::new() } else { current.text() }, &policy.text()))
+        @if changes.is_empty() { p { "No token gains or loses permissions in " (visit.api.datacenter) "." } } @else {
+            table.list {
+                thead { tr { th { "Token" } th { "Gains" } th { "Loses" } } }
+                tbody { @for change in &changes { tr {
+                    td { @if change.description.is_empty() { code { (change.accessor_id) } } @else { (change.description) } }
+                    td { (change.gained.join(", ")) }
+                    td.bad { (change.lost.join(", ")) }
+                } } }
+            }
+        }
+        @let datacenters = policy.datacenters.join(" ");
+        @for (name, value) in [("name", &policy.name), ("description", &policy.description), ("rules", &policy.rules), ("datacenters", &datacenters)] {
+            input type="hidden" name=(name) value=(value);
+        }
+        input type="hidden" name="confirmed" value="1";
+        (form_buttons(visit, "policies", "Save"))
+    };
+    Ok(html! {
+        @if let Some(warnings) = warnings {
+            p.notice.warn role="alert" { (Condition::Warning.sign()) strong { "Possible mistake: " } (warnings.text) }
+        }
+        (object_form(visit, "policies", &policy.hash, None, confirmation))
+        details { summary { "Continue editing" } (form(visit, policy, None)) }
+    })
+}

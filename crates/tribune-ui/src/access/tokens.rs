@@ -1,0 +1,236 @@
+//! The token pages. A secret is shown once, in the response to the form that creates it, and is never read back.
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use jiff::Timestamp;
+use maud::{Markup, html};
+use ring::rand::{SystemRandom, generate};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tribune_api::QueryParameters;
+
+use super::grants::TokenGrants;
+use super::policies::ListedPolicy;
+use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
+use super::{read, require_unchanged, respond, wants_form};
+use crate::api::{ApiFailure, ApiTarget};
+use crate::components::{Condition, Pages, copyable, filter_field, panel};
+use crate::duration_text::{duration_text, elapsed};
+use crate::history;
+use crate::layout::Content;
+use crate::page_request::{PageRequest, see_other};
+
+/// The lifetimes on offer for a new token.
+const LIFETIMES: [(&str, &str); 5] =
+    [("", "Never"), ("1h", "In 1 hour"), ("24h", "In 1 day"), ("168h", "In 7 days"), ("2160h", "In 90 days")];
+
+/// A token without its secret.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct ListedToken {
+    #[serde(rename = "AccessorID")]
+    pub(super) accessor_id: String,
+    description: String,
+    #[serde(flatten)]
+    grants: TokenGrants,
+    local: bool,
+    #[serde(skip_serializing)]
+    expiration_time: Option<Timestamp>,
+    #[serde(skip_serializing)]
+    hash: String,
+    /// The policies of the token and of its roles, if they were requested.
+    #[serde(skip_serializing)]
+    expanded_policies: Vec<ListedPolicy>,
+}
+
+#[derive(Deserialize)]
+struct CreatedToken {
+    #[serde(rename = "SecretID")]
+    secret: String,
+}
+
+impl ListedToken {
+    /// Returns the description, or the accessor ID if there is none.
+    pub(super) fn name(&self) -> &str {
+        if self.description.is_empty() { &self.accessor_id } else { &self.description }
+    }
+
+    fn expiry(&self, now: Timestamp) -> Markup {
+        html! {
+            @if let Some(end) = self.expiration_time { span title=(end) { "in " (duration_text(elapsed(now, end))) } }
+            @else { span.muted { "never" } }
+        }
+    }
+
+    fn scope(&self) -> &'static str {
+        if self.local { "This datacenter" } else { "Global" }
+    }
+
+    fn details(&self, visit: &PageRequest) -> Markup {
+        let facts = html! {
+            div.padded { dl.pairs {
+                dt { "Accessor ID" } dd { code { (self.accessor_id) } }
+                dt { "Scope" } dd { (self.scope()) }
+                dt { "Expires" } dd { (self.expiry(visit.now)) }
+                dt { "Permissions from" } dd { (self.grants.list(visit)) }
+            } }
+        };
+        let rules: Vec<_> = self.expanded_policies.iter().map(|policy| policy.rules.trim()).collect();
+        html! {
+            section.panel { (facts) }
+            @if !rules.is_empty() { (panel("Effective rules", html! {}, html! { pre.value { (rules.join("\n\n")) } })) }
+        }
+    }
+}
+
+/// Renders the tokens that match an API filter, such as `policy=ID`.
+pub(super) async fn users(visit: &PageRequest, filter: &str, id: &str) -> Result<Markup, ApiFailure> {
+    let tokens: Vec<ListedToken> = read(visit, ApiTarget::new("/v1/acl/tokens").parameter(filter, id)).await?;
+    let body = html! { @if tokens.is_empty() { p.note { "No token links to it directly." } } @else { (table(visit, tokens)) } };
+    Ok(panel("Tokens", html! {}, body))
+}
+
+pub(super) async fn list(visit: PageRequest) -> Response {
+    let content = async {
+        let mut tokens: Vec<ListedToken> = match read(&visit, ApiTarget::new("/v1/acl/tokens")).await {
+            Err(failure) if failure.status == StatusCode::FORBIDDEN => return Ok(own_token(&visit).await),
+            tokens => tokens?,
+        };
+        let wanted = visit.query.get("filter").unwrap_or_default().to_lowercase();
+        tokens.retain(|it| it.description.to_lowercase().contains(&wanted) || it.accessor_id.starts_with(&wanted));
+        let body = html! {
+            form.filters { (filter_field(&visit, "Filter by description or accessor", &[])) }
+            section.panel { (table(&visit, tokens)) }
+        };
+        Ok(list_page(&visit, "tokens", Some("Create token"), body).await)
+    };
+    respond(&visit, content.await).await
+}
+
+fn table(visit: &PageRequest, mut tokens: Vec<ListedToken>) -> Markup {
+    tokens.sort_by_cached_key(|token| token.name().to_lowercase());
+    let pages = Pages::of(visit, tokens.len(), PAGE_LINES);
+    html! {
+        table.list.stacked {
+            thead { tr { th { "Token" } th.wide { "Accessor" } th { "Permissions from" } th.wide { "Scope" } th.wide { "Expires" } } }
+            tbody { @for token in &tokens[pages.range()] {
+                tr data-key={ "token " (token.accessor_id) } {
+                    td { a.row-link href=(visit.link(&["access", "tokens", &token.accessor_id])) { (token.name()) } }
+                    td.wide { code.muted title=(token.accessor_id) { (token.accessor_id.chars().take(8).collect::<String>()) } }
+                    td.fill { (token.grants.list(visit)) }
+                    td.wide.one-piece { (token.scope()) }
+                    td.wide.one-piece { (token.expiry(visit.now)) }
+                }
+            } }
+        }
+        (pages.links(visit))
+    }
+}
+
+/// Shows the user's own token, for users who cannot list tokens.
+async fn own_token(visit: &PageRequest) -> Content {
+    let own = read::<ListedToken>(visit, ApiTarget::new("/v1/acl/token/self").parameter("expanded", "true")).await;
+    let body = html! {
+        p.notice { "Listing tokens requires acl:read. " a href=(visit.login_link()) { "Log in with another token" } }
+        @if let Ok(own) = own { (own.details(visit)) }
+    };
+    list_page(visit, "tokens", None, body).await
+}
+
+async fn load(visit: &PageRequest) -> Result<ListedToken, ApiFailure> {
+    if visit.name() != NEW {
+        return read(visit, object_path(visit, "token").parameter("expanded", "true")).await;
+    }
+    // The form carries the accessor ID, so that submitting it twice does not create two tokens.
+    let unavailable = |_| ApiFailure::new(StatusCode::INTERNAL_SERVER_ERROR, "failed to generate an ID: try again");
+    let hex = format!("{:032x}", u128::from_le_bytes(generate(&SystemRandom::new()).map_err(unavailable)?.expose()));
+    let accessor_id = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
+    Ok(ListedToken { accessor_id, ..ListedToken::default() })
+}
+
+pub(super) async fn show(visit: PageRequest) -> Response {
+    let content = async {
+        let token = load(&visit).await?;
+        if wants_form(&visit).await? {
+            return form(&visit, &token, "", None).await;
+        }
+        let filter = [("author", token.accessor_id.as_str())];
+        let changes = history::recent(&visit.api, &filter).await;
+        let actions =
+            object_actions(&visit, "tokens", "Every client that uses this token loses its access at once.").await;
+        let body = html! {
+            div.columns {
+                div { (token.details(&visit)) }
+                aside { (history::titled_section(&visit, "Changes made with this token", &changes, &filter)) }
+            }
+        };
+        Ok(object_page(&visit, "tokens", token.name(), actions, body))
+    };
+    respond(&visit, content.await).await
+}
+
+async fn form(
+    visit: &PageRequest,
+    token: &ListedToken,
+    lifetime: &str,
+    error: Option<&ApiFailure>,
+) -> Result<Content, ApiFailure> {
+    let is_new = visit.name() == NEW;
+    let fields = html! {
+        input type="hidden" name="accessor" value=(token.accessor_id);
+        label { "Description" input name="description" value=(token.description) required[is_new] autofocus placeholder="Who or what uses it; shown in the audit trail"; }
+        (token.grants.form_fields(visit, true).await?)
+        @if is_new {
+            label { "Expires" select name="lifetime" { @for (value, label) in LIFETIMES { option value=(value) selected[value == lifetime] { (label) } } } }
+            label { input type="checkbox" name="local" checked[token.local]; "Valid only in " (visit.api.datacenter) }
+        }
+        (form_buttons(visit, "tokens", if is_new { "Create token" } else { "Save" }))
+    };
+    let title = if is_new { "Create a token".to_owned() } else { format!("Edit {}", token.name()) };
+    Ok(object_page(visit, "tokens", &title, html! {}, object_form(visit, "tokens", &token.hash, error, fields)))
+}
+
+pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
+    let done = async {
+        let fields = visit.form_token.accept(&body)?;
+        let current = load(&visit).await?;
+        let is_new = visit.name() == NEW;
+        let token = ListedToken {
+            accessor_id: if is_new { field(&fields, "accessor") } else { current.accessor_id },
+            description: field(&fields, "description"),
+            grants: TokenGrants::from_form(&visit, &fields),
+            local: current.local || is_new && fields.has_flag("local"),
+            ..current
+        };
+        match write(&visit, &fields, &token).await {
+            Ok(created) => Ok(is_new.then(|| secret_page(&visit, &token, &created.secret))),
+            Err(failure) => form(&visit, &token, &field(&fields, "lifetime"), Some(&failure)).await.map(Some),
+        }
+    };
+    match done.await.transpose() {
+        None => see_other(&visit.link(&["access", "tokens", visit.name()])),
+        Some(content) => respond(&visit, content).await,
+    }
+}
+
+async fn write(visit: &PageRequest, fields: &QueryParameters, token: &ListedToken) -> Result<CreatedToken, ApiFailure> {
+    require_unchanged(fields, &token.hash)?;
+    let mut body = json!(token);
+    if let Some(lifetime) = fields.get_non_empty("lifetime") {
+        body["ExpirationTTL"] = json!(lifetime);
+    }
+    visit.api.send_json(Method::PUT, object_path(visit, "token"), &body).await
+}
+
+fn secret_page(visit: &PageRequest, token: &ListedToken, secret: &str) -> Content {
+    let body = html! {
+        div.panel.form {
+            p.notice.warn { (Condition::Warning.sign()) strong { "Copy the secret now. " } "The web UI will not show it again." }
+            div #secret { (copyable(secret)) }
+            p.muted { "Clients send it in the " code { "X-Consul-Token" } " header. The command line reads " code { "CONSUL_HTTP_TOKEN" } "." }
+            div.buttons { a.button.primary href=(visit.link(&["access", "tokens", &token.accessor_id])) { "Done" } }
+        }
+    };
+    object_page(visit, "tokens", &format!("Created {}", token.name()), html! {}, body)
+}

@@ -1,0 +1,125 @@
+//! How long a page waits for another datacenter.
+//!
+//! A request to a datacenter that is known to be unreachable fails at once. Until the link is declared down, however,
+//! requests hang. A read therefore turns to the agent's cache after a short time, and leaves its request running so that
+//! the next page finds a fresh entry.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either, select};
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, Method, Response, StatusCode};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{ApiFailure, ApiSession, ApiTarget, age_of};
+
+/// The time that a page waits for a datacenter that it is not about.
+const GLANCE: Duration = Duration::from_millis(80);
+/// The time that a page waits for its own datacenter before it accepts cached data of any age.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// The time allowed for a lookup in the agent's cache.
+const CACHE_LOOKUP_MAX: Duration = Duration::from_millis(10);
+/// Data older than this is presented as cached. The caches of a client agent and of its server both add to the age.
+pub(crate) const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of requests that outlive their pages. Further ones are canceled.
+const LATE_REQUESTS_MAX: usize = 256;
+
+/// These accept week-old data if the request fails, and differ in the age that needs no request.
+const CURRENT: HeaderValue = HeaderValue::from_static("max-age=1, stale-if-error=604800");
+const RECENT: HeaderValue = HeaderValue::from_static("max-age=4, stale-if-error=604800");
+const ANY_AGE: HeaderValue = HeaderValue::from_static("max-age=604800, stale-if-error=604800");
+
+type PendingResponse = BoxFuture<'static, Response<Bytes>>;
+
+/// The requests that no page waits for anymore.
+#[derive(Default)]
+pub(super) struct LateRequests(Mutex<JoinSet<()>>);
+
+impl LateRequests {
+    fn finish(&self, request: PendingResponse) {
+        let mut tasks = self.0.lock();
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() < LATE_REQUESTS_MAX {
+            tasks.spawn(request.map(drop));
+        }
+    }
+}
+
+impl ApiSession {
+    /// Reads from a remote datacenter that the page is about. Without cached data, it waits for the API's own timeout.
+    pub(super) async fn read_or_use_cache(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
+        if self.is_silent.load(Ordering::Relaxed) {
+            return self.race_with_cache(path, CURRENT, GLANCE, CACHE_LOOKUP_MAX).await;
+        }
+        let response = self.race_with_cache(path, CURRENT, PATIENCE, Duration::MAX).await;
+        if response
+            .as_ref()
+            .map_or_else(|failure| failure.status.is_server_error(), |it| age_of(it) > Some(PATIENCE * 4))
+        {
+            self.is_silent.store(true, Ordering::Relaxed);
+        }
+        response
+    }
+
+    /// Performs a stale read for a page that does not depend on it. A remote datacenter gets [`GLANCE`] to respond;
+    /// without cached data, the read then fails with 504.
+    pub(crate) async fn glance(&self, path: ApiTarget) -> Result<Response<Bytes>, ApiFailure> {
+        let path = path.parameter("stale", "");
+        match self.is_remote {
+            true => self.race_with_cache(path, RECENT, GLANCE, CACHE_LOOKUP_MAX).await,
+            false => self.call(Method::GET, path, Bytes::new()).await,
+        }
+    }
+
+    /// Waits `first` for a response, and then `then` for a response or cached data.
+    async fn race_with_cache(
+        &self,
+        path: ApiTarget,
+        freshness: HeaderValue,
+        first: Duration,
+        then: Duration,
+    ) -> Result<Response<Bytes>, ApiFailure> {
+        let start = |freshness| {
+            let mut request = self.build_request(Method::GET, path.clone().parameter("cached", ""), Bytes::new())?;
+            request.headers_mut().insert(CACHE_CONTROL, freshness);
+            Ok((self.api.answer)(request))
+        };
+        let mut fresh: PendingResponse = start(freshness)?;
+        if let Ok(response) = timeout(first, &mut fresh).await {
+            return self.accept_read(response);
+        }
+        let cached = match timeout(then, select(&mut fresh, start(ANY_AGE)?)).await {
+            Ok(Either::Left((response, _))) => return self.accept_read(response),
+            Ok(Either::Right((response, _))) => self.accept_read(response),
+            Err(_) => Err(self.late_failure()),
+        };
+        self.api.late.finish(fresh);
+        cached
+    }
+
+    /// Runs a request that has no cache, and fails with 504 if that takes longer than `limit`.
+    pub(crate) async fn within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, ApiFailure>>,
+    ) -> Result<T, ApiFailure> {
+        let limit = if self.is_silent.load(Ordering::Relaxed) { limit.min(GLANCE) } else { limit };
+        timeout(limit, request).await.unwrap_or_else(|_| Err(self.late_failure()))
+    }
+
+    fn late_failure(&self) -> ApiFailure {
+        ApiFailure::new(StatusCode::GATEWAY_TIMEOUT, format!("{} has not responded yet", self.datacenter))
+    }
+}
+
+impl ApiFailure {
+    /// Returns whether the page stopped waiting, so that a later attempt may succeed.
+    pub(crate) fn is_late(&self) -> bool {
+        self.status == StatusCode::GATEWAY_TIMEOUT
+    }
+}

@@ -1,0 +1,189 @@
+//! The federation as the agent's own datacenter sees it: its links, and the health of the services in each datacenter.
+
+pub(crate) mod datacenters;
+pub(crate) mod map;
+pub(crate) mod matrix;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use http::StatusCode;
+use jiff::{SignedDuration, Timestamp};
+use serde::de::IgnoredAny;
+use tribune_api::federation::{DatacenterBody, FederationBody};
+use tribune_api::summary::BriefService;
+
+use crate::api::{ApiAnswer, ApiFailure, ApiSession, ApiTarget, CURRENT_AGE_MAX, decode};
+use crate::components::{Condition, StatusCounts, counted};
+use crate::page_request::PageRequest;
+
+/// Interval at which a live page that also shows other datacenters is rendered again.
+pub(crate) const REFRESH_WAIT: &str = "10s";
+const REFRESH_SECONDS: i64 = 10;
+/// Certificates that expire sooner than this are highlighted.
+pub(crate) const CERTIFICATE_VALIDITY_MIN: SignedDuration = SignedDuration::from_hours(14 * 24);
+
+/// Returns a part of a page version that changes every [`REFRESH_WAIT`].
+pub(crate) fn refresh_period() -> i64 {
+    Timestamp::now().as_second() / REFRESH_SECONDS
+}
+
+/// The state of the links.
+#[derive(Debug)]
+pub(crate) struct FederationState {
+    pub(crate) body: FederationBody,
+    /// The reason the state could not be read. `body` then has only names.
+    pub(crate) failure: Option<ApiFailure>,
+}
+
+impl FederationState {
+    /// Returns the state without waiting for link probes.
+    pub(crate) async fn load(visit: &PageRequest) -> Self {
+        let own = visit.own_api();
+        let failure = match own.get(ApiTarget::new("/v1/tribune/datacenters").parameter("no-wait", "")).await {
+            Ok(answer) => return Self { body: answer.value, failure: None },
+            Err(failure) => failure,
+        };
+        let mut names: Vec<String> = own.get_or_default(ApiTarget::new("/v1/catalog/datacenters")).await;
+        names.retain(|name| *name != own.datacenter);
+        names.insert(0, own.datacenter);
+        let named = |name| DatacenterBody { name, state: "unknown".to_owned(), ..DatacenterBody::default() };
+        let body = FederationBody { datacenters: names.into_iter().map(named).collect(), problems: Vec::new() };
+        Self { body, failure: Some(failure) }
+    }
+
+    /// Returns the datacenters that have not been removed, the agent's own first.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &DatacenterBody> {
+        self.body.datacenters.iter().filter(|datacenter| !datacenter.removed)
+    }
+
+    pub(crate) fn datacenter(&self, name: &str) -> Option<&DatacenterBody> {
+        self.members().find(|datacenter| datacenter.name == name)
+    }
+
+    pub(crate) fn is_federated(&self) -> bool {
+        self.members().nth(1).is_some()
+    }
+
+    /// Reads the services of all members at once. A datacenter that is slow to respond delays this by a glance at most.
+    pub(crate) async fn count_services(&self, visit: &PageRequest) -> Vec<DatacenterHealth<'_>> {
+        join_all(self.members().map(async |link| {
+            let services = count_services_in(&visit.api_in(&link.name)).await;
+            DatacenterHealth { link, services }
+        }))
+        .await
+    }
+}
+
+/// Returns the instance counts of a datacenter's services by name. If only the servers' cache of remote services has the
+/// datacenter, the counts are unknown and zero.
+pub(crate) async fn count_services_in(api: &ApiSession) -> Result<ApiAnswer<Vec<(String, StatusCounts)>>, ApiFailure> {
+    let failure = match api.glance(ApiTarget::new("/v1/tribune/services").parameter("brief", "")).await {
+        Ok(response) => {
+            let counts = |it: BriefService<'_>| (it.name.to_string(), StatusCounts::from(&it));
+            return Ok(decode::<Vec<BriefService<'_>>>(&response)?.map(|all| all.into_iter().map(counts).collect()));
+        }
+        Err(failure) if api.is_remote && failure.status.is_server_error() && !failure.is_late() => failure,
+        Err(failure) => return Err(failure),
+    };
+    let names = api.glance(ApiTarget::new("/v1/catalog/services")).await.map_err(|_| failure)?;
+    let names = decode::<BTreeMap<String, IgnoredAny>>(&names)?;
+    Ok(names.map(|names| names.into_keys().map(|name| (name, StatusCounts::default())).collect()))
+}
+
+/// One datacenter with its services.
+#[derive(Debug)]
+pub(crate) struct DatacenterHealth<'a> {
+    pub(crate) link: &'a DatacenterBody,
+    services: Result<ApiAnswer<Vec<(String, StatusCounts)>>, ApiFailure>,
+}
+
+impl DatacenterHealth<'_> {
+    /// Returns the services that are known, which may be cached.
+    pub(crate) fn services(&self) -> &[(String, StatusCounts)] {
+        self.services.as_ref().map_or(&[], |answer| &answer.value)
+    }
+
+    /// Returns the age of the services, if they are too old to pass as current.
+    pub(crate) fn cache_age(&self) -> Option<Duration> {
+        let age = self.services.as_ref().ok()?.age;
+        if self.link.is_cut_off() { age.or(Some(Duration::ZERO)) } else { age.filter(|age| *age > CURRENT_AGE_MAX) }
+    }
+
+    /// Returns why nothing is known about the services, if that is so. Every datacenter has at least one.
+    pub(crate) fn missing_reason(&self) -> Option<&str> {
+        match &self.services {
+            Ok(answer) if !answer.value.is_empty() => None,
+            Err(_) if self.link.is_cut_off() => Some(&self.link.state),
+            Err(failure) if failure.is_late() => Some("loading"),
+            Err(failure) if failure.status != StatusCode::FORBIDDEN => Some("unavailable"),
+            _ => Some("no access"),
+        }
+    }
+
+    /// Returns whether the services are known and up to date.
+    pub(crate) fn is_current(&self) -> bool {
+        self.missing_reason().is_none()
+            && self.cache_age().is_none()
+            && self.services().iter().all(|it| it.1.total() > 0)
+    }
+
+    /// Returns whether a request is still running that will bring newer data.
+    pub(crate) fn is_loading(&self) -> bool {
+        !self.link.is_cut_off()
+            && (self.cache_age().is_some() || self.services.as_ref().is_err_and(ApiFailure::is_late))
+    }
+
+    /// Returns the number of services in a condition.
+    pub(crate) fn count(&self, condition: Condition) -> usize {
+        self.services().iter().filter(|(_, counts)| counts.condition() == condition).count()
+    }
+
+    /// Returns the worst of the link, the servers and the services, or `None` if the services are unknown.
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        if self.link.is_cut_off() {
+            return Some(Condition::Critical);
+        }
+        let services = self.services().iter().map(|(_, counts)| counts.condition()).max().filter(|_| self.is_current());
+        // Maintenance of a single instance says nothing about a datacenter.
+        let services = services.map(|worst| if worst.is_failure() { worst } else { Condition::Passing });
+        services.max((self.link.servers_alive < self.link.servers).then_some(Condition::Warning))
+    }
+
+    /// Describes the services in a few words.
+    pub(crate) fn summary(&self) -> String {
+        match (self.count(Condition::Critical), self.count(Condition::Warning)) {
+            _ if self.link.is_cut_off() => self.link.state.clone(),
+            _ if !self.is_current() => self.missing_reason().unwrap_or("loading").to_owned(),
+            (0, 0) => counted(self.services().len(), "service", "services"),
+            (0, degraded) => format!("{degraded} degraded"),
+            (down, 0) => format!("{down} down"),
+            (down, degraded) => format!("{down} down, {degraded} degraded"),
+        }
+    }
+}
+
+/// Returns the datacenter that relays to this one, if any.
+pub(crate) fn relay_of(link: &DatacenterBody) -> Option<&str> {
+    link.state.strip_prefix("relayed via ")
+}
+
+/// Formats the round-trip time to another datacenter, or returns an empty string.
+pub(crate) fn round_trip_text(link: &DatacenterBody) -> String {
+    match link.round_trip.filter(|_| !link.is_local()).map(|seconds| seconds * 1000.0) {
+        None => String::new(),
+        Some(millis) if millis < 10.0 => format!("{millis:.1} ms"),
+        Some(millis) => format!("{millis:.0} ms"),
+    }
+}
+
+/// Returns whether a datacenter considers itself the primary. That is known only with `operator:read`.
+pub(crate) fn is_primary(link: &DatacenterBody) -> bool {
+    link.details.as_ref().is_some_and(|details| details.primary == link.name)
+}
+
+/// Returns the earliest expiry of a datacenter's server certificates.
+pub(crate) fn certificate_end(link: &DatacenterBody) -> Option<Timestamp> {
+    link.details.as_ref()?.certificate_expires.as_deref()?.parse().ok()
+}

@@ -1,0 +1,95 @@
+//! The datacenters page: the map, and one row per datacenter with the state of its link.
+
+use axum::response::Response;
+use jiff::Timestamp;
+use maud::{Markup, html};
+use tribune_api::federation::DatacenterBody;
+
+use super::{
+    CERTIFICATE_VALIDITY_MIN, DatacenterHealth, FederationState, certificate_end, is_primary, map, round_trip_text,
+};
+use crate::components::{Condition, counted, lasting, panel};
+use crate::duration_text::{duration_text, elapsed};
+use crate::layout::{Content, Tab};
+use crate::page_request::PageRequest;
+
+pub(crate) async fn show(visit: PageRequest) -> Response {
+    let federation = FederationState::load(&visit).await;
+    let datacenters = federation.count_services(&visit).await;
+    let removed = federation.body.datacenters.iter().filter(|it| it.removed);
+    let body = html! {
+        div.heading {
+            h1 { "Datacenters" }
+            p.muted { (counted(datacenters.len(), "datacenter", "datacenters")) ", as seen from " (visit.site.config.datacenter) }
+        }
+        (problems(&federation))
+        (panel("Map", html! {}, map::render(&visit, &datacenters)))
+        section.panel {
+            table.list.stacked {
+                thead { tr {
+                    th { "Datacenter" } th { "Services" } th { "Link" } th.wide.number { "Round trip" } th.wide.number { "Servers" }
+                    th.wide { "Version" } th.wide { "Certificate expires" }
+                } }
+                tbody { @for datacenter in &datacenters { (line(&visit, datacenter)) } }
+            }
+            @for datacenter in removed { p.note { (datacenter.name) " has been removed from the federation." } }
+        }
+    };
+    visit.respond(Ok(Content::new(Tab::Datacenters, "Datacenters", body).polled())).await
+}
+
+/// Renders the problems that the server has diagnosed, each with its remedy.
+pub(crate) fn problems(federation: &FederationState) -> Markup {
+    html! {
+        @if let Some(failure) = &federation.failure {
+            p.notice { "The state of the links is unknown: " (failure.text) }
+        }
+        @for problem in &federation.body.problems {
+            p.notice.warn {
+                (Condition::Warning.sign())
+                // Commands are quoted in backticks.
+                @for (at, part) in problem.split('`').enumerate() { @if at % 2 == 1 { code { (part) } } @else { (part) } }
+            }
+        }
+    }
+}
+
+/// Renders a link's state with the time for which it has lasted.
+pub(crate) fn link_state(link: &DatacenterBody, now: Timestamp) -> Markup {
+    let since = link.since.parse().ok().filter(|_| !link.is_local());
+    html! { (link.state) @if let Some(since) = since { " for " (lasting(since, now)) } }
+}
+
+/// Renders the time until a certificate expires.
+pub(crate) fn expiry(end: Timestamp, now: Timestamp) -> Markup {
+    html! {
+        @if end < now { span.bad { "expired " (lasting(end, now)) " ago" } } @else {
+            span.warn[end.duration_since(now) < CERTIFICATE_VALIDITY_MIN] title=(end) { "in " (duration_text(elapsed(now, end))) }
+        }
+    }
+}
+
+fn line(visit: &PageRequest, datacenter: &DatacenterHealth<'_>) -> Markup {
+    let (link, details) = (datacenter.link, datacenter.link.details.as_ref());
+    html! {
+        tr data-key={ "datacenter " (link.name) } {
+            td.name {
+                (Condition::optional_sign(datacenter.condition()))
+                a.row-link href=(visit.link_in(&link.name, &[])) { (link.name) }
+                @if is_primary(link) { " " span.tag { "primary" } }
+            }
+            td.one-piece {
+                @if let Some(age) = datacenter.cache_age() { span.muted { "cached " (duration_text(age)) " ago" } }
+                @else { (datacenter.summary()) }
+            }
+            td.fill {
+                span.bad[link.is_cut_off()] { (link_state(link, visit.now)) }
+                @if let Some(details) = details.filter(|it| !it.reason.is_empty()) { div.muted.small { (details.reason) } }
+            }
+            td.wide.number { (round_trip_text(link)) }
+            td.wide.number { @if link.servers_alive < link.servers { (link.servers_alive) " of " } (link.servers) }
+            td.wide { @if let Some(details) = details { (details.version) } }
+            td.wide.one-piece { @if let Some(end) = certificate_end(link) { (expiry(end, visit.now)) } }
+        }
+    }
+}

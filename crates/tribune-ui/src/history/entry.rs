@@ -1,0 +1,240 @@
+//! One change of the history, and its description in words.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use maud::{Markup, html};
+use serde::Deserialize;
+use tribune_api::failure_cause::{FailureCause, is_maintenance_check, maintenance_reason};
+use tribune_api::history::AuthorBody;
+
+use crate::components::{Condition, shortened};
+use crate::difference::difference;
+use crate::health::{LIVENESS_CHECK, cause_line, check_condition, host_and_port};
+use crate::page_request::{PageRequest, with_parameters};
+
+/// One change. Fields that do not apply are empty.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ChangeEntry {
+    pub(crate) cursor: String,
+    pub(crate) index: u64,
+    pub(crate) time: Option<Timestamp>,
+    pub(crate) kind: String,
+    pub(crate) what: String,
+    pub(crate) node: String,
+    pub(crate) service: String,
+    #[serde(rename = "ServiceID")]
+    pub(crate) service_id: String,
+    #[serde(rename = "CheckID")]
+    pub(crate) check_id: String,
+    pub(crate) check_name: String,
+    pub(crate) address: String,
+    pub(crate) port: u16,
+    pub(crate) from: String,
+    pub(crate) to: String,
+    pub(crate) output: String,
+    pub(crate) key: String,
+    /// Base64-encoded. Absent if there is no value, or if it was too long to be recorded.
+    pub(crate) value: Option<String>,
+    pub(crate) value_bytes: Option<u64>,
+    pub(crate) previous: Option<String>,
+    pub(crate) previous_bytes: Option<u64>,
+    pub(crate) session_name: String,
+    pub(crate) session: String,
+    pub(crate) reason: String,
+    pub(crate) datacenter: String,
+    pub(crate) object: String,
+    #[serde(rename = "ObjectID")]
+    pub(crate) object_id: String,
+    pub(crate) object_name: String,
+    pub(crate) author: Option<AuthorBody>,
+}
+
+impl ChangeEntry {
+    /// Returns whether the change is worth a line on the page of a service that runs on its node.
+    pub(crate) fn concerns_whole_node(&self) -> bool {
+        match (self.kind.as_str(), self.what.as_str()) {
+            ("node", what) => what == "removed",
+            ("check", "added") => self.to != "passing",
+            ("check", "removed") => self.is_maintenance(),
+            (kind, _) => kind == "check",
+        }
+    }
+
+    pub(crate) fn is_maintenance(&self) -> bool {
+        is_maintenance_check(&self.check_id)
+    }
+
+    /// Returns whether an agent merely completed the end of maintenance that an earlier change reports.
+    pub(super) fn is_redundant(&self) -> bool {
+        self.is_maintenance() && self.from == "passing" && self.to.is_empty()
+    }
+
+    /// Returns the state that the change led to, if it is an improvement or a degradation.
+    pub(super) fn condition(&self) -> Option<Condition> {
+        match (self.kind.as_str(), self.what.as_str()) {
+            ("check", "removed") => self.is_maintenance().then_some(Condition::Passing),
+            ("check", _) => Some(check_condition(&self.check_id, &self.to)),
+            ("gap", _) => Some(Condition::Warning),
+            ("datacenter", "unreachable") => Some(Condition::Critical),
+            ("datacenter", _) => Some(Condition::Passing),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the change replaced a value or a definition with another one.
+    pub(crate) fn has_difference(&self) -> bool {
+        self.value != self.previous
+            || self.value_bytes != self.previous_bytes
+            || self.what == "written" && self.value.is_none()
+    }
+
+    /// Renders the diff of the value, or why there is none.
+    pub(crate) fn difference(&self) -> Markup {
+        let text = |value: &Option<String>, bytes: Option<u64>| match (value, bytes) {
+            (Some(value), _) => {
+                STANDARD.decode(value).ok().and_then(|it| String::from_utf8(it).ok()).ok_or("is binary")
+            }
+            (None, Some(_)) => Err("is too long for the history"),
+            (None, None) => Ok(String::new()),
+        };
+        match (text(&self.previous, self.previous_bytes), text(&self.value, self.value_bytes)) {
+            (Ok(old), Ok(new)) => difference(&old, &new),
+            (Err(why), _) | (_, Err(why)) => html! { p.muted { "No diff: the value " (why) "." } },
+        }
+    }
+
+    pub(super) fn sentence(&self, visit: &PageRequest) -> Markup {
+        let node = || html! { a href=(visit.link(&["nodes", &self.node])) { (self.node) } };
+        match self.kind.as_str() {
+            "check" => self.check_sentence(visit),
+            "instance" => html! {
+                (self.subject(visit)) " " (verb(&self.what)) " on " (node())
+                @if self.what != "removed" && !self.address.is_empty() { " " code.muted { (host_and_port(&self.address, self.port)) } }
+            },
+            "node" => html! { "Node " (node()) " " (verb(&self.what)) },
+            "key" => html! { "Key " a href=(visit.link_below("kv", &self.key)) { (self.key) } " was " (self.action()) },
+            "session" => html! {
+                "Session " @if self.session_name.is_empty() { code { (self.session) } } @else { (self.session_name) }
+                " " (self.what) " on " (node())
+                @if !self.reason.is_empty() { ": " (self.reason) }
+            },
+            "acl" => self.acl_sentence(visit),
+            "leader" if self.node.is_empty() => html! { "A leader was elected" },
+            "leader" => html! { (node()) " became leader" },
+            "datacenter" => html! {
+                "Datacenter " a href=(visit.link_in(&self.datacenter, &[])) { (self.datacenter) } " became " (self.what)
+            },
+            "gap" => html! { "Gap in the history: this server missed earlier changes" },
+            other => html! { "A change of kind " code { (other) } ", which this agent's version cannot describe" },
+        }
+    }
+
+    /// Returns what happened to a key or an ACL object, as a participle.
+    pub(crate) fn action(&self) -> &str {
+        match self.what.as_str() {
+            "added" => "created",
+            "written" if self.previous_bytes.is_none() => "created",
+            "written" => "changed",
+            "removed" => "deleted",
+            "freed" => "unlocked",
+            other => other,
+        }
+    }
+
+    fn acl_sentence(&self, visit: &PageRequest) -> Markup {
+        let (label, section) = match self.object.as_str() {
+            "token" => ("Token", Some("tokens")),
+            "policy" => ("Policy", Some("policies")),
+            "role" => ("Role", Some("roles")),
+            "auth-method" => ("Auth method", None),
+            "binding-rule" => ("Binding rule", None),
+            "admission" => ("Admission of", None),
+            other => (other, None),
+        };
+        let name = if self.object_name.is_empty() { &self.object_id } else { &self.object_name };
+        html! {
+            (label) " "
+            @match section.filter(|_| self.what != "removed") {
+                Some(section) => a href=(visit.link(&["access", section, &self.object_id])) { (name) },
+                None => strong { (name) },
+            }
+            " was " (self.action())
+        }
+    }
+
+    fn check_sentence(&self, visit: &PageRequest) -> Markup {
+        let subject = self.subject(visit);
+        if self.is_maintenance() {
+            let reason = maintenance_reason(&self.output);
+            return html! {
+                (subject)
+                @if self.to == "critical" { " entered maintenance" @if !reason.is_empty() { ": " (shortened(reason)) } }
+                @else { " left maintenance" }
+            };
+        }
+        if self.check_id == LIVENESS_CHECK {
+            return html! { "Agent on " (subject) " " (liveness_words(&self.from, &self.to)) };
+        }
+        let (to, cause) = (Condition::of_status(&self.to), FailureCause::of(&self.output));
+        html! {
+            (subject) " "
+            @if self.service.is_empty() && !self.to.is_empty() { (self.check_name) ": " }
+            @match (self.from.is_empty(), self.to.is_empty()) {
+                (_, true) => { "check removed: " (self.check_name) },
+                (true, _) => { "is " span.state.(to.class()) { (self.to) } },
+                _ => { (self.from) " → " span.state.(to.class()) { (self.to) } },
+            }
+            // A recovery needs no output.
+            @if !self.to.is_empty() && to.is_failure() && !cause.cause.is_empty() { div.one-line { (cause_line(&cause)) } }
+        }
+    }
+
+    /// Links to the instance, or to the node for a node-level change.
+    fn subject(&self, visit: &PageRequest) -> Markup {
+        html! {
+            @if self.service.is_empty() {
+                a href=(visit.link(&["nodes", &self.node])) { (self.node) }
+            } @else {
+                a href=(visit.link(&["services", &self.service])) { (self.service_id) }
+            }
+        }
+    }
+}
+
+/// Renders who made a change: the token as a link to its other changes, and where the request came from.
+pub(crate) fn author(visit: &PageRequest, author: &AuthorBody) -> Markup {
+    let AuthorBody { accessor_id, description, address, agent, datacenter } = author;
+    let changes = with_parameters(&visit.link(&["history"]), &[("author", accessor_id)]);
+    html! {
+        span.author {
+            @if !accessor_id.is_empty() {
+                "by " a href=(changes) title={ "Accessor " (accessor_id) } {
+                    @if description.is_empty() { "token " (accessor_id.chars().take(8).collect::<String>()) } @else { (description) }
+                }
+            }
+            @if !address.is_empty() { " from " (address) }
+            @if !agent.is_empty() { " via " (agent) @if *datacenter != visit.api.datacenter { " in " (datacenter) } }
+        }
+    }
+}
+
+fn verb(what: &str) -> &'static str {
+    match what {
+        "added" => "was registered",
+        "removed" => "was deregistered",
+        // The catalog records that a registration changed, but not which fields.
+        _ => "was updated",
+    }
+}
+
+/// Describes a transition of the agent liveness check.
+fn liveness_words(from: &str, to: &str) -> &'static str {
+    match (from, to) {
+        (_, "") => "is no longer monitored",
+        ("", "passing") => "is reachable",
+        (_, "passing") => "is reachable again",
+        _ => "is unreachable",
+    }
+}

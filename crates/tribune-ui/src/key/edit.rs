@@ -1,0 +1,170 @@
+//! Changes to a key. Each is a check-and-set, so that it never overwrites a change that the user has not seen.
+
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::{KeyEntry, decode, find, last_part, path};
+use crate::api::{ApiFailure, ApiTarget};
+use crate::components::Condition;
+use crate::difference::difference;
+use crate::layout::{Content, Tab};
+use crate::page_request::{PageRequest, see_other};
+
+/// Renders the editor.
+pub(super) async fn content(visit: &PageRequest, name: &str) -> Result<Content, ApiFailure> {
+    visit.api.require_write("key", name).await?;
+    let entry = find(visit, name).await?.unwrap_or_default();
+    let form = html! {
+        @match String::from_utf8(entry.bytes()) {
+            Ok(value) => form.panel.form.full method="post" action=(visit.link_below("kv-save", name)) {
+                (visit.form_token.field())
+                input type="hidden" name="index" value=(entry.modify_index);
+                textarea name="value" rows="20" spellcheck="false" aria-label="Value" autofocus { "\n" (value) }
+                div.buttons { button.primary { "Review changes" } a.button href=(visit.link_below("kv", name)) { "Cancel" } }
+            },
+            Err(_) => p.notice.warn { "This value is binary, and saving it here would corrupt it. Use " code { "tribune kv put" } "." },
+        }
+    };
+    Ok(page(visit, name, "Edit", &form))
+}
+
+fn page(visit: &PageRequest, name: &str, action: &str, body: &Markup) -> Content {
+    Content::new(
+        Tab::Keys,
+        name,
+        html! { (path(visit, name)) div.heading { h1 { (action) " " (last_part(name)) } } (body) },
+    )
+}
+
+/// Shows a diff, and saves once the user has confirmed, unless the key was modified concurrently.
+pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
+    let name = visit.name();
+    let done = async {
+        let fields = visit.form_token.accept(&body)?;
+        // Browsers submit line breaks as CRLF, so an exact value travels in base64.
+        let typed = || fields.get("value").unwrap_or_default().replace("\r\n", "\n").into_bytes();
+        let value = fields.get("encoded").map_or_else(typed, |encoded| decode(Some(encoded)));
+        if fields.has_flag("confirmed") {
+            let (index, flags) = (fields.get("index").unwrap_or("0"), fields.get("flags").unwrap_or("0"));
+            let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", index).parameter("flags", flags);
+            if visit.api.put(path, value.clone()).await?.trim_ascii() == b"true" {
+                return Ok(None);
+            }
+        }
+        let current = find(&visit, name).await?.unwrap_or_default();
+        let has_moved = fields.get("index").is_some_and(|index| index != current.modify_index.to_string());
+        Ok(Some(page(&visit, name, "Review changes to", &review(&visit, &current, &value, has_moved))))
+    };
+    match done.await.transpose() {
+        None => see_other(&visit.link_below("kv", name)),
+        Some(content) => visit.respond(content).await,
+    }
+}
+
+fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
+    let (name, old, text) = (visit.name(), current.bytes(), String::from_utf8_lossy(value));
+    let target = visit.link_below("kv-save", name);
+    let fields = html! { (visit.form_token.field()) input type="hidden" name="index" value=(current.modify_index); };
+    html! {
+        @if has_moved {
+            p.notice.warn role="alert" {
+                (Condition::Warning.sign())
+                strong { "This key was modified while you were editing it. " } "The diff below is against the current value."
+            }
+        }
+        @if let Some(error) = json_error(name, &old, value) {
+            p.notice.warn role="alert" { (Condition::Warning.sign()) strong { "The new value is not valid JSON: " } (error) "." }
+        }
+        div.panel.form.full {
+            (difference(&String::from_utf8_lossy(&old), &text))
+            form.buttons method="post" action=(target) {
+                (fields)
+                input type="hidden" name="confirmed" value="1";
+                input type="hidden" name="flags" value=(current.flags);
+                input type="hidden" name="encoded" value=(STANDARD.encode(value));
+                button.primary { "Save" }
+                a.button href=(visit.link_below("kv", name)) { "Cancel" }
+            }
+            @if str::from_utf8(value).is_ok() {
+                details {
+                    summary { "Continue editing" }
+                    form method="post" action=(target) {
+                        (fields)
+                        textarea name="value" rows="16" spellcheck="false" aria-label="Value" { "\n" (text) }
+                        div.buttons { button { "Review changes" } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns why `new` is not JSON, if the key's name, its old value or the start of the new one suggests that it should
+/// be. A bracket alone suggests nothing, because INI and TOML files start with one.
+fn json_error(name: &str, old: &[u8], new: &[u8]) -> Option<String> {
+    let parse = |bytes| serde_json::from_slice::<IgnoredAny>(bytes);
+    let was_json = matches!(old.trim_ascii_start().first(), Some(b'{' | b'[')) && parse(old).is_ok();
+    let is_expected = was_json || name.ends_with(".json") || new.trim_ascii_start().starts_with(b"{");
+    parse(new).err().filter(|_| is_expected).map(|error| error.to_string())
+}
+
+pub(crate) async fn delete(visit: PageRequest, body: Bytes) -> Response {
+    let name = visit.name();
+    let done = async {
+        let fields = visit.form_token.accept(&body)?;
+        let path = ApiTarget::new("/v1/kv").segment(name).parameter("cas", fields.get("index").unwrap_or_default());
+        if visit.api.call(Method::DELETE, path, Bytes::new()).await?.body().trim_ascii() != b"true" {
+            return Err(modified_concurrently());
+        }
+        Ok(visit.link_below("kv", &name[..name.rfind('/').map_or(0, |at| at + 1)]))
+    };
+    visit.redirect(done.await).await
+}
+
+/// Copies the value to another key. A rename also deletes the original.
+pub(crate) async fn copy(visit: PageRequest, body: Bytes) -> Response {
+    let name = visit.name();
+    let done = async {
+        let fields = visit.form_token.accept(&body)?;
+        let to = fields.get("to").unwrap_or_default().trim().trim_start_matches('/');
+        let entry = find(&visit, name).await?.ok_or_else(modified_concurrently)?;
+        // Index 0 only creates the key, so a typo cannot overwrite an existing one.
+        let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
+            "Value": entry.value.clone().unwrap_or_default(), "Flags": entry.flags}})];
+        if fields.get("do") == Some("rename") {
+            operations.push(json!({"KV": {"Verb": "delete-cas", "Key": name, "Index": entry.modify_index}}));
+        }
+        match visit.api.put(ApiTarget::new("/v1/txn"), json!(operations).to_string()).await {
+            Err(failure) if failure.status == StatusCode::CONFLICT && !failure.text.contains("Permission denied") => {
+                Err(ApiFailure::new(
+                    failure.status,
+                    format!("{to} already exists, or {name} was modified concurrently"),
+                ))
+            }
+            written => written.map(|_| visit.link_below("kv", to)),
+        }
+    };
+    visit.redirect(done.await).await
+}
+
+fn modified_concurrently() -> ApiFailure {
+    ApiFailure::new(StatusCode::CONFLICT, "the key was modified concurrently: reload it and try again")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_values_meant_as_json_are_checked() {
+        let warns = |name, old: &str, new: &str| json_error(name, old.as_bytes(), new.as_bytes()).is_some();
+        assert!(warns("a", "", r#"{"a": 1,}"#) && warns("a", "[1]", "[1,") && warns("a.json", "", "x"));
+        assert!(!warns("a", "[1]", "[2]") && !warns("a", "7", "seven") && !warns("a", "[db]\nx = 1", "[db]\nx = 2"));
+    }
+}

@@ -1,0 +1,152 @@
+//! Maintenance mode for any instance or node: a page that states the consequences and asks for a reason.
+
+use axum::response::Response;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use maud::{Markup, html};
+use serde::Deserialize;
+use tribune_api::QueryParameters;
+use tribune_api::summary::ServiceSummary;
+
+use crate::api::{ApiFailure, ApiTarget, decode};
+use crate::components::{Condition, StatusCounts, counted};
+use crate::health::{CheckEntry, InstanceEntry};
+use crate::layout::{Content, Tab};
+use crate::node::NodeDetails;
+use crate::page_request::{PageRequest, see_other, with_parameters};
+
+/// A node, or one of its instances.
+struct MaintenanceTarget<'a> {
+    node: &'a str,
+    /// The instance ID and its service's name. Both are empty for a node.
+    id: &'a str,
+    service: &'a str,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct MaintenanceReceipt {
+    confirmed: bool,
+}
+
+impl<'a> MaintenanceTarget<'a> {
+    fn of(parameters: &'a QueryParameters) -> Self {
+        let get = |name| parameters.get(name).unwrap_or_default();
+        Self { node: get("node"), id: get("id"), service: get("service") }
+    }
+
+    fn link(&self, visit: &PageRequest) -> String {
+        with_parameters(
+            &visit.link(&["maintenance"]),
+            &[("node", self.node), ("id", self.id), ("service", self.service)],
+        )
+    }
+
+    /// Returns the page that shows the target.
+    fn page(&self, visit: &PageRequest) -> String {
+        visit.link(&if self.id.is_empty() { ["nodes", self.node] } else { ["services", self.service] })
+    }
+
+    fn name(&self) -> String {
+        if self.id.is_empty() { format!("node {}", self.node) } else { format!("{} on {}", self.id, self.node) }
+    }
+
+    fn is_in_maintenance(&self, checks: &[CheckEntry]) -> bool {
+        checks.iter().any(|check| check.is_maintenance() && check.service_id == self.id)
+    }
+
+    fn button(&self, visit: &PageRequest, checks: &[CheckEntry]) -> Markup {
+        let label = if self.is_in_maintenance(checks) { "End maintenance" } else { "Start maintenance" };
+        html! { a.button href=(self.link(visit)) aria-label={ (label) " of " (self.name()) } { (label) } }
+    }
+}
+
+/// Renders the button that starts or ends the maintenance of an instance.
+pub(crate) fn instance_button(visit: &PageRequest, instance: &InstanceEntry) -> Markup {
+    let (node, service) = (&instance.node.node, &instance.service);
+    MaintenanceTarget { node, id: &service.id, service: &service.service }.button(visit, &instance.checks)
+}
+
+/// Renders the button that starts or ends the maintenance of a node.
+pub(crate) fn node_button(visit: &PageRequest, node: &str, checks: &[CheckEntry]) -> Markup {
+    MaintenanceTarget { node, id: "", service: "" }.button(visit, checks)
+}
+
+pub(crate) async fn show(visit: PageRequest) -> Response {
+    let content = content(&visit).await;
+    visit.respond(content).await
+}
+
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
+    let target = MaintenanceTarget::of(&visit.query);
+    let node = NodeDetails::load(visit, target.node, None).await?.value;
+    let affected: Vec<_> =
+        node.instances.iter().filter(|it| target.id.is_empty() || it.service.id == target.id).collect();
+    let (resource, name) = match affected.first() {
+        _ if target.id.is_empty() => ("node", target.node),
+        Some(instance) => ("service", instance.service.service.as_str()),
+        None => return Err(ApiFailure::new(StatusCode::NOT_FOUND, format!("there is no instance {}", target.name()))),
+    };
+    visit.api.require_write(resource, name).await?;
+    let is_on = target.is_in_maintenance(&node.checks);
+    let label = if is_on { "End maintenance" } else { "Start maintenance" };
+    let body = html! {
+        div.heading { h1 { (label) " of " (target.name()) "?" } }
+        form.panel.form method="post" action=(target.link(visit)) {
+            (visit.form_token.field())
+            input type="hidden" name="enable" value=(!is_on);
+            @if is_on {
+                p { "Instances whose checks pass return to DNS and to health queries in " (visit.api.datacenter) " immediately." }
+            } @else {
+                (consequences(visit, &affected).await)
+                label { "Reason" input name="reason" required maxlength="200" autofocus placeholder="Shown to everyone who can see it"; }
+            }
+            div.buttons { button.primary { (label) } a.button href=(target.page(visit)) { "Cancel" } }
+        }
+    };
+    Ok(Content::new(if target.id.is_empty() { Tab::Nodes } else { Tab::Services }, label, body))
+}
+
+/// Says how many instances leave discovery, and which services would have none left.
+async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry]) -> Markup {
+    let services = visit.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
+    let is_usable = |it: &&&InstanceEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
+    let is_lost = |service: &&ServiceSummary| {
+        let leaving = affected.iter().filter(is_usable).filter(|it| it.service.service == service.name).count();
+        leaving > 0 && leaving >= StatusCounts::of(service).usable()
+    };
+    let lost: Vec<_> = services.iter().flat_map(|it| &it.value).filter(is_lost).map(|it| it.name.as_str()).collect();
+    html! {
+        p {
+            "This removes " (counted(affected.len(), "instance", "instances")) " from DNS and from health queries in "
+            (visit.api.datacenter) " until the maintenance is ended, also across restarts."
+        }
+        @if !lost.is_empty() {
+            p.notice.warn role="alert" { (Condition::Warning.sign()) "No healthy instance would be left of " strong { (lost.join(", ")) } "." }
+        }
+    }
+}
+
+/// Starts or ends maintenance. The servers pass the change on to the agent that owns the target.
+pub(crate) async fn submit(visit: PageRequest, body: Bytes) -> Response {
+    let target = MaintenanceTarget::of(&visit.query);
+    let receipt = async {
+        let fields = visit.form_token.accept(&body)?;
+        let get = |name| fields.get(name).unwrap_or_default();
+        let pairs =
+            [("node", target.node), ("service-id", target.id), ("enable", get("enable")), ("reason", get("reason"))];
+        let path = ApiTarget::new(&with_parameters("/v1/tribune/maintenance", &pairs));
+        Ok(decode::<MaintenanceReceipt>(&visit.api.call(Method::PUT, path, Bytes::new()).await?)?.value)
+    };
+    let body = html! {
+        section.empty {
+            h1 { "Saved, but not confirmed by the agent" }
+            p { "Discovery already reflects the change. The agent on " (target.node) " has not responded, and adopts it when it is back." }
+            p { a.button.primary href=(target.page(&visit)) { "Continue" } }
+        }
+    };
+    match receipt.await {
+        Ok(MaintenanceReceipt { confirmed: true }) => see_other(&target.page(&visit)),
+        unconfirmed => visit.respond(unconfirmed.map(|_| Content::new(Tab::None, "Maintenance", body))).await,
+    }
+}

@@ -1,0 +1,112 @@
+//! The prepared queries page. A query's own token is never shown.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::{ApiFailure, ApiTarget, FOLLOW_WAIT};
+use crate::components::{Pages, counted, tag_list};
+use crate::health::null_is_empty;
+use crate::layout::{Content, Tab};
+use crate::page_request::PageRequest;
+
+/// Number of rows per page.
+const PAGE_LINES: usize = 100;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct PreparedQueryRow {
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    template: ListedTemplate,
+    service: ListedSelection,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ListedTemplate {
+    r#type: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ListedSelection {
+    service: String,
+    sameness_group: String,
+    failover: ListedFailover,
+    only_passing: bool,
+    #[serde(deserialize_with = "null_is_empty")]
+    tags: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ListedFailover {
+    nearest_n: usize,
+    #[serde(deserialize_with = "null_is_empty")]
+    datacenters: Vec<String>,
+    targets: Vec<ListedTarget>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ListedTarget {
+    peer: String,
+    datacenter: String,
+}
+
+pub(crate) async fn show(visit: PageRequest) -> Response {
+    let content = content(&visit).await;
+    visit.respond(content).await
+}
+
+async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
+    let answer = visit
+        .api
+        .follow::<Vec<PreparedQueryRow>>(ApiTarget::new("/v1/query"), visit.known.as_deref(), FOLLOW_WAIT)
+        .await?;
+    let mut queries = answer.value;
+    queries.sort_by(|a, b| a.name.cmp(&b.name));
+    let pages = Pages::of(visit, queries.len(), PAGE_LINES);
+    let body = html! {
+        div.heading { h1 { "Prepared queries" } p.muted { (counted(queries.len(), "query", "queries")) " visible to your token" } }
+        section.panel {
+            @if queries.is_empty() { p.note { "A prepared query gives a DNS name to a filtered lookup with failover. Create one with " code { "POST /v1/query" } "." } } @else {
+                table.list.stacked {
+                    thead { tr { th { "DNS name" } th { "Service" } th { "Instances" } th { "Fails over to" } } }
+                    tbody { @for query in &queries[pages.range()] { (line(visit, query)) } }
+                }
+            }
+        }
+        (pages.links(visit))
+    };
+    Ok(Content::new(Tab::Queries, "Prepared queries", body).following(answer.index, answer.age))
+}
+
+fn line(visit: &PageRequest, query: &PreparedQueryRow) -> Markup {
+    let (selection, is_template) = (&query.service, !query.template.r#type.is_empty());
+    let name = if query.name.is_empty() && !is_template { &query.id } else { &query.name };
+    html! {
+        tr data-key={ "query " (query.id) } {
+            td { code { strong { (name) @if is_template { "*" } } span.muted { ".query." (visit.site.config.dns_domain) } } }
+            td { @if is_template { code { (selection.service) } } @else { a.row-link href=(visit.link(&["services", &selection.service])) { (selection.service) } } }
+            td { @if selection.only_passing { "passing" } @else { "passing or warning" } " " (tag_list(&selection.tags)) }
+            td.fill { (failover_text(selection)) }
+        }
+    }
+}
+
+fn failover_text(selection: &ListedSelection) -> String {
+    let ListedFailover { nearest_n, datacenters, targets } = &selection.failover;
+    let group = (!selection.sameness_group.is_empty()).then(|| format!("sameness group {}", selection.sameness_group));
+    let nearest = (*nearest_n > 0).then(|| format!("the nearest {}", counted(*nearest_n, "datacenter", "datacenters")));
+    let targets = targets.iter().map(|target| format!("{}{}", target.peer, target.datacenter));
+    group
+        .into_iter()
+        .chain(nearest)
+        .chain(datacenters.iter().cloned())
+        .chain(targets)
+        .collect::<Vec<_>>()
+        .join(", then ")
+}

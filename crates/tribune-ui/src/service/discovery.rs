@@ -1,0 +1,96 @@
+//! What DNS and the HTTP API currently return for a service, including where DNS fails over to.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::{ApiFailure, ApiTarget, escape};
+use crate::components::{Condition, copyable, counted, panel, shell_word};
+use crate::health::InstanceEntry;
+use crate::page_request::PageRequest;
+
+/// Maximum number of instances in the DNS preview.
+const RECORDS_MAX: usize = 8;
+/// The time that the page waits for the failover target, which may take a round trip to another datacenter.
+const FAILOVER_TIME_MAX: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct FailoverGroup {
+    name: String,
+    default_for_failover: bool,
+}
+
+/// Renders the section. Also returns whether the failover target is still being looked up.
+pub(super) async fn section(visit: &PageRequest, instances: &[InstanceEntry]) -> (Markup, bool) {
+    let failover = search_failover_group(visit).await;
+    let is_late = failover.as_ref().is_some_and(|(_, found)| found.as_ref().is_err_and(ApiFailure::is_late));
+    let (question, request) = commands(visit);
+    let passing = instances.iter().filter(|instance| instance.condition() == Condition::Passing).count();
+    let body = html! {
+        div.padded {
+            (copyable(&question))
+            @match &failover {
+                None => pre.answer { (dns_lines(visit, instances)) },
+                Some((_, Err(_))) if is_late => pre.answer { "looking up the failover target…" },
+                Some((_, Err(failure))) => pre.answer { "unknown: " (failure.text) },
+                Some((group, Ok(found))) => {
+                    @let target = found.first().map(|it| &it.node.datacenter).filter(|it| **it != visit.api.datacenter);
+                    @if let Some(target) = target {
+                        p.notice { "DNS fails over to " a href=(visit.link_elsewhere(target)) { strong { (target) } } " (sameness group " (group) ")." }
+                    }
+                    pre.answer { (dns_lines(visit, found)) }
+                },
+            }
+            (copyable(&request))
+            pre.answer { (counted(passing, "instance", "instances")) }
+        }
+    };
+    (panel("Discovery", html! {}, body), is_late)
+}
+
+/// Searches the group in which plain DNS names fail over, if there is one. Names with a datacenter never fail over.
+async fn search_failover_group(visit: &PageRequest) -> Option<(String, Result<Vec<InstanceEntry>, ApiFailure>)> {
+    if visit.api.is_remote || visit.name() == "consul" {
+        return None;
+    }
+    let groups: Vec<FailoverGroup> = visit.api.get_or_default(ApiTarget::new("/v1/config/sameness-group")).await;
+    let group = groups.into_iter().find(|group| group.default_for_failover)?.name;
+    let path = ApiTarget::new("/v1/health/service").segment(visit.name()).parameter("sameness-group", &group);
+    let path = if visit.site.config.dns_only_passing { path.parameter("passing", "") } else { path };
+    Some((group, visit.api.within(FAILOVER_TIME_MAX, visit.api.get(path)).await.map(|answer| answer.value)))
+}
+
+/// Returns the `dig` and `curl` commands that look the service up at this agent.
+fn commands(visit: &PageRequest) -> (String, String) {
+    let (config, name, datacenter) = (&visit.site.config, visit.name(), &visit.api.datacenter);
+    let place = if visit.api.is_remote { format!("{datacenter}.") } else { String::new() };
+    let host = visit.host().rsplit_once(':').map_or(visit.host(), |(host, _)| host).trim_matches(['[', ']']);
+    let server = config.dns_port.map(|port| format!("{} -p {port} ", shell_word(&format!("@{host}"))));
+    let question = shell_word(&format!("{name}.service.{place}{}", config.dns_domain));
+    let parameter = if visit.api.is_remote { format!("&dc={}", escape(datacenter)) } else { String::new() };
+    let address = format!("{}/v1/health/service/{}?passing{parameter}", visit.host(), escape(name));
+    (format!("dig {}{question} SRV", server.unwrap_or_default()), format!("curl {}", shell_word(&address)))
+}
+
+fn dns_lines(visit: &PageRequest, instances: &[InstanceEntry]) -> String {
+    let is_returned = |instance: &&InstanceEntry| match instance.condition() {
+        Condition::Passing => true,
+        Condition::Warning => !visit.site.config.dns_only_passing,
+        Condition::Maintenance | Condition::Critical => false,
+    };
+    let instances: Vec<_> = instances.iter().filter(is_returned).collect();
+    let mut text = String::new();
+    for instance in instances.iter().take(RECORDS_MAX) {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "{:<6} {}", instance.service.port, instance.address_without_port());
+    }
+    match instances.len() {
+        0 => text.push_str("no instances (NXDOMAIN)"),
+        all if all > RECORDS_MAX => text.push_str(&format!("… and {} more", all - RECORDS_MAX)),
+        _ => {}
+    }
+    text
+}

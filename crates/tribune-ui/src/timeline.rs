@@ -1,0 +1,170 @@
+//! The state timeline of a service or node: one row per instance, colored by status.
+
+mod replay;
+
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
+use maud::{Markup, html};
+
+use self::replay::{InstanceState, StateRow};
+use crate::api::ApiFailure;
+use crate::components::{choice, counted, panel, unavailable};
+use crate::health::InstanceEntry;
+use crate::history::{self, ChangeEntry, PastChanges};
+use crate::page_request::PageRequest;
+
+/// The time ranges on offer, as the API spells them, with their labels and lengths in minutes.
+const RANGES: [(&str, &str, i64); 5] =
+    [("15m", "15 min", 15), ("1h", "1 h", 60), ("6h", "6 h", 360), ("24h", "24 h", 1440), ("72h", "3 d", 4320)];
+/// Maximum number of rows for current instances, and for former ones.
+const ROWS_MAX: usize = 40;
+/// Maximum number of changes that a timeline is built from. Earlier times are shown as unknown.
+const CHANGES_MAX: usize = 1000;
+/// Number of labels on the time axis.
+const TICKS: i32 = 5;
+
+/// The changes of a service or node, and the time range to draw.
+pub(crate) struct StateTimeline {
+    /// The changes, newest first, including those before the range.
+    pub(crate) page: Result<PastChanges, ApiFailure>,
+    range: &'static str,
+    start: Timestamp,
+}
+
+impl StateTimeline {
+    /// Loads the changes of a service, and the node-level changes of its current and former nodes.
+    pub(crate) async fn of_service(
+        visit: &PageRequest,
+        instances: &[InstanceEntry],
+        failing_since: Option<Timestamp>,
+    ) -> Self {
+        let load = async {
+            let mut page = history::read(&visit.api, CHANGES_MAX, &[("service", visit.name())]).await?;
+            let mut nodes: BTreeSet<_> = instances.iter().take(ROWS_MAX).map(|it| it.node.node.as_str()).collect();
+            for change in page.changes.iter().filter(|change| !change.node.is_empty()) {
+                if nodes.len() < 2 * ROWS_MAX {
+                    nodes.insert(&change.node);
+                }
+            }
+            if nodes.is_empty() {
+                return Ok(page);
+            }
+            let mut filters = vec![("kind", "check,node"), ("node-level", "")];
+            filters.extend(nodes.into_iter().map(|node| ("node", node)));
+            let of_nodes = history::read(&visit.api, CHANGES_MAX, &filters).await?;
+            page.retained_since = complete_since(&page).max(complete_since(&of_nodes));
+            page.older = None;
+            let is_relevant = |change: &ChangeEntry| change.service.is_empty() && !change.node.is_empty();
+            page.changes.extend(of_nodes.changes.into_iter().filter(is_relevant));
+            page.changes.sort_by_key(|change| std::cmp::Reverse((change.time, change.index)));
+            Ok(page)
+        };
+        Self::new(visit, load.await, failing_since)
+    }
+
+    /// Loads the changes on a node.
+    pub(crate) async fn of_node(visit: &PageRequest, failing_since: Option<Timestamp>) -> Self {
+        Self::new(visit, history::read(&visit.api, CHANGES_MAX, &[("node", visit.name())]).await, failing_since)
+    }
+
+    /// Uses the requested range, or else the shortest one that shows the start of the current failure.
+    fn new(visit: &PageRequest, page: Result<PastChanges, ApiFailure>, failing_since: Option<Timestamp>) -> Self {
+        let start_of = |minutes| visit.now - SignedDuration::from_mins(minutes);
+        let requested = RANGES.iter().find(|(name, ..)| visit.query.get("range") == Some(name));
+        let fitting = RANGES.iter().find(|(.., minutes)| failing_since.is_none_or(|since| start_of(*minutes) < since));
+        let (range, _, minutes) = requested.or(fitting).unwrap_or(&RANGES[RANGES.len() - 1]);
+        Self { page, range, start: start_of(*minutes) }
+    }
+
+    /// Drops the changes that matter only for drawing the timeline of a service.
+    pub(crate) fn into_service_history(self) -> Result<PastChanges, ApiFailure> {
+        let mut page = self.page?;
+        page.changes
+            .retain(|change| !change.service.is_empty() || change.kind == "gap" || change.concerns_whole_node());
+        Ok(page)
+    }
+
+    /// Returns whether the history has yet to record the write at `index`, so that the page should be loaded again.
+    pub(crate) fn lags_behind(&self, index: u64) -> bool {
+        self.page.as_ref().is_ok_and(|page| !page.has_reached(index))
+    }
+
+    pub(crate) fn section(&self, visit: &PageRequest, instances: &[InstanceEntry]) -> Markup {
+        let ranges = choice(visit, "Time range", "range", self.range, &RANGES.map(|(name, label, _)| (name, label)));
+        let body = self.page.as_ref().map_or_else(unavailable, |page| self.chart(visit, page, instances));
+        panel("Timeline", ranges, body)
+    }
+
+    fn chart(&self, visit: &PageRequest, page: &PastChanges, instances: &[InstanceEntry]) -> Markup {
+        let known_since = complete_since(page).unwrap_or(self.start).max(self.start);
+        let changes: Vec<_> = page.changes.iter().rev().collect();
+        let row = |node, id, current| StateRow::replay(node, id, current, &changes).clipped(self.start, known_since);
+        let shown = &instances[..instances.len().min(ROWS_MAX)];
+        let is_current = |node: &str, id: &str| instances.iter().any(|it| it.node.node == node && it.service.id == id);
+        let in_range = page.changes.iter().filter(|change| change.time >= Some(known_since));
+        let former = in_range.filter(|it| !it.service_id.is_empty() && !is_current(&it.node, &it.service_id));
+        let former: BTreeSet<_> = former.map(|change| (change.service_id.as_str(), change.node.as_str())).collect();
+        let rows: Vec<_> = former.iter().take(ROWS_MAX).map(|(id, node)| (*id, row(node, id, None))).collect();
+        html! {
+            div.timeline {
+                @for instance in shown {
+                    @let id = &instance.service.id;
+                    div.row title={ (id) " on " (instance.node.node) } {
+                        span { (id) } (self.bar(visit, &row(&instance.node.node, id, Some(instance))))
+                    }
+                }
+                @if !rows.is_empty() {
+                    details {
+                        summary.row {
+                            span { (counted(former.len(), "former instance", "former instances")) }
+                            (self.bar(visit, &StateRow::merge(rows.iter().map(|(_, row)| row))))
+                        }
+                        @for (id, row) in &rows { div.row { span.muted { (id) } (self.bar(visit, row)) } }
+                    }
+                }
+                div.row.axis { span { "UTC" } div { @for tick in 0..TICKS { span { (self.tick_label(visit, tick)) } } } }
+            }
+            @if instances.len() > ROWS_MAX { p.note { (instances.len() - ROWS_MAX) " more instances are not shown." } }
+        }
+    }
+
+    fn tick_label(&self, visit: &PageRequest, tick: i32) -> String {
+        let length = visit.now.duration_since(self.start);
+        let format = if length > SignedDuration::from_hours(24) { "%a %H:%M" } else { "%H:%M" };
+        (self.start + length * tick / (TICKS - 1)).strftime(format).to_string()
+    }
+
+    /// Draws the worst states last and with a minimum width, so that a short failure stays visible.
+    fn bar(&self, visit: &PageRequest, row: &StateRow) -> Markup {
+        const PERCENT_MIN: f64 = 0.4;
+        let length = visit.now.duration_since(self.start);
+        let percent = |time: Timestamp| (time.duration_since(self.start).div_duration_f64(length) * 100.0).min(100.0);
+        let mut spans: Vec<_> = row.spans(visit.now).filter(|(.., state)| *state != InstanceState::Absent).collect();
+        let summary = spans
+            .iter()
+            .rev()
+            .take(3)
+            .map(|(from, _, it)| format!("{} from {}", it.words(), from.strftime("%H:%M:%S")));
+        let summary = summary.collect::<Vec<_>>().join(", before that ");
+        spans.sort_by_key(|(.., state)| *state);
+        html! {
+            svg.states role="img" aria-label=(summary) {
+                @for (from, to, state) in spans {
+                    @let width = (percent(to) - percent(from)).max(PERCENT_MIN);
+                    rect.(state.class()) x=(format!("{:.2}%", percent(from).min(100.0 - width))) width=(format!("{width:.2}%")) {
+                        title { (state.words()) " from " (from.strftime("%H:%M:%S")) " to " (to.strftime("%H:%M:%S")) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the time since which a page has every change, or `None` if it has all that ever happened.
+fn complete_since(page: &PastChanges) -> Option<Timestamp> {
+    let gap = page.changes.iter().find(|change| change.kind == "gap").and_then(|gap| gap.time);
+    let oldest =
+        page.older.as_ref().map(|_| page.changes.last().and_then(|last| last.time).unwrap_or_else(Timestamp::now));
+    gap.max(oldest).max(page.retained_since)
+}

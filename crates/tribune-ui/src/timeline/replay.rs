@@ -1,0 +1,241 @@
+//! Reconstructs the past states of an instance from the history and its current checks. Pure.
+//!
+//! A change names the status before it, and a check without changes has had its current status all along. Removing an
+//! instance or node also removes its checks without a record, so their last status is known only from an earlier change.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use crate::components::Condition;
+use crate::health::{InstanceEntry, check_condition, combined_condition};
+use crate::history::ChangeEntry;
+
+/// The state of an instance at one time, from least to most notable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum InstanceState {
+    Absent,
+    /// The history does not say.
+    Unknown,
+    Known(Condition),
+}
+
+impl InstanceState {
+    pub(super) fn words(self) -> &'static str {
+        match self {
+            Self::Absent => "not registered",
+            Self::Unknown => "not recorded",
+            Self::Known(condition) => condition.words(),
+        }
+    }
+
+    pub(super) fn class(self) -> &'static str {
+        if let Self::Known(condition) = self { condition.class() } else { "unknown" }
+    }
+}
+
+/// The times at which an instance's state changed, oldest first.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct StateRow(Vec<(Timestamp, InstanceState)>);
+
+/// An instance between two changes.
+struct ReplayedInstance<'a> {
+    exists: bool,
+    /// Whether `checks` has any information about the instance's own checks.
+    is_known: bool,
+    /// The condition of each check by ID, and whether it belongs to the instance rather than the node.
+    checks: BTreeMap<&'a str, (Condition, bool)>,
+}
+
+impl StateRow {
+    /// Replays `changes`, oldest first, for the instance `id` on `node`. `current` is `None` if it no longer exists.
+    pub(super) fn replay(node: &str, id: &str, current: Option<&InstanceEntry>, changes: &[&ChangeEntry]) -> Self {
+        let concerns = |it: &&ChangeEntry| it.node == node && (it.service_id == id || it.service_id.is_empty());
+        let changes: Vec<_> = changes.iter().copied().filter(concerns).collect();
+        let mut instance = ReplayedInstance::before(&changes, current);
+        let mut row = Self::default();
+        row.push(Timestamp::MIN, instance.state());
+        for change in changes {
+            instance.apply(change);
+            row.push(change.time.unwrap_or(Timestamp::MIN), instance.state());
+        }
+        row
+    }
+
+    /// Starts the row at `start`, and marks the time before `known_since` as unknown.
+    pub(super) fn clipped(self, start: Timestamp, known_since: Timestamp) -> Self {
+        let mut row = Self(vec![(start, InstanceState::Unknown)]);
+        self.0.into_iter().for_each(|(time, state)| row.push(time.max(known_since), state));
+        row
+    }
+
+    /// Combines rows into one with the most notable state at each time.
+    pub(super) fn merge<'a>(rows: impl Iterator<Item = &'a Self> + Clone) -> Self {
+        let mut times: Vec<_> = rows.clone().flat_map(|row| row.0.iter().map(|(time, _)| *time)).collect();
+        times.sort_unstable();
+        let state_at = |row: &Self, time| row.0[..row.0.partition_point(|(at, _)| *at <= time)].last().map(|it| it.1);
+        let mut merged = Self::default();
+        for time in times {
+            merged
+                .push(time, rows.clone().filter_map(|row| state_at(row, time)).max().unwrap_or(InstanceState::Absent));
+        }
+        merged
+    }
+
+    /// Returns the start, end and state of each period.
+    pub(super) fn spans(&self, now: Timestamp) -> impl Iterator<Item = (Timestamp, Timestamp, InstanceState)> {
+        let ends = self.0.iter().skip(1).map(|(time, _)| *time).chain([now]);
+        self.0.iter().zip(ends).map(|((from, state), to)| (*from, to.max(*from), *state))
+    }
+
+    /// Appends a state. It replaces one that began at the same time, as within a registration with several checks.
+    fn push(&mut self, time: Timestamp, state: InstanceState) {
+        self.0.pop_if(|(last, _)| *last >= time);
+        if self.0.last().is_none_or(|(_, last)| *last != state) {
+            self.0.push((time, state));
+        }
+    }
+}
+
+fn is_removal(change: &ChangeEntry) -> bool {
+    change.what == "removed" && ["instance", "node"].contains(&change.kind.as_str())
+}
+
+impl<'a> ReplayedInstance<'a> {
+    /// Returns the instance as it was before the first change.
+    fn before(changes: &[&'a ChangeEntry], current: Option<&'a InstanceEntry>) -> Self {
+        let removal = changes.iter().position(|change| is_removal(change));
+        let is_intact = removal.is_none() && current.is_some();
+        let current = current.into_iter().flat_map(|instance| &instance.checks);
+        let current = current.filter(|check| is_intact || check.service_id.is_empty());
+        let mut checks: BTreeMap<_, _> =
+            current.map(|it| (it.check_id.as_str(), (it.condition(), !it.service_id.is_empty()))).collect();
+        let is_earlier =
+            |at: usize, change: &ChangeEntry| change.service_id.is_empty() || removal.is_none_or(|it| at < it);
+        for (_, change) in changes.iter().enumerate().rev().filter(|(at, it)| it.kind == "check" && is_earlier(*at, it))
+        {
+            Self::set_check(&mut checks, change, &change.from);
+        }
+        let exists = changes.iter().find(|change| change.kind == "instance").is_none_or(|first| first.what != "added");
+        Self { exists, is_known: is_intact || checks.values().any(|(_, is_own)| *is_own), checks }
+    }
+
+    fn set_check(checks: &mut BTreeMap<&'a str, (Condition, bool)>, change: &'a ChangeEntry, status: &str) {
+        match status {
+            "" => checks.remove(change.check_id.as_str()),
+            _ => checks
+                .insert(&change.check_id, (check_condition(&change.check_id, status), !change.service_id.is_empty())),
+        };
+    }
+
+    fn apply(&mut self, change: &'a ChangeEntry) {
+        if change.kind == "check" {
+            Self::set_check(&mut self.checks, change, &change.to);
+        } else if is_removal(change) {
+            self.exists = false;
+            self.checks.retain(|_, (_, is_own)| !*is_own && change.kind == "instance");
+        } else if change.kind == "instance" && change.what == "added" {
+            (self.exists, self.is_known) = (true, true);
+        }
+    }
+
+    fn state(&self) -> InstanceState {
+        match combined_condition(self.checks.values().map(|(condition, _)| *condition)) {
+            _ if !self.exists => InstanceState::Absent,
+            Condition::Passing if !self.is_known => InstanceState::Unknown,
+            condition => InstanceState::Known(condition),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::CheckEntry;
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    /// Replays steps of the form `SECOND KIND WHAT [CHECK FROM>TO]`. The check `http` belongs to the instance.
+    fn replay(current: Option<&str>, steps: &[&str]) -> StateRow {
+        let parse = |step: &&str| {
+            let words: Vec<_> = step.split([' ', '>']).map(str::to_owned).collect();
+            let word = |at: usize| words.get(at).cloned().unwrap_or_default();
+            let is_own = word(1) == "instance" || word(3) == "http";
+            ChangeEntry {
+                time: Some(at(word(0).parse().unwrap())),
+                kind: word(1),
+                what: word(2),
+                service_id: if is_own { "web" } else { "" }.to_owned(),
+                check_id: word(3),
+                from: word(4),
+                to: word(5),
+                ..ChangeEntry::default()
+            }
+        };
+        let check = |status: &str| CheckEntry {
+            check_id: "http".into(),
+            service_id: "web".into(),
+            status: status.into(),
+            ..Default::default()
+        };
+        let current = current.map(|status| InstanceEntry { checks: vec![check(status)], ..Default::default() });
+        let changes: Vec<_> = steps.iter().map(parse).collect();
+        StateRow::replay("", "web", current.as_ref(), &changes.iter().collect::<Vec<_>>())
+    }
+
+    fn describe(row: &StateRow) -> String {
+        row.0
+            .iter()
+            .map(|(time, state)| format!("{} {}", time.as_second(), state.words()))
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    #[test]
+    fn the_past_follows_from_the_changes_and_the_present() {
+        let check =
+            |current, steps, expected| assert_eq!(describe(&replay(current, steps).clipped(at(0), at(0))), expected);
+        check(Some("critical"), &[], "0 critical");
+        check(Some("critical"), &["5 check changed http passing>critical"], "0 passing, 5 critical");
+        check(
+            Some("passing"),
+            &["5 instance added", "5 check added http >critical", "7 check changed http critical>passing"],
+            "0 not registered, 5 critical, 7 passing",
+        );
+        check(
+            Some("passing"),
+            &[
+                "2 check added _node_maintenance >critical",
+                "3 check changed serfHealth passing>critical",
+                "4 check removed _node_maintenance critical>",
+                "5 check changed serfHealth critical>passing",
+            ],
+            "0 passing, 2 in maintenance, 4 critical, 5 passing",
+        );
+        check(
+            None,
+            &["3 check changed http passing>warning", "5 node removed"],
+            "0 passing, 3 warning, 5 not registered",
+        );
+    }
+
+    #[test]
+    fn what_the_history_does_not_say_is_unknown() {
+        let again = ["3 instance removed", "5 instance added", "5 check added http >passing"];
+        let row = replay(Some("passing"), &again).clipped(at(0), at(0));
+        assert_eq!(describe(&row), "0 not recorded, 3 not registered, 5 passing");
+        let row = replay(Some("critical"), &["5 check changed http passing>critical"]).clipped(at(0), at(8));
+        assert_eq!(describe(&row), "0 not recorded, 8 critical");
+    }
+
+    #[test]
+    fn merged_rows_show_the_worst_state() {
+        let first = replay(None, &["1 instance added", "4 check added http >critical", "6 instance removed"]);
+        let rows =
+            [first, replay(None, &["2 instance added", "9 instance removed"])].map(|it| it.clipped(at(0), at(0)));
+        let expected = "0 not registered, 1 passing, 4 critical, 6 passing, 9 not registered";
+        assert_eq!(describe(&StateRow::merge(rows.iter())), expected);
+    }
+}

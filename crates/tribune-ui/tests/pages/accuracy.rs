@@ -1,0 +1,129 @@
+//! Pages must not mislead: not about causes, not about other datacenters, and not about what a form saves.
+
+use super::*;
+
+const LEADER: (&str, fn() -> Value) = ("/v1/status/leader", || json!("10.0.0.1:8300"));
+
+/// Returns the body of the first request that starts with `wanted`.
+fn body_of(site: &Site, wanted: &str) -> Value {
+    let asked = site.asked.lock().unwrap();
+    let found = asked.iter().find(|(method, path, ..)| format!("{method} {path}").starts_with(wanted));
+    serde_json::from_str(&found.unwrap_or_else(|| panic!("no {wanted} in {asked:?}")).3).unwrap()
+}
+
+#[tokio::test]
+async fn a_dead_node_is_not_blamed_for_a_service_that_was_already_critical() {
+    const ANSWERS: Answers = &[
+        LEADER,
+        ("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "web", "Critical": 1}])),
+        ("/v1/health/state/critical", || {
+            json!([{"Node": "n7", "CheckID": "serfHealth", "Status": "critical"},
+                {"Node": "n7", "CheckID": "d", "ServiceID": "db-1", "ServiceName": "db", "Status": "critical",
+                 "Output": "TCP connect db:5432: Connection refused (os error 111)"}])
+        }),
+        ("/v1/catalog/node/n7", || json!({"Services": {"db-1": {"Service": "db"}, "web-1": {"Service": "web"}}})),
+    ];
+    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    assert!(text.contains("db down 0 of 1 passing connection refused db:5432"), "{text}");
+    assert!(text.contains("n7 unreachable affects web No healthy instances of web History"), "{text}");
+}
+
+#[tokio::test]
+async fn maintenance_is_listed_below_failures_and_explains_its_own() {
+    const ANSWERS: Answers = &[
+        LEADER,
+        ("/v1/tribune/services", || json!([{"Name": "api", "Maintenance": 1}, {"Name": "db", "Critical": 1}])),
+        ("/v1/health/state/critical", || {
+            json!([{"Node": "n1", "CheckID": "_node_maintenance", "Status": "critical", "Notes": "new disk"},
+                {"Node": "n1", "CheckID": "serfHealth", "Status": "critical"},
+                {"Node": "n1", "CheckID": "a", "ServiceID": "api-1", "ServiceName": "api", "Status": "critical"}])
+        }),
+    ];
+    let text = read_text(&Site::over(ANSWERS).get("/ui/dc1").await);
+    assert!(text.starts_with("db is down 2 services"), "{text}");
+    assert!(text.contains("db down 0 of 1 passing In maintenance n1 in maintenance new disk"), "{text}");
+}
+
+const WITH_SILENT: Answers = &[
+    LEADER,
+    ("/v1/tribune/datacenters", || {
+        json!({"Datacenters": [{"Name": "dc1", "State": "local"}, {"Name": "dc2", "State": "direct"},
+            {"Name": "silent", "State": "direct"}]})
+    }),
+    ("/v1/tribune/services?brief&stale&cached&dc=dc2", || json!([{"Name": "Web", "Critical": 2}])),
+    ("/v1/tribune/services", || json!([{"Name": "api", "Passing": 1}, {"Name": "web", "Passing": 3}])),
+    ("/v1/tribune/search", || json!({})),
+    ("/v1/health/service/", || json!([{"Service": {"ID": "web-1"}}])),
+];
+
+#[tokio::test]
+async fn a_datacenter_that_never_responds_is_unknown_and_holds_up_no_page() {
+    let site = Site::over(WITH_SILENT);
+    for (path, expected) in [
+        ("/federation", "silent loading web 3/3 0/2 ? api 1/1 ?"),
+        ("/datacenters", "dc2 1 down direct 0 silent loading direct"),
+        ("/services/web", "silent loading"),
+        ("/search?q=x", "silent was not searched"),
+        ("", "1 outage in other datacenters"),
+    ] {
+        let page = tokio::time::timeout(std::time::Duration::from_secs(60), site.get(&format!("/ui/dc1{path}"))).await;
+        let text = read_text(&page.unwrap());
+        assert!(text.contains(expected), "{path}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn switching_the_datacenter_keeps_the_page() {
+    let page = Site::over(WITH_SILENT).get("/ui/dc1/services?filter=w&page=3").await.text;
+    assert!(page.contains("href=\"/ui/dc2/services?filter=w\""), "{page}");
+}
+
+#[tokio::test]
+async fn removing_a_remote_node_never_evicts_a_local_member_of_that_name() {
+    let site = Site::over(&[("/v1/agent/members", || json!([{"Name": "n1"}])), ("/v1/catalog/", || json!(true))]);
+    site.send(Request::post("/ui/dc2/nodes/n1/remove"), &format!("form_token={}", form_token(&site).await)).await;
+    assert!(site.has_asked("PUT /v1/catalog/deregister?dc=dc2") && !site.has_asked("PUT /v1/agent"));
+}
+
+#[tokio::test]
+async fn a_failed_write_is_not_retried_by_the_browser() {
+    let site = Site::over(&[("/v1/tribune/maintenance", || json!("not a receipt"))]);
+    let body = format!("form_token={}&enable=true", form_token(&site).await);
+    let page = site.send(Request::post("/ui/dc1/maintenance?node=n1"), &body).await.text;
+    assert!(page.contains("Check whether it took effect") && !page.contains("data-retry"), "{page}");
+}
+
+#[tokio::test]
+async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
+    fn token() -> Value {
+        json!({"AccessorID": "t", "Hash": "h1", "SecretID": "s", "Local": true, "Policies": [],
+            "ServiceIdentities": [{"ServiceName": "web", "Datacenters": ["dc1", "dc2"]}],
+            "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc2"}],
+            "TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"name": "a"}, "Datacenters": ["dc3"]}]})
+    }
+    let site = Site::over(&[
+        ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
+        ("/v1/acl/token/t", token),
+        ("/v1/acl/policy/p", || json!({"ID": "p", "Name": "n", "Hash": "h1", "Datacenters": ["dc2"]})),
+        ("/v1/acl/", || json!([])),
+    ]);
+    let submit = async |path: &str, hash: &str| {
+        let page = site.get(&format!("{path}?edit")).await.text;
+        let inputs = page.split("<input ").filter_map(|input| {
+            let attribute = |name| input.split('>').next()?.split_once(name)?.1.split('"').next();
+            Some(format!("{}={}", attribute("name=\"")?, attribute("value=\"")?.replace('=', "%3D")))
+        });
+        site.send(Request::post(path), &format!("hash={hash}&confirmed=1&{}", inputs.collect::<Vec<_>>().join("&")))
+            .await
+    };
+    for path in ["/ui/dc1/access/tokens/t", "/ui/dc1/access/policies/p"] {
+        assert!(submit(path, "h0").await.text.contains("Someone else changed this"));
+    }
+    assert!(!site.has_asked("PUT"));
+    submit("/ui/dc1/access/tokens/t", "h1").await;
+    for field in ["Local", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"] {
+        assert_eq!(body_of(&site, "PUT /v1/acl/token/t")[field], token()[field]);
+    }
+    submit("/ui/dc1/access/policies/p", "h1").await;
+    assert_eq!(body_of(&site, "PUT /v1/acl/policy/p")["Datacenters"], json!(["dc2"]));
+}
