@@ -15,6 +15,9 @@ use crate::wait::eventually;
 /// How long the browser may take to start on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
+/// How long a page may take to show something on a busy machine.
+const ELEMENT_LIMIT: Duration = Duration::from_secs(40);
+
 /// A browser with one open page. Exits together with its driver.
 pub struct Browser {
     driver: SocketAddr,
@@ -89,11 +92,59 @@ impl Browser {
         self.call("/actions", json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})).map(drop)
     }
 
+    /// Clicks the first visible link, button, summary or label whose text or accessible name is `label`.
+    pub fn click(&self, label: &str) -> Result<()> {
+        let script = format!(
+            "return [...document.querySelectorAll('a, button, summary, label')].find((it) => it.checkVisibility() && \
+             [it.ariaLabel, it.textContent.trim()].includes({}))",
+            json!(label)
+        );
+        // A live page may replace the element, or still be loading.
+        eventually(&format!("a click on {label:?} succeeds"), ELEMENT_LIMIT, || {
+            Ok(self.run(&script).and_then(|element| self.call(&element_command(&element, "click")?, json!({}))).is_ok())
+        })
+    }
+
+    /// Replaces the text of the first visible form field with this name.
+    pub fn fill(&self, name: &str, text: &str) -> Result<()> {
+        let script =
+            format!("return [...document.getElementsByName({})].find((it) => it.checkVisibility())", json!(name));
+        eventually(&format!("the field {name} exists"), ELEMENT_LIMIT, || {
+            Ok(self.run(&script).is_ok_and(|it| !it.is_null()))
+        })?;
+        let element = self.run(&script)?;
+        self.call(&element_command(&element, "clear")?, json!({}))?;
+        self.call(&element_command(&element, "value")?, json!({"text": text})).map(drop)
+    }
+
+    /// Returns the visible text of all elements that match a CSS selector, with single spaces between words.
+    pub fn text(&self, selector: &str) -> Result<String> {
+        let script =
+            format!("return [...document.querySelectorAll({})].map((it) => it.innerText).join(' ')", json!(selector));
+        Ok(self.run(&script)?.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+
+    /// Waits until the text of the elements that match a CSS selector contains `wanted`, and returns it.
+    pub fn wait_for_text(&self, selector: &str, wanted: &str) -> Result<String> {
+        let mut text = String::new();
+        let found = eventually(&format!("{selector} shows {wanted:?}"), ELEMENT_LIMIT, || {
+            text = self.text(selector).unwrap_or_default();
+            Ok(text.contains(wanted))
+        });
+        found.with_context(|| format!("the page shows: {}", self.text("main").unwrap_or_default())).map(|()| text)
+    }
+
     /// Returns the console messages that the page has logged since the last call.
     pub fn complaints(&self) -> Result<Vec<String>> {
         let log = self.call("/se/log", json!({"type": "browser"}))?;
         Ok(log.as_array().into_iter().flatten().map(|entry| entry["message"].to_string()).collect())
     }
+}
+
+/// Returns the path of a WebDriver command for an element that a script has returned.
+fn element_command(element: &Value, command: &str) -> Result<String> {
+    let id = element.as_object().and_then(|reference| reference.values().next()?.as_str());
+    Ok(format!("/element/{}/{command}", id.context("no such element")?))
 }
 
 impl Drop for Browser {

@@ -13,6 +13,7 @@ mod failover;
 mod identity;
 mod lab;
 mod links;
+mod matrix;
 mod membership;
 mod responses;
 mod step;

@@ -1,5 +1,7 @@
 //! Web UI behavior that can only be tested in a real browser.
 
+mod tasks;
+
 use std::fmt::Write;
 
 use serde_json::{Value, json};
@@ -65,8 +67,8 @@ fn address(node: &TestNode, path: &str) -> String {
 fn every_page_is_readable_on_every_screen() {
     let node = start();
     let Some(browser) = Browser::start(node.folder()) else { return };
-    let (browser, mut faults) = (browser.unwrap(), String::new());
-    for path in [
+    let browser = browser.unwrap();
+    let paths = [
         "",
         "/services",
         "/services/service-7",
@@ -79,23 +81,31 @@ fn every_page_is_readable_on_every_screen() {
         "/servers",
         "/access",
         "/search?q=service",
+        "/sessions",
+        "/queries",
         "/none",
-    ] {
-        for (width, is_dark) in [(360, true), (1600, false)] {
-            browser.look_at(width, is_dark).unwrap();
-            browser.open(&address(&node, path)).unwrap();
-            let found = browser.run(FAULTS).unwrap();
-            if found != "" {
-                write!(faults, "{path} at {width}, dark: {is_dark}: {}\n\n", found.as_str().unwrap()).unwrap();
-            }
-        }
-        let unnamed = unnamed_elements(&browser);
-        assert_eq!(unnamed, [] as [Value; 0], "{path}: screen readers have no name for these");
-    }
-    assert_eq!(faults, "");
+    ];
+    assert_readable(&browser, paths.map(|path| address(&node, path)));
     // The page that is not there is one of the complaints.
     let complaints = browser.complaints().unwrap();
     assert!(complaints.iter().all(|complaint| complaint.contains("/none ")), "{complaints:?}");
+}
+
+/// Checks each page for the defects in [`FAULTS`] and for unnamed controls, on a phone and on a desktop.
+fn assert_readable(browser: &Browser, addresses: impl IntoIterator<Item = String>) {
+    let mut faults = String::new();
+    for address in addresses {
+        browser.open(&address).unwrap();
+        for (width, is_dark) in [(360, true), (1600, false)] {
+            browser.look_at(width, is_dark).unwrap();
+            let found = browser.run(FAULTS).unwrap();
+            if found != "" {
+                write!(faults, "{address} at {width}, dark: {is_dark}: {}\n\n", found.as_str().unwrap()).unwrap();
+            }
+        }
+        assert_eq!(unnamed_elements(browser), [] as [Value; 0], "{address}: screen readers have no name for these");
+    }
+    assert_eq!(faults, "");
 }
 
 /// Returns the interactive elements that have no name in the accessibility tree.
