@@ -1,6 +1,8 @@
 //! Tests of the history (pages, long polls and streams) and of the times at which checks entered their status.
 
 use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::BodyExt;
@@ -237,4 +239,15 @@ async fn search_finds_each_kind_once_and_ignores_case() {
         let counts = ["Services", "Nodes", "Instances", "Keys"].map(|kind| found[kind].as_array().unwrap().len());
         assert_eq!(counts, expected, "{query}");
     }
+}
+
+#[tokio::test]
+async fn the_record_of_a_token_has_its_lifetime_and_no_forged_lines() {
+    let node = start().await;
+    let root = bootstrap(&node).await;
+    let token = root.put("acl/token", json!({"Description": "x\nrole: auditor", "ExpirationTTL": "1h"})).await.json();
+    let target = format!("tribune/history?kind=acl&wait=1m&after={}.0", token["CreateIndex"]);
+    let change = &root.get(&target).await.json()["Changes"][0];
+    let definition = String::from_utf8(STANDARD.decode(change["Value"].as_str().unwrap()).unwrap()).unwrap();
+    assert_eq!(definition, "description: x role: auditor\nscope: global\nlifetime: 3600 s\n");
 }

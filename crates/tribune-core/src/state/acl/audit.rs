@@ -3,6 +3,7 @@
 //! Fields are listed one by one, so that a token's secret and an auth method's configuration cannot get there.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use smol_str::SmolStr;
 
@@ -49,6 +50,7 @@ impl AclTable {
                 text.add("description", &token.description)
                     .add("scope", if token.is_local { "local" } else { "global" });
                 text.add("auth method", token.auth_method.as_deref().unwrap_or_default());
+                text.add_duration("lifetime", token.expires.map(|end| end.duration_since(token.created)));
                 for id in &token.roles {
                     text.add("role", name_or_id(self.role(id).map(|role| &role.name), id));
                 }
@@ -56,6 +58,7 @@ impl AclTable {
             }
             AclObject::AuthMethod(method) => {
                 text.add("type", &method.kind).add("description", &method.description);
+                text.add_duration("token lifetime", Some(method.token_ttl).filter(|ttl| !ttl.is_zero()));
             }
             AclObject::BindingRule(rule) => {
                 text.add("auth method", &rule.auth_method).add("selector", &rule.selector);
@@ -97,12 +100,16 @@ fn name_or_id<'a>(name: Option<&'a SmolStr>, id: &'a AclId) -> &'a str {
 struct DefinitionText(String);
 
 impl DefinitionText {
-    /// Adds a line, unless the value is empty.
+    /// Adds a line, unless the value is empty. A line break in the value could pass for another field.
     fn add(&mut self, field: &str, value: &str) -> &mut Self {
         if !value.is_empty() {
             // Writing to a `String` cannot fail.
-            let _ = writeln!(self.0, "{field}: {value}");
+            let _ = writeln!(self.0, "{field}: {}", value.replace(char::is_control, " "));
         }
         self
+    }
+
+    fn add_duration(&mut self, field: &str, duration: Option<Duration>) {
+        self.add(field, &duration.map(|it| format!("{} s", it.as_secs())).unwrap_or_default());
     }
 }
