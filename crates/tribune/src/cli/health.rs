@@ -39,6 +39,8 @@ enum ServiceVerdict {
     /// All instances are in maintenance.
     Maintenance,
     Healthy,
+    /// The token may read the service, but none of its nodes.
+    Unknown,
 }
 
 impl ServiceVerdict {
@@ -46,6 +48,7 @@ impl ServiceVerdict {
         match (passing, warning, critical) {
             (0, 0, 1..) => Self::Down,
             (0, 0, 0) if maintenance > 0 => Self::Maintenance,
+            (0, 0, 0) => Self::Unknown,
             (_, 0, 0) => Self::Healthy,
             _ => Self::Degraded,
         }
@@ -57,6 +60,7 @@ impl ServiceVerdict {
             Self::Degraded => "degraded",
             Self::Maintenance => "maintenance",
             Self::Healthy => "healthy",
+            Self::Unknown => "unknown",
         }
     }
 
@@ -65,6 +69,7 @@ impl ServiceVerdict {
             Self::Down => ExitCode::from(3),
             Self::Degraded => ExitCode::from(2),
             Self::Maintenance | Self::Healthy => ExitCode::SUCCESS,
+            Self::Unknown => ExitCode::FAILURE,
         }
     }
 }

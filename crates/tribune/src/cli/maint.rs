@@ -8,7 +8,7 @@ use tribune_client::agent::{self, HealthCheck};
 use tribune_client::maintenance::MaintenanceParameters;
 
 use super::connection::ConnectionArguments;
-use super::output::{CommandResult, OutputFormat, succeed_with, succeed_with_json};
+use super::output::{CommandResult, OutputFormat, replace_controls, succeed_with, succeed_with_json};
 
 /// ID of the node maintenance check.
 const NODE_CHECK: &str = "_node_maintenance";
@@ -109,10 +109,11 @@ fn list_as_json(node: &str, checks: &BTreeMap<String, HealthCheck>) -> Vec<serde
 
 fn format_maintenance(node: &str, checks: &BTreeMap<String, HealthCheck>) -> String {
     let block = |(id, check): (&String, &HealthCheck)| {
+        let reason = replace_controls(&check.notes);
         if id == NODE_CHECK {
-            Some(format!("Node:\n  Name:   {node}\n  Reason: {}\n\n", check.notes))
+            Some(format!("Node:\n  Name:   {node}\n  Reason: {reason}\n\n"))
         } else if id.starts_with(SERVICE_CHECK) {
-            Some(format!("Service:\n  ID:     {}\n  Reason: {}\n\n", check.service_id, check.notes))
+            Some(format!("Service:\n  ID:     {}\n  Reason: {reason}\n\n", replace_controls(&check.service_id)))
         } else {
             None
         }

@@ -140,11 +140,26 @@ fn health_lists_problems_first_and_exits_accordingly() {
     assert_eq!((all.code, node.run("health zoo").code), (3, 3));
     assert_eq!(parse(&node.run("health -format=json").out)[0]["Status"], "down");
 
+    let rules = r#"service_prefix "" { policy = "read" }"#;
+    node.check(
+        &format!("health -token={}", create_token(&node, "names", rules)),
+        1,
+        "",
+        "No service instance is visible",
+    );
+    let token = create_token(&node, "alpha", &format!(r#"{rules} node "alpha" {{ policy = "read" }}"#));
+    assert!(squeeze(&node.run(&format!("health -token={token}")).out).contains("\nzoo unknown "));
+
     node.check("health wbe", 1, "", "No such service \"wbe\", or the token may not read it. Did you mean web?\n");
     node.check("health web -stale", 1, "", "-stale must come before the service name");
     node.check("health -datacenter=_all", 1, "", "-datacenter=_all requires a service");
     node.check("health -datacenter=dc9 web", 1, "", "Error listing the instances of web: ");
-    node.check(&format!("health -token={}", create_token(&node, "nothing", "")), 1, "", "No service is visible.");
+    node.check(
+        &format!("health -token={}", create_token(&node, "nothing", "")),
+        1,
+        "",
+        "No service instance is visible.",
+    );
 }
 
 #[test]

@@ -3,6 +3,8 @@
 use serde::Serialize;
 use tribune_api::json;
 
+use crate::cli::output::replace_controls;
+
 /// An object that commands can print.
 pub(in crate::cli) trait ShownObject: Serialize {
     /// The field used as the heading of a list entry. With `None`, list entries use the single-object format.
@@ -44,7 +46,7 @@ const LIST_LABEL_WIDTH: usize = 14;
 
 impl ObjectText {
     pub(super) fn field(mut self, label: &'static str, value: impl ToString) -> Self {
-        self.fields.push((label, value.to_string()));
+        self.fields.push((label, replace_controls(&value.to_string())));
         self
     }
 
@@ -73,7 +75,7 @@ impl ObjectText {
     /// Adds a titled list unless it is empty.
     pub(super) fn list(mut self, title: &'static str, lines: Vec<String>) -> Self {
         if !lines.is_empty() {
-            self.lists.push((title, lines));
+            self.lists.push((title, lines.iter().map(|line| replace_controls(line)).collect()));
         }
         self
     }

@@ -26,8 +26,8 @@ pub(super) fn show(format: &OutputFormat, scope: &ScopeArguments) -> anyhow::Res
     let mut summaries = response.value;
     summaries.sort_by_key(|summary| (ServiceVerdict::of(summary), summary.maintenance == 0));
     // Every datacenter has the service of its servers, so an empty list is no sign of health.
-    let Some(worst) = summaries.first().map(ServiceVerdict::of) else {
-        bail!("No service is visible. With ACLs, use a token that has service:read and node:read.");
+    let Some(worst) = summaries.first().map(ServiceVerdict::of).filter(|it| *it != ServiceVerdict::Unknown) else {
+        bail!("No service instance is visible. With ACLs, use a token that has service:read and node:read.");
     };
     note_missing_results("services", summaries.len(), response.is_filtered);
     let judge = |summary| JudgedService { summary, status: ServiceVerdict::of(summary).as_str() };
