@@ -16,6 +16,7 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 use tribune_api::QueryParameters;
+use tribune_api::operator::AclReplicationBody;
 
 use crate::Site;
 use crate::api::{ApiFailure, ApiTarget};
@@ -48,6 +49,30 @@ pub(crate) fn routes() -> Router<Arc<Site>> {
 /// Reads ACL objects, including the user's latest change. Never waits for secrets from the primary datacenter.
 async fn read<T: DeserializeOwned>(visit: &PageRequest, path: ApiTarget) -> Result<T, ApiFailure> {
     Ok(visit.api.get_latest(path.parameter("no-wait", "")).await?.value)
+}
+
+/// Returns the datacenter in which the page's object is edited. A secondary's replica of a global object may be out of
+/// date, and saving it would undo the changes that it lacks.
+async fn home_datacenter(visit: &PageRequest, is_global: bool) -> Result<String, ApiFailure> {
+    let mut primary = String::new();
+    if is_global {
+        primary = read::<AclReplicationBody>(visit, ApiTarget::new("/v1/acl/replication")).await?.source_datacenter;
+    }
+    Ok(if primary.is_empty() { visit.api.datacenter.clone() } else { primary })
+}
+
+/// Reads the page's object. Fails if the request is to edit it, and this datacenter has only a replica.
+async fn read_object<T: DeserializeOwned>(
+    visit: &PageRequest,
+    path: ApiTarget,
+    is_global: fn(&T) -> bool,
+) -> Result<T, ApiFailure> {
+    let object = read(visit, path).await?;
+    let is_edited = visit.is_submission || visit.query.has_flag("edit");
+    match home_datacenter(visit, is_edited && is_global(&object)).await? {
+        home if home == visit.api.datacenter => Ok(object),
+        home => Err(ApiFailure::new(StatusCode::CONFLICT, format!("this is a replica: edit the original in {home}"))),
+    }
 }
 
 /// Responds with a page, or explains how to enable ACLs.
@@ -100,7 +125,8 @@ fn object_page(visit: &PageRequest, section: &str, title: &str, actions: Markup,
 }
 
 /// Renders the Edit and Delete buttons of the page's object, if the user may use them.
-async fn object_actions(visit: &PageRequest, section: &str, consequence: &str) -> Markup {
+async fn object_actions(visit: &PageRequest, section: &str, is_global: bool, consequence: &str) -> Markup {
+    let home = home_datacenter(visit, is_global).await.unwrap_or_else(|_| visit.api.datacenter.clone());
     let form = html! {
         form method="post" action=(visit.link(&["access", section, visit.name(), "delete"])) {
             (visit.form_token.field())
@@ -110,7 +136,9 @@ async fn object_actions(visit: &PageRequest, section: &str, consequence: &str) -
     };
     html! {
         @if visit.api.may_write("acl", "").await {
-            a.button.primary href="?edit" { "Edit" }
+            a.button.primary href={ (visit.link_in(&home, &["access", section, visit.name()])) "?edit" } {
+                "Edit" @if home != visit.api.datacenter { " in " (home) }
+            }
             @if !visit.name().starts_with(BUILT_IN) { (dialog("Delete", "delete", form)) }
         }
     }
@@ -155,6 +183,12 @@ fn object_path(visit: &PageRequest, kind: &str) -> ApiTarget {
 /// Returns a submitted field with its line breaks normalized.
 fn field(fields: &QueryParameters, name: &str) -> String {
     fields.get(name).unwrap_or_default().replace("\r\n", "\n")
+}
+
+/// Returns the submitted description, or the current one if the field has only lost its line breaks.
+fn description_field(fields: &QueryParameters, current: &str) -> String {
+    let typed = field(fields, "description");
+    if typed == current.replace(['\r', '\n'], "") { current.to_owned() } else { typed }
 }
 
 /// Fails if the object has changed since its form was loaded. The API has no check-and-set, so a very short race remains.

@@ -42,6 +42,9 @@ impl FederationState {
     pub(crate) async fn load(visit: &PageRequest) -> Self {
         let own = visit.own_api();
         let failure = match own.get(ApiTarget::new("/v1/tribune/datacenters").parameter("no-wait", "")).await {
+            Ok(answer) if answer.age > Some(CURRENT_AGE_MAX) => {
+                ApiFailure::new(StatusCode::SERVICE_UNAVAILABLE, "the servers of this datacenter are not responding")
+            }
             Ok(answer) => return Self { body: answer.value, failure: None },
             Err(failure) => failure,
         };
@@ -122,11 +125,11 @@ impl DatacenterHealth<'_> {
         }
     }
 
-    /// Returns whether the services are known and up to date.
+    /// Returns whether the health of the services is known and up to date. Without `node:read`, only their names are.
     pub(crate) fn is_current(&self) -> bool {
         self.missing_reason().is_none()
             && self.cache_age().is_none()
-            && self.services().iter().all(|it| it.1.total() > 0)
+            && self.services().iter().any(|it| it.1.total() > 0)
     }
 
     /// Returns whether a request is still running that will bring newer data.
@@ -155,7 +158,9 @@ impl DatacenterHealth<'_> {
     pub(crate) fn summary(&self) -> String {
         match (self.count(Condition::Critical), self.count(Condition::Warning)) {
             _ if self.link.is_cut_off() => self.link.state.clone(),
-            _ if !self.is_current() => self.missing_reason().unwrap_or("loading").to_owned(),
+            _ if !self.is_current() => {
+                self.missing_reason().unwrap_or(if self.is_loading() { "loading" } else { "health unknown" }).to_owned()
+            }
             (0, 0) => counted(self.services().len(), "service", "services"),
             (0, degraded) => format!("{degraded} degraded"),
             (down, 0) => format!("{down} down"),

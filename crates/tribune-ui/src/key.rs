@@ -213,6 +213,7 @@ fn change_list(visit: &PageRequest, changes: &[ChangeEntry], may_write: bool) ->
                         form method="post" action=(visit.link_below("kv-save", &change.key)) {
                             (visit.form_token.field())
                             input type="hidden" name="encoded" value=(previous);
+                            input type="hidden" name="flags" value=(change.flags);
                             button title="Review a change back to the value before this one" { "Restore earlier value" }
                         }
                     }

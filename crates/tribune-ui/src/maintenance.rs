@@ -96,9 +96,12 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
             (visit.form_token.field())
             input type="hidden" name="enable" value=(!is_on);
             @if is_on {
-                p { "Instances whose checks pass return to DNS and to health queries in " (visit.api.datacenter) " immediately." }
+                p {
+                    "Instances return to DNS and to health queries in " (visit.api.datacenter)
+                    " if their checks pass, and neither they nor their node remain in maintenance."
+                }
             } @else {
-                (consequences(visit, &affected).await)
+                (consequences(visit, &affected, target.id.is_empty()).await)
                 label { "Reason" input name="reason" required maxlength="200" autofocus placeholder="Shown to everyone who can see it"; }
             }
             div.buttons { button.primary { (label) } a.button href=(target.page(visit)) { "Cancel" } }
@@ -108,7 +111,7 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
 }
 
 /// Says how many instances leave discovery, and which services would have none left.
-async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry]) -> Markup {
+async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry], is_node: bool) -> Markup {
     let services = visit.api.get::<Vec<ServiceSummary>>(ApiTarget::new("/v1/tribune/services")).await;
     let is_usable = |it: &&&InstanceEntry| matches!(it.condition(), Condition::Passing | Condition::Warning);
     let is_lost = |service: &&ServiceSummary| {
@@ -118,9 +121,11 @@ async fn consequences(visit: &PageRequest, affected: &[&InstanceEntry]) -> Marku
     let lost: Vec<_> = services.iter().flat_map(|it| &it.value).filter(is_lost).map(|it| it.name.as_str()).collect();
     html! {
         p {
-            "This removes " (counted(affected.len(), "instance", "instances")) " from DNS and from health queries in "
-            (visit.api.datacenter) " until the maintenance is ended, also across restarts."
+            "This removes " @if is_node { "all instances on the node" } @else { "the instance" }
+            " from DNS and from health queries in " (visit.api.datacenter) " until the maintenance is ended, also across restarts."
+            @if is_node { " Your token can see " (counted(affected.len(), "instance", "instances")) " there." }
         }
+        @if let Err(failure) = &services { p.notice.warn { "It is unknown whether other instances remain: " (failure.text) } }
         @if !lost.is_empty() {
             p.notice.warn role="alert" { (Condition::Warning.sign()) "No healthy instance would be left of " strong { (lost.join(", ")) } "." }
         }

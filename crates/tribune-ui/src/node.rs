@@ -137,7 +137,7 @@ fn instance_table(visit: &PageRequest, instances: &[InstanceEntry], since: &Fail
     };
     html! {
         section.panel {
-            @if instances.is_empty() { p.note { "No service instances." } } @else {
+            @if instances.is_empty() { p.note { "No service instances are visible." } } @else {
                 table.list.stacked.instances {
                     thead { tr { th { "Instance" } th { "Address" } th { "Status" } th { span.hidden { "Actions" } } } }
                     tbody { @for instance in instances { (line(instance)) } }

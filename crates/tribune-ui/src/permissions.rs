@@ -10,8 +10,8 @@ use crate::api::{ApiFailure, ApiSession, ApiTarget};
 
 /// Maximum number of checks that the API accepts in one request.
 const CHECKS_MAX: usize = 64;
-/// A datacenter that takes longer than this could not carry out an action either.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+/// A remote datacenter that takes longer than this could hardly carry out an action either.
+const WAIT_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -52,7 +52,7 @@ impl ApiSession {
         let checks =
             names.iter().map(|name| json!({"Resource": resource, "Segment": name, "Access": access})).collect();
         let request = self.send_json(Method::POST, ApiTarget::new("/v1/internal/acl/authorize"), &checks);
-        match self.within(WAIT_MAX, request).await {
+        match if self.is_remote { self.within(WAIT_MAX, request).await } else { request.await } {
             // The API's response when ACLs are disabled.
             Err(failure) if failure.status == StatusCode::UNAUTHORIZED => {
                 Ok(names.iter().map(|_| AccessDecision { allow: true }).collect())

@@ -54,10 +54,15 @@ impl ReaderTurns {
 impl PageTurn {
     /// Releases the permit while awaiting `waiting`, then reacquires it.
     pub(crate) async fn pause<T>(&self, waiting: impl Future<Output = T>) -> T {
-        drop(self.held.lock().unwrap_or_else(PoisonError::into_inner).take());
+        self.release();
         let done = waiting.await;
         self.resume().await;
         done
+    }
+
+    /// Releases the permit for the rest of the page.
+    pub(crate) fn release(&self) {
+        drop(self.held.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 
     async fn resume(&self) {

@@ -28,7 +28,7 @@ struct SearchResults<'a> {
     failed: Vec<(&'a str, ApiFailure)>,
 }
 
-/// Redirects to the only match, or lists all matches.
+/// Redirects to the only match if every datacenter was searched, or lists all matches.
 pub(crate) async fn show(visit: PageRequest) -> Response {
     let wanted = visit.query.get("q").unwrap_or_default().trim();
     let federation = FederationState::load(&visit).await;
@@ -41,7 +41,7 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
             Err(failure) => results.failed.push((&member.name, failure)),
         }
     }
-    match results.only_link(&visit).filter(|_| !wanted.is_empty()) {
+    match results.only_link(&visit).filter(|_| !wanted.is_empty() && results.failed.is_empty()) {
         Some(link) => see_other(&link),
         None => visit.respond(Ok(Content::new(Tab::None, "Search", results.render(&visit, wanted)))).await,
     }

@@ -77,6 +77,7 @@ async fn content(visit: &PageRequest) -> Result<Content, ApiFailure> {
 fn tolerance(state: Option<&AutopilotState>, servers: usize) -> String {
     let all = counted(servers, "server", "servers");
     match state.filter(|state| !state.servers.is_empty()).map(|state| state.failure_tolerance) {
+        None if servers == 0 => "No servers are visible to your token".to_owned(),
         None => all,
         Some(0) if servers == 1 => format!("{all}; writes fail if it goes down"),
         Some(0) => format!("{all}; cannot tolerate a failure"),

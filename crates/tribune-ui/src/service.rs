@@ -94,7 +94,7 @@ fn heading(
             h1 { (Condition::optional_sign((counts.total() > 0).then(|| counts.condition()))) (visit.name()) }
             p.muted {
                 @match (counts.passing, counts.total()) {
-                    (_, 0) => "No instances",
+                    (_, 0) => "No instances visible",
                     (_, all) if counts.condition() == Condition::Critical => { span.state.bad { "Down" } ": 0 of " (all) " passing" },
                     (passing, all) if all == passing => { (counted(all, "instance", "instances")) ", all passing" },
                     (passing, all) => { (passing) " of " (all) " passing" },

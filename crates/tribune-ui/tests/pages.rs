@@ -144,6 +144,7 @@ const HOSTILE_AGENT: Answers = &[
         || json!([{"Key": HOSTILE, "Value": "PC9wcmU+PHNjcmlwdD5hbGVydCgxKTwvc2NyaXB0Pg==", "Session": HOSTILE}]),
     ),
     ("/v1/session/info/", || json!([{"Name": HOSTILE, "Node": HOSTILE}])),
+    ("/v1/acl/replication", || json!({})),
     ("/v1/acl/tokens", || json!([{"AccessorID": HOSTILE, "Description": HOSTILE, "Policies": [{"Name": HOSTILE}]}])),
     (
         "/v1/acl/roles",

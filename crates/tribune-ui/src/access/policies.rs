@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::grants::ObjectLink;
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{read, require_unchanged, respond, tokens, wants_form};
+use super::{description_field, read, read_object, require_unchanged, respond, tokens, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, panel};
 use crate::difference::difference;
@@ -75,7 +75,11 @@ pub(super) async fn list(visit: PageRequest) -> Response {
 }
 
 async fn load(visit: &PageRequest) -> Result<ListedPolicy, ApiFailure> {
-    if visit.name() == NEW { Ok(ListedPolicy::default()) } else { read(visit, object_path(visit, "policy")).await }
+    if visit.name() == NEW {
+        Ok(ListedPolicy::default())
+    } else {
+        read_object(visit, object_path(visit, "policy"), |_| true).await
+    }
 }
 
 pub(super) async fn show(visit: PageRequest) -> Response {
@@ -94,7 +98,13 @@ pub(super) async fn show(visit: PageRequest) -> Response {
             (tokens::users(&visit, "policy", &policy.id).await?)
         };
         let consequence = "Every token and role with this policy loses its permissions at once.";
-        Ok(object_page(&visit, "policies", &policy.name, object_actions(&visit, "policies", consequence).await, body))
+        Ok(object_page(
+            &visit,
+            "policies",
+            &policy.name,
+            object_actions(&visit, "policies", true, consequence).await,
+            body,
+        ))
     };
     respond(&visit, content.await).await
 }
@@ -128,7 +138,7 @@ pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
     let policy = ListedPolicy {
         id: current.id.clone(),
         name: field(&fields, "name"),
-        description: field(&fields, "description"),
+        description: description_field(&fields, &current.description),
         rules: field(&fields, "rules"),
         datacenters: field(&fields, "datacenters").replace(',', " ").split_whitespace().map(str::to_owned).collect(),
         hash: current.hash.clone(),

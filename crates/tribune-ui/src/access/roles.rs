@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::grants::{ObjectLink, TokenGrants};
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{read, require_unchanged, respond, tokens, wants_form};
+use super::{description_field, read, read_object, require_unchanged, respond, tokens, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::Pages;
 use crate::layout::Content;
@@ -53,7 +53,11 @@ pub(super) async fn list(visit: PageRequest) -> Response {
 }
 
 async fn load(visit: &PageRequest) -> Result<ListedRole, ApiFailure> {
-    if visit.name() == NEW { Ok(ListedRole::default()) } else { read(visit, object_path(visit, "role")).await }
+    if visit.name() == NEW {
+        Ok(ListedRole::default())
+    } else {
+        read_object(visit, object_path(visit, "role"), |_| true).await
+    }
 }
 
 pub(super) async fn show(visit: PageRequest) -> Response {
@@ -71,7 +75,7 @@ pub(super) async fn show(visit: PageRequest) -> Response {
             (tokens::users(&visit, "role", &role.id).await?)
         };
         let actions =
-            object_actions(&visit, "roles", "Every token with this role loses its permissions at once.").await;
+            object_actions(&visit, "roles", true, "Every token with this role loses its permissions at once.").await;
         Ok(object_page(&visit, "roles", &role.name, actions, body))
     };
     respond(&visit, content.await).await
@@ -92,9 +96,9 @@ async fn form(visit: &PageRequest, role: &ListedRole, error: Option<&ApiFailure>
 pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
-        let (name, description) = (field(&fields, "name"), field(&fields, "description"));
-        let role =
-            ListedRole { name, description, grants: TokenGrants::from_form(&visit, &fields), ..load(&visit).await? };
+        let current = load(&visit).await?;
+        let (name, description) = (field(&fields, "name"), description_field(&fields, &current.description));
+        let role = ListedRole { name, description, grants: TokenGrants::from_form(&visit, &fields), ..current };
         let written = async {
             require_unchanged(&fields, &role.hash)?;
             visit.api.send_json::<ObjectLink>(Method::PUT, object_path(&visit, "role"), &json!(role)).await

@@ -13,7 +13,7 @@ use tribune_api::QueryParameters;
 use super::grants::TokenGrants;
 use super::policies::ListedPolicy;
 use super::{NEW, PAGE_LINES, field, form_buttons, list_page, object_actions, object_form, object_page, object_path};
-use super::{read, require_unchanged, respond, wants_form};
+use super::{description_field, read, read_object, require_unchanged, respond, wants_form};
 use crate::api::{ApiFailure, ApiTarget};
 use crate::components::{Condition, Pages, copyable, filter_field, panel};
 use crate::duration_text::{duration_text, elapsed};
@@ -140,7 +140,8 @@ async fn own_token(visit: &PageRequest) -> Content {
 
 async fn load(visit: &PageRequest) -> Result<ListedToken, ApiFailure> {
     if visit.name() != NEW {
-        return read(visit, object_path(visit, "token").parameter("expanded", "true")).await;
+        let path = object_path(visit, "token").parameter("expanded", "true");
+        return read_object(visit, path, |token: &ListedToken| !token.local).await;
     }
     // The form carries the accessor ID, so that submitting it twice does not create two tokens.
     let unavailable = |_| ApiFailure::new(StatusCode::INTERNAL_SERVER_ERROR, "failed to generate an ID: try again");
@@ -157,8 +158,13 @@ pub(super) async fn show(visit: PageRequest) -> Response {
         }
         let filter = [("author", token.accessor_id.as_str())];
         let changes = history::recent(&visit.api, &filter).await;
-        let actions =
-            object_actions(&visit, "tokens", "Every client that uses this token loses its access at once.").await;
+        let actions = object_actions(
+            &visit,
+            "tokens",
+            !token.local,
+            "Every client that uses this token loses its access at once.",
+        )
+        .await;
         let body = html! {
             div.columns {
                 div { (token.details(&visit)) }
@@ -198,7 +204,7 @@ pub(super) async fn save(visit: PageRequest, body: Bytes) -> Response {
         let is_new = visit.name() == NEW;
         let token = ListedToken {
             accessor_id: if is_new { field(&fields, "accessor") } else { current.accessor_id },
-            description: field(&fields, "description"),
+            description: description_field(&fields, &current.description),
             grants: TokenGrants::from_form(&visit, &fields),
             local: current.local || is_new && fields.has_flag("local"),
             ..current

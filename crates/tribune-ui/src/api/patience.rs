@@ -4,6 +4,7 @@
 //! requests hang. A read therefore turns to the agent's cache after a short time, and leaves its request running so that
 //! the next page finds a fresh entry.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -93,13 +94,25 @@ impl ApiSession {
         if let Ok(response) = timeout(first, &mut fresh).await {
             return self.accept_read(response);
         }
-        let cached = match timeout(then, select(&mut fresh, start(ANY_AGE)?)).await {
+        let cached = match timeout(then, self.step_aside_if_slow(select(&mut fresh, start(ANY_AGE)?))).await {
             Ok(Either::Left((response, _))) => return self.accept_read(response),
             Ok(Either::Right((response, _))) => self.accept_read(response),
             Err(_) => Err(self.late_failure()),
         };
         self.api.late.finish(fresh);
         cached
+    }
+
+    /// Awaits a request. If a remote datacenter is slow to respond, lets the user's other pages go ahead.
+    pub(super) async fn step_aside_if_slow<T>(&self, request: impl Future<Output = T>) -> T {
+        let mut request = pin!(request);
+        if self.is_remote {
+            match timeout(GLANCE, &mut request).await {
+                Ok(response) => return response,
+                Err(_) => self.turn.release(),
+            }
+        }
+        request.await
     }
 
     /// Runs a request that has no cache, and fails with 504 if that takes longer than `limit`.

@@ -62,7 +62,7 @@ pub(crate) async fn show(visit: PageRequest) -> Response {
     let has_room = columns.len() <= map::DETAILED_MAX;
     let body = html! {
         div.heading { h1 { "All services" } p.muted { "Passing and total instances in each datacenter" } }
-        (totals(&all, &columns))
+        (totals(&all, &columns, federation.failure.is_none()))
         div.columns[has_room] {
             div {
                 form.filters {
@@ -110,20 +110,22 @@ fn rows<'a>(columns: &[MatrixColumn<'a>]) -> Vec<MatrixRow<'a>> {
     rows
 }
 
-fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>]) -> Markup {
+fn totals(rows: &[MatrixRow<'_>], columns: &[MatrixColumn<'_>], knows_links: bool) -> Markup {
     let count = |condition| rows.iter().filter(|row| row.condition() == condition).count();
     let instances: usize = rows.iter().flat_map(|row| row.current(columns)).map(|(_, counts)| counts.total()).sum();
     let cut_off = columns.iter().filter(|column| column.health.link.is_cut_off()).count();
+    let known = |is_known: bool, count: usize| if is_known { grouped(count) } else { "?".to_owned() };
+    let has_data = columns.iter().any(|column| column.is_current);
     let tile = |condition: Condition, count: usize, label: &str| {
-        html! { div { dt { (label) } dd.(if count > 0 { condition.class() } else { "muted" }) { (grouped(count)) } } }
+        html! { div { dt { (label) } dd.(if count > 0 { condition.class() } else { "muted" }) { (known(has_data, count)) } } }
     };
     html! {
         dl.totals {
-            div { dt { "Services" } dd { (grouped(rows.len())) small { (counted(instances, "instance", "instances")) } } }
+            div { dt { "Services" } dd { (grouped(rows.len())) @if has_data { small { (counted(instances, "instance", "instances")) } } } }
             (tile(Condition::Critical, count(Condition::Critical), "Down somewhere"))
             (tile(Condition::Warning, count(Condition::Warning), "Degraded"))
             (tile(Condition::Maintenance, count(Condition::Maintenance), "In maintenance"))
-            div { dt { "Datacenters reachable" } dd.bad[cut_off > 0] { (columns.len() - cut_off) small { "of " (columns.len()) } } }
+            div { dt { "Datacenters reachable" } dd.bad[cut_off > 0] { (known(knows_links, columns.len() - cut_off)) small { "of " (columns.len()) } } }
         }
     }
 }
@@ -179,7 +181,7 @@ fn column_heading(visit: &PageRequest, column: &MatrixColumn<'_>) -> Markup {
 
 fn cell(column: &MatrixColumn<'_>, counts: StatusCounts, link: Option<String>) -> Markup {
     let text = if counts.total() == 0 { "?".to_owned() } else { format!("{}/{}", counts.passing, counts.total()) };
-    let class = if column.is_current { counts.condition().class() } else { "unknown" };
+    let class = if column.is_current && counts.total() > 0 { counts.condition().class() } else { "unknown" };
     html! { td.(class) { @if let Some(link) = link { a href=(link) { (text) } } @else { (text) } } }
 }
 

@@ -35,6 +35,7 @@ pub(crate) struct ChangeEntry {
     pub(crate) to: String,
     pub(crate) output: String,
     pub(crate) key: String,
+    pub(crate) flags: u64,
     /// Base64-encoded. Absent if there is no value, or if it was too long to be recorded.
     pub(crate) value: Option<String>,
     pub(crate) value_bytes: Option<u64>,

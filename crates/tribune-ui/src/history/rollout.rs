@@ -46,7 +46,9 @@ pub(super) fn fold(changes: &[ChangeEntry]) -> Vec<HistoryLine<'_>> {
                 lines.len() - 1
             }
         };
-        lines[line].0 = place;
+        if is_step {
+            lines[line].0 = place;
+        }
         lines[line].1.0.push(change);
         match open.get_mut(change.service.as_str()) {
             Some(rollout) if is_step => drop(rollout.starting.insert(instance)),
@@ -66,8 +68,9 @@ fn is_startup(change: &ChangeEntry) -> bool {
 }
 
 impl HistoryLine<'_> {
+    /// Returns the change that gives the line its time: the only one, or the last step of a deployment.
     pub(super) fn newest(&self) -> &ChangeEntry {
-        self.0[self.0.len() - 1]
+        self.0.iter().rfind(|change| change.kind == "instance").unwrap_or(&self.0[0])
     }
 
     pub(super) fn render(&self, visit: &PageRequest) -> Markup {
@@ -90,7 +93,7 @@ impl HistoryLine<'_> {
                             ol.steps { @for change in self.0.iter().rev() { li { (clock(change)) " " (change.sentence(visit)) } } }
                         }
                     } @else {
-                        (first.sentence(visit))
+                        (first.sentence(visit)) " "
                         @if first.has_difference() { details.diff { summary { "Diff" } (first.difference()) } }
                     }
                 }

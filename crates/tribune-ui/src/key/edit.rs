@@ -21,17 +21,32 @@ pub(super) async fn content(visit: &PageRequest, name: &str) -> Result<Content, 
     visit.api.require_write("key", name).await?;
     let entry = find(visit, name).await?.unwrap_or_default();
     let form = html! {
-        @match String::from_utf8(entry.bytes()) {
-            Ok(value) => form.panel.form.full method="post" action=(visit.link_below("kv-save", name)) {
+        @match value_field(&entry.bytes(), true) {
+            Some(field) => form.panel.form.full method="post" action=(visit.link_below("kv-save", name)) {
                 (visit.form_token.field())
                 input type="hidden" name="index" value=(entry.modify_index);
-                textarea name="value" rows="20" spellcheck="false" aria-label="Value" autofocus { "\n" (value) }
+                (field)
                 div.buttons { button.primary { "Review changes" } a.button href=(visit.link_below("kv", name)) { "Cancel" } }
             },
-            Err(_) => p.notice.warn { "This value is binary, and saving it here would corrupt it. Use " code { "tribune kv put" } "." },
+            None => p.notice.warn {
+                "This value is binary or has mixed line endings, and saving it here would alter it. Use " code { "tribune kv put" } "."
+            },
         }
     };
     Ok(page(visit, name, "Edit", &form))
+}
+
+/// Renders the text area for a value, or returns `None` if a browser would not submit it unchanged.
+fn value_field(value: &[u8], has_focus: bool) -> Option<Markup> {
+    let text = str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
+    let is_crlf = text.contains('\r');
+    if is_crlf && text.replace("\r\n", "").contains(['\r', '\n']) {
+        return None;
+    }
+    Some(html! {
+        @if is_crlf { input type="hidden" name="crlf" value="1"; }
+        textarea name="value" rows="20" spellcheck="false" aria-label="Value" autofocus[has_focus] { "\n" (text) }
+    })
 }
 
 fn page(visit: &PageRequest, name: &str, action: &str, body: &Markup) -> Content {
@@ -48,7 +63,8 @@ pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         // Browsers submit line breaks as CRLF, so an exact value travels in base64.
-        let typed = || fields.get("value").unwrap_or_default().replace("\r\n", "\n").into_bytes();
+        let line_break = if fields.has_flag("crlf") { "\r\n" } else { "\n" };
+        let typed = || fields.get("value").unwrap_or_default().replace("\r\n", line_break).into_bytes();
         let value = fields.get("encoded").map_or_else(typed, |encoded| decode(Some(encoded)));
         if fields.has_flag("confirmed") {
             let (index, flags) = (fields.get("index").unwrap_or("0"), fields.get("flags").unwrap_or("0"));
@@ -57,7 +73,9 @@ pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
                 return Ok(None);
             }
         }
-        let current = find(&visit, name).await?.unwrap_or_default();
+        // A deleted key is restored with the flags that it had.
+        let flags = fields.get("flags").and_then(|flags| flags.parse().ok()).unwrap_or_default();
+        let current = find(&visit, name).await?.unwrap_or(KeyEntry { flags, ..KeyEntry::default() });
         let has_moved = fields.get("index").is_some_and(|index| index != current.modify_index.to_string());
         Ok(Some(page(&visit, name, "Review changes to", &review(&visit, &current, &value, has_moved))))
     };
@@ -70,7 +88,11 @@ pub(crate) async fn save(visit: PageRequest, body: Bytes) -> Response {
 fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool) -> Markup {
     let (name, old, text) = (visit.name(), current.bytes(), String::from_utf8_lossy(value));
     let target = visit.link_below("kv-save", name);
-    let fields = html! { (visit.form_token.field()) input type="hidden" name="index" value=(current.modify_index); };
+    let fields = html! {
+        (visit.form_token.field())
+        input type="hidden" name="index" value=(current.modify_index);
+        input type="hidden" name="flags" value=(current.flags);
+    };
     html! {
         @if has_moved {
             p.notice.warn role="alert" {
@@ -86,17 +108,16 @@ fn review(visit: &PageRequest, current: &KeyEntry, value: &[u8], has_moved: bool
             form.buttons method="post" action=(target) {
                 (fields)
                 input type="hidden" name="confirmed" value="1";
-                input type="hidden" name="flags" value=(current.flags);
                 input type="hidden" name="encoded" value=(STANDARD.encode(value));
                 button.primary { "Save" }
                 a.button href=(visit.link_below("kv", name)) { "Cancel" }
             }
-            @if str::from_utf8(value).is_ok() {
+            @if let Some(field) = value_field(value, false) {
                 details {
                     summary { "Continue editing" }
                     form method="post" action=(target) {
                         (fields)
-                        textarea name="value" rows="16" spellcheck="false" aria-label="Value" { "\n" (text) }
+                        (field)
                         div.buttons { button { "Review changes" } }
                     }
                 }
@@ -133,6 +154,11 @@ pub(crate) async fn copy(visit: PageRequest, body: Bytes) -> Response {
     let done = async {
         let fields = visit.form_token.accept(&body)?;
         let to = fields.get("to").unwrap_or_default().trim().trim_start_matches('/');
+        // A transaction accepts such names, but `/v1/kv` would redirect them to another key.
+        if to.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            let text = format!("{to:?} is not a valid name: no part between slashes may be empty, \".\" or \"..\"");
+            return Err(ApiFailure::new(StatusCode::BAD_REQUEST, text));
+        }
         let entry = find(&visit, name).await?.ok_or_else(modified_concurrently)?;
         // Index 0 only creates the key, so a typo cannot overwrite an existing one.
         let mut operations = vec![json!({"KV": {"Verb": "cas", "Key": to, "Index": 0,
@@ -160,6 +186,13 @@ fn modified_concurrently() -> ApiFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_values_that_survive_a_text_area_are_editable() {
+        let field = |value: &[u8]| value_field(value, false).map(|field| field.0.contains("crlf"));
+        assert_eq!([field(b"a\nb"), field(b"a\r\nb\r\n")], [Some(false), Some(true)]);
+        assert_eq!([field(b"a\0b"), field(b"a\rb"), field(b"a\r\nb\n"), field(b"\xff")], [None; 4]);
+    }
 
     #[test]
     fn only_values_meant_as_json_are_checked() {

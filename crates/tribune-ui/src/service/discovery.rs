@@ -88,7 +88,7 @@ fn dns_lines(visit: &PageRequest, instances: &[InstanceEntry]) -> String {
         let _ = writeln!(text, "{:<6} {}", instance.service.port, instance.address_without_port());
     }
     match instances.len() {
-        0 => text.push_str("no instances (NXDOMAIN)"),
+        0 => text.push_str("no usable instance is visible"),
         all if all > RECORDS_MAX => text.push_str(&format!("… and {} more", all - RECORDS_MAX)),
         _ => {}
     }

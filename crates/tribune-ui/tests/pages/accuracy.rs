@@ -127,3 +127,43 @@ async fn editing_keeps_every_restriction_and_detects_concurrent_changes() {
     submit("/ui/dc1/access/policies/p", "h1").await;
     assert_eq!(body_of(&site, "PUT /v1/acl/policy/p")["Datacenters"], json!(["dc2"]));
 }
+
+#[tokio::test]
+async fn a_replica_is_never_the_base_of_an_edit() {
+    let site = Site::over(&[
+        ("/v1/internal/acl/authorize", || json!([{"Allow": true}])),
+        ("/v1/acl/replication", || json!({"SourceDatacenter": "hub"})),
+        ("/v1/acl/token/local", || json!({"Local": true})),
+        ("/v1/acl/token/", || json!({})),
+        ("/v1/acl/role/", || json!({})),
+        ("/v1/acl/", || json!([])),
+    ]);
+    let body = format!("form_token={}&confirmed=1", form_token(&site).await);
+    for section in ["tokens", "policies", "roles"] {
+        let path = format!("/ui/dc1/access/{section}/x");
+        assert!(site.get(&path).await.text.contains(&format!("href=\"/ui/hub/access/{section}/x?edit\"")));
+        assert_eq!(site.get(&format!("{path}?edit")).await.status, StatusCode::CONFLICT);
+        assert_eq!(site.send(Request::post(&path), &body).await.status, StatusCode::CONFLICT);
+    }
+    assert!(!site.has_asked("PUT"));
+    assert_eq!(site.get("/ui/dc1/access/tokens/local?edit").await.status, StatusCode::OK);
+}
+
+#[tokio::test]
+async fn what_is_unknown_is_neither_healthy_nor_hides_what_is_known() {
+    let site = Site::over(&[("/v1/tribune/services", || json!([{"Name": "db", "Critical": 1}, {"Name": "hidden"}]))]);
+    let page = site.get("/ui/dc1/federation").await;
+    let text = read_text(&page);
+    assert!(text.contains("Down somewhere 1") && text.contains("Datacenters reachable ? of 1"), "{text}");
+    assert!(page.text.contains("class=\"unknown\"") && !page.text.contains("<td class=\"ok\""), "{}", page.text);
+}
+
+#[tokio::test]
+async fn a_key_cannot_be_renamed_out_of_reach() {
+    let site = Site::over(&[("/v1/kv/a", || json!([{"Key": "a"}])), ("/v1/txn", || json!({}))]);
+    for to in ["b//c", "b/", "b/../c", ""] {
+        let body = format!("form_token={}&do=rename&to={to}", form_token(&site).await);
+        assert_eq!(site.send(Request::post("/ui/dc1/kv-copy/a"), &body).await.status, StatusCode::BAD_REQUEST);
+    }
+    assert!(!site.has_asked("PUT"));
+}

@@ -146,7 +146,12 @@ impl Console {
         self.click("Datacenter dc2");
         self.click("dc1");
         self.sees(".list", &self.federation.dc(0).name(0));
-        self.browser.fill("q", "payroll\u{e007}").unwrap();
+        // A search skips a datacenter that is slow to respond, which it can be on a busy machine.
+        eventually("the search finds a remote service", LIMIT, || {
+            self.browser.fill("q", "payroll\u{e007}")?;
+            Ok(self.browser.text(".heading")?.contains("in dc2"))
+        })
+        .unwrap();
         self.sees(".heading", "payroll 1 instance, all passing in dc2");
     }
 
