@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tribune_integration::LinkCondition;
 
 use crate::agent::Agent;
 use crate::lab::{Lab, acls, single};
@@ -67,7 +66,7 @@ fn the_matrix_of_fifty_datacenters_is_small_and_waits_for_none() {
         timing(&format!("{what}, longest of {loads}"), longest, "200 ms");
     };
     report("matrix", MATRIX, 9);
-    step("silence a datacenter", || lab.set(1, LinkCondition::Silent));
+    step("silence a datacenter", || lab.dc(1).pause(0));
     report("matrix while a datacenter falls silent", MATRIX, 9);
     wait("the datacenter is unreachable", || hub.shows("site-1", "State", "unreachable"));
     wait("its cells are marked as cached", || shows("class=\"unknown\"", 24));

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 use tribune_integration::{
-    Backend, Browser, Federation, FederationSettings, LinkCondition, Member, Request, Response, TestNode, eventually,
+    Backend, Browser, Federation, FederationSettings, Member, Request, Response, TestNode, eventually,
 };
 
 use super::assert_readable;
@@ -289,7 +289,7 @@ impl Console {
     fn lose_a_datacenter(&self) {
         self.open("dc2/services");
         self.sees(".list", "web");
-        self.federation.set(1, LinkCondition::Silent).unwrap();
+        self.federation.dc(1).pause(0).unwrap();
         self.open("dc1/federation");
         self.sees(".totals", "Datacenters reachable 1of 2");
         self.sees(".matrix td.unknown", "2/2");
@@ -298,7 +298,7 @@ impl Console {
             let text = self.sees(".notice", "dc2 has been unreachable for");
             assert!(text.contains("Showing cached data from"), "{page}: {}", self.browser.text("main").unwrap());
         }
-        self.federation.set(1, LinkCondition::Open).unwrap();
+        self.federation.dc(1).resume(0).unwrap();
         eventually("the page recovers", LIMIT, || Ok(!self.browser.text("main")?.contains("has been unreachable")))
             .unwrap();
     }
