@@ -57,7 +57,7 @@ def start(dc, name, number, is_server):
     if is_server:
         config.update(bootstrap_expect=len(agents(dc)[0]), serf_wan=host(dc, number), advertise_addr_wan=host(dc, 100 + number))
         config.update(retry_join_wan=[] if dc == RELAY else [host(RELAY, 101)], retry_interval_wan="1s")
-        config["federation"] = {"via": [RELAY]} if dc == RELAYED else {}
+        config["federation"] = {"via": [RELAY]} if dc == RELAYED else {"replicate_from": [LOST]} if dc == "fra1" else {}
     json.dump(config, open(f"{name}.json", "w"))
     log = open(f"{name}.log", "w")
     processes[name] = subprocess.Popen([BINARY, "agent", f"-config-file={name}.json"], stdout=log, stderr=log)
@@ -153,8 +153,6 @@ def play():
     responses["/lon1/cart/1"] = ("500 Internal Server Error", "cache unreachable")
     for dc, index in [("fra1", 1), ("fra1", 2), ("iad1", 1)]:
         register(dc, "search-indexer", index, port=9200)
-    # The web UI caches what a token has seen, so look at the datacenter before it is lost.
-    call("GET", "fra1", 11, f"tribune/services?brief&stale&cached&dc={LOST}", None, maria)
     processes[f"{LOST}-server-1"].send_signal(signal.SIGSTOP)
     print("the incident has begun", flush=True)
 
