@@ -238,7 +238,7 @@ impl ApiSession {
         body: Bytes,
     ) -> Result<Response<Bytes>, ApiFailure> {
         let is_read = method == Method::GET;
-        let response = self.step_aside_if_slow((self.api.answer)(self.build_request(method, path, body)?)).await;
+        let response = self.release_permit_if_slow((self.api.answer)(self.build_request(method, path, body)?)).await;
         if is_read { self.accept_read(response) } else { require_success(response) }
     }
 

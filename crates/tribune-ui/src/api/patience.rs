@@ -23,6 +23,8 @@ use super::{ApiFailure, ApiSession, ApiTarget, age_of};
 const GLANCE: Duration = Duration::from_millis(80);
 /// The time that a page waits for its own datacenter before it accepts cached data of any age.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// A response older than this came from a cache because the datacenter did not respond. See [`CURRENT`].
+const RESPONSIVE_AGE_MAX: Duration = Duration::from_secs(2);
 /// The time allowed for a lookup in the agent's cache.
 const CACHE_LOOKUP_MAX: Duration = Duration::from_millis(10);
 /// Data older than this is presented as cached. The caches of a client agent and of its server both add to the age.
@@ -60,7 +62,7 @@ impl ApiSession {
         let response = self.race_with_cache(path, CURRENT, PATIENCE, Duration::MAX).await;
         if response
             .as_ref()
-            .map_or_else(|failure| failure.status.is_server_error(), |it| age_of(it) > Some(PATIENCE * 4))
+            .map_or_else(|failure| failure.status.is_server_error(), |it| age_of(it) > Some(RESPONSIVE_AGE_MAX))
         {
             self.is_silent.store(true, Ordering::Relaxed);
         }
@@ -94,7 +96,7 @@ impl ApiSession {
         if let Ok(response) = timeout(first, &mut fresh).await {
             return self.accept_read(response);
         }
-        let cached = match timeout(then, self.step_aside_if_slow(select(&mut fresh, start(ANY_AGE)?))).await {
+        let cached = match timeout(then, self.release_permit_if_slow(select(&mut fresh, start(ANY_AGE)?))).await {
             Ok(Either::Left((response, _))) => return self.accept_read(response),
             Ok(Either::Right((response, _))) => self.accept_read(response),
             Err(_) => Err(self.late_failure()),
@@ -103,8 +105,8 @@ impl ApiSession {
         cached
     }
 
-    /// Awaits a request. If a remote datacenter is slow to respond, lets the user's other pages go ahead.
-    pub(super) async fn step_aside_if_slow<T>(&self, request: impl Future<Output = T>) -> T {
+    /// Awaits a request. Releases the render permit if a remote datacenter is slow, so that other pages are not blocked.
+    pub(super) async fn release_permit_if_slow<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         if self.is_remote {
             match timeout(GLANCE, &mut request).await {
