@@ -17,6 +17,9 @@ pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 /// Error text for a malformed session ID, returned wherever a session is looked up.
 pub const BAD_SESSION_ID: &str = "failed session lookup: index error: UUID must be 36 characters";
 
+/// An ID that no session has.
+const UNUSED_SESSION_ID: &str = "00000000-0000-0000-0000-000000000000";
+
 /// Error text for a request that lacks a required key.
 pub const MISSING_KEY: &str = "Missing key name";
 
@@ -107,7 +110,7 @@ pub fn parse_put(path: &str, query: &QueryParameters, body: &[u8]) -> Result<KvP
     } else if let Some(id) = query.get("acquire") {
         KvPutMode::Acquire(parse_session_id(id)?)
     } else if let Some(id) = query.get("release") {
-        KvPutMode::Release(parse_session_id(id)?)
+        KvPutMode::Release(parse_releasing_session(id)?)
     } else {
         KvPutMode::Always
     };
@@ -132,7 +135,12 @@ fn refuse_conflict(query: &QueryParameters, names: &[&str]) -> Result<(), ApiErr
     Err(ApiError::bad_request(format!("Conflicting flags: {}\n", query.encode_sorted())))
 }
 
-/// Parses the ID of the session that acquires or releases a lock.
+/// Parses the ID of the session that releases a lock. A malformed ID is not an error, but a session that holds nothing.
+pub(crate) fn parse_releasing_session(id: &str) -> Result<SessionId, ApiError> {
+    parse_session_id(if id.is_empty() || SessionId::new(id).is_ok() { id } else { UNUSED_SESSION_ID })
+}
+
+/// Parses the ID of the session that acquires or holds a lock.
 pub(crate) fn parse_session_id(id: &str) -> Result<SessionId, ApiError> {
     if id.is_empty() {
         return Err(ApiError::server_error("missing session"));

@@ -14,7 +14,7 @@ use crate::catalog::NodeService;
 use crate::decode::{DecodeError, DecodeReason, ObjectDecoder, parse_body};
 use crate::error::ApiError;
 use crate::health::HealthCheck;
-use crate::kv::parse_session_id;
+use crate::kv::{parse_releasing_session, parse_session_id};
 use crate::txn::{OPERATIONS_MAX, TxnFailure};
 
 /// A decoded request body: the operations, or the errors of the invalid ones.
@@ -135,7 +135,7 @@ impl KvOperationFields {
             "set" => self.to_put(KvPutMode::Always)?,
             "cas" => self.to_put(KvPutMode::OnlyAt(self.index))?,
             "lock" => self.to_put(KvPutMode::Acquire(self.parse_session()?))?,
-            "unlock" => self.to_put(KvPutMode::Release(self.parse_session()?))?,
+            "unlock" => self.to_put(KvPutMode::Release(parse_releasing_session(&self.session).map_err(found_late)?))?,
             "delete" => TxnOp::Kv(KvChange::Delete { key: self.require_key()?, only_at: None }),
             "delete-cas" => TxnOp::Kv(KvChange::Delete { key: self.require_key()?, only_at: Some(self.index) }),
             "delete-tree" => TxnOp::Kv(KvChange::DeleteTree(self.key.as_str().into())),
