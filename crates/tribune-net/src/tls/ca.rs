@@ -9,6 +9,7 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use tribune_core::DatacenterName;
+use tribune_trust::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::tls::identity;
@@ -207,8 +208,11 @@ pub(crate) fn node_params(request: &CertificateRequest) -> Result<CertificatePar
 
 pub(crate) fn issuer(ca: &CertificateAndKey) -> Result<Issuer<'static, KeyPair>, AuthorityError> {
     let wrong = |error: &dyn std::fmt::Display| AuthorityError::Ca(error.to_string());
-    let key = KeyPair::from_pem(&ca.key).map_err(|error| wrong(&error))?;
     let (_, pem) = parse_x509_pem(ca.certificate.as_bytes()).map_err(|error| wrong(&error))?;
+    if uses_p521(&pem.contents) {
+        return Err(wrong(&P521_UNSUPPORTED));
+    }
+    let key = KeyPair::from_pem(&ca.key).map_err(|error| wrong(&error))?;
     let parsed = pem.parse_x509().map_err(|error| wrong(&error))?;
     if !parsed.is_ca() {
         return Err(wrong(&"the certificate is not a CA certificate"));

@@ -19,6 +19,7 @@ use rustls::{RootCertStore, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tribune_core::DatacenterName;
+use tribune_trust::{P521_UNSUPPORTED, uses_p521};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
@@ -326,14 +327,22 @@ impl CertificateMaterial {
         if let (Some(bundle), true) = (bundles.first(), authorities.is_empty()) {
             return Err(bundle.error("contains no CA certificate: specify the CA's certificate"));
         }
+        // A bundle may contain unusable CAs that no peer needs.
+        if let Some(bundle) = bundles.first().filter(|_| authorities.iter().all(|it| uses_p521(&it.certificate))) {
+            return Err(bundle.error(format!("contains no usable CA: {P521_UNSUPPORTED}")));
+        }
         let Some((certificate, key)) = own else {
             return Ok(Self { authorities, own_certificate: None, is_issued: false, validity: None, min_version });
         };
         let chain = certificate.certificates()?;
         let (from, until, _) = parse_certificate(&certificate, &chain[0])?;
-        let key = provider.key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.error("contains an unsupported key: use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits")
-        })?;
+        let der = key.private_key()?;
+        let advice = match uses_p521(der.secret_der()) {
+            true => P521_UNSUPPORTED,
+            false => "use an EC key (P-256 or P-384) or an RSA key of at least 2048 bits",
+        };
+        let loaded = provider.key_provider.load_private_key(der);
+        let key = loaded.map_err(|_| key.error(format!("contains an unsupported key: {advice}")))?;
         let own = CertifiedKey::new(chain, key);
         match own.keys_match() {
             Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {}

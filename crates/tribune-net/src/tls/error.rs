@@ -4,6 +4,7 @@ use std::io;
 
 use rustls::AlertDescription;
 use tribune_core::CallError;
+use tribune_trust::P521_UNSUPPORTED;
 
 /// Prefix of errors in which the peer rejected this node's certificate.
 pub(crate) const REFUSED_BY_PEER: &str = "the peer rejected the connection";
@@ -72,7 +73,8 @@ pub(crate) fn describe_alert(alert: AlertDescription) -> &'static str {
 pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> String {
     use rustls::CertificateError::{
         ApplicationVerificationFailure, BadSignature, Expired, ExpiredContext, InvalidPurpose, InvalidPurposeContext,
-        NotValidYet, NotValidYetContext, Other, UnknownIssuer,
+        NotValidYet, NotValidYetContext, Other, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
+        UnsupportedSignatureAlgorithmForPublicKeyContext,
     };
     match error {
         // `BadSignature` means that the issuer is a different CA with the same name as a trusted one.
@@ -87,6 +89,9 @@ pub(crate) fn describe_certificate_error(error: &rustls::CertificateError) -> St
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
             format!("{error}; nodes need both extended key usages, serverAuth and clientAuth")
+        }
+        UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            format!("it or its CA uses an unsupported algorithm, such as SHA-1 or P-521; {P521_UNSUPPORTED}")
         }
         ApplicationVerificationFailure => {
             "a server issued it to a client agent (auto_encrypt), and it is not, or no longer, valid here; the \

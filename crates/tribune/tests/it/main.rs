@@ -8,6 +8,7 @@ mod daemon;
 mod definitions;
 mod demo;
 mod listings;
+mod p521;
 mod secured_dns;
 mod tls;
 mod watches;
