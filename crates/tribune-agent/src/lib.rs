@@ -19,6 +19,7 @@ pub mod runtimes;
 mod agent_tokens;
 mod bootstrap;
 mod coordinate_updater;
+mod host_port;
 mod leader;
 pub mod membership;
 mod retry_join;

@@ -1,22 +1,20 @@
 //! Joins the LAN pool by resolving and trying the configured addresses until one responds. Joins again whenever this
 //! node is alone, because the names may resolve differently by then.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
-use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
+use anyhow::bail;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_gossip::{GossipPool, MemberStatus};
 
+use crate::host_port::resolve_host;
 use crate::settings::JoinSettings;
 
 /// Initial backoff after a failed join. Doubles up to the configured interval.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Timeout for resolving one name.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks that the pool still has other members.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -93,7 +91,7 @@ impl PoolJoiner {
     }
 }
 
-/// Resolves `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
+/// Resolves a join address. As in Consul, it may be preceded by a node name and a slash.
 pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Result<Vec<SocketAddr>> {
     let name = name.trim();
     if name.contains('=') {
@@ -102,26 +100,7 @@ pub(crate) async fn resolve_address(name: &str, default_port: u16) -> anyhow::Re
         let provider = provider.unwrap_or("provider=");
         bail!("{provider:?}: cloud auto-join is not supported; use host:port or a DNS name");
     }
-    if let Ok(address) = name.parse::<SocketAddr>() {
-        return Ok(vec![address]);
-    }
-    if let Ok(ip) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, default_port)]);
-    }
-    let not_found =
-        |why: String| anyhow!("{name:?} does not resolve to an address: {why}; check the name, or use host:port");
-    let (host, port) = match name.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse().map_err(|_| not_found(format!("{port:?} is not a port")))?),
-        None => (name, default_port),
-    };
-    match timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await {
-        Ok(Ok(found)) => {
-            let found: Vec<SocketAddr> = found.collect();
-            if found.is_empty() { Err(not_found("the lookup returned no addresses".to_owned())) } else { Ok(found) }
-        }
-        Ok(Err(error)) => Err(not_found(error.to_string())),
-        Err(_) => Err(not_found(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))),
-    }
+    resolve_host(name.split_once('/').map_or(name, |(_, address)| address), default_port).await
 }
 
 #[cfg(test)]
@@ -136,6 +115,12 @@ mod tests {
             ("::1", "[::1]:8301"),
             ("[::1]", "[::1]:8301"),
             ("[::1]:9", "[::1]:9"),
+            (":9", "127.0.0.1:9"),
+            ("[::ffff:10.0.0.1]:9", "10.0.0.1:9"),
+            ("server1/10.0.0.1:9", "10.0.0.1:9"),
+            ("server1/[::1]", "[::1]:8301"),
+            ("[fe80::1%lo]:9", "[fe80::1%1]:9"),
+            ("fe80::1%1", "[fe80::1%1]:8301"),
         ] {
             assert_eq!(resolve_address(text, 8301).await.unwrap(), [expected.parse().unwrap()], "{text}");
         }

@@ -5,13 +5,15 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use reqwest::Url;
+use tribune_core::fill_empty_host;
 
 use crate::error::Error;
 
 /// The address of one agent's HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum AgentAddress {
-    /// `http://host:port` or `https://host:port`. The port defaults to the scheme's (80 or 443).
+    /// `http://host:port` or `https://host:port`. The port defaults to the scheme's (80 or 443). A path is the prefix
+    /// under which a reverse proxy serves the API.
     Tcp(Url),
     /// `unix:///path/to/socket`.
     Unix(PathBuf),
@@ -41,12 +43,12 @@ impl FromStr for AgentAddress {
             };
         }
         let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        let url = Url::parse(&full).map_err(|error| refuse(&format!("is invalid ({error})")))?;
+        let url = Url::parse(&fill_empty_host(&full)).map_err(|error| refuse(&format!("is invalid ({error})")))?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err(refuse(&format!("has the unknown scheme {:?}", url.scheme())));
         }
-        if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
-            return Err(refuse("must not have a path, query or fragment"));
+        if url.path().trim_end_matches('/').ends_with("/v1") || url.query().is_some() || url.fragment().is_some() {
+            return Err(refuse("must not end in /v1, a query or a fragment"));
         }
         if !url.username().is_empty() || url.password().is_some() {
             return Err(refuse("contains a username or password, which would appear in logs"));
@@ -79,7 +81,17 @@ mod tests {
         check("[::1]:8500", "http://[::1]:8500");
         check("https://agent.example", "https://agent.example");
         check("http://localhost:8500/", "http://localhost:8500");
+        check(":8500", "http://127.0.0.1:8500");
+        check("https://proxy.example/consul/", "https://proxy.example/consul");
         check("unix:///run/tribune.sock", "unix:///run/tribune.sock");
+    }
+
+    #[test]
+    fn a_path_precedes_that_of_every_request() {
+        for (base, path) in [("http://h", "/v1/kv/a"), ("http://h/x", "/x/v1/kv/a"), ("http://h/x/", "/x/v1/kv/a")] {
+            let url = crate::kv::get("a").request.to_url(&base.parse().unwrap()).unwrap();
+            assert_eq!(url.path(), path);
+        }
     }
 
     #[test]

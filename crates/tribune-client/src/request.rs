@@ -123,7 +123,7 @@ impl ApiRequest {
         }
         url.path_segments_mut()
             .map_err(|()| Error::InvalidConfig("the agent address cannot have a path".into()))?
-            .clear()
+            .pop_if_empty()
             .push("v1")
             .extend(&self.segments);
         if !self.parameters.is_empty() {

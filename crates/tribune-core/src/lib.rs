@@ -10,6 +10,7 @@ mod time;
 pub mod duration;
 
 mod client_network;
+mod empty_host;
 mod log_throttle;
 mod secret;
 
@@ -74,6 +75,7 @@ pub use change::{
 pub use check::{CheckKind, CheckMachine, CheckSpec, InvalidCheck};
 pub use client_network::client_network;
 pub use command::{Command, CommandOutcome, CommandRefusal, Deregistration, DeregistrationTarget, Registration};
+pub use empty_host::fill_empty_host;
 pub use feature_level::{CommonFeatureLevel, FeatureLevel, NewerFeatureLevel};
 pub use filter::{Filter, FilterError, parse_bool};
 pub use ids::{

@@ -136,7 +136,9 @@ pub(super) fn reachable_address(host: &HostAddresses, is_ipv6: bool) -> Result<I
 
 fn parse_ip(text: &str) -> Result<IpAddr, String> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(text);
-    bare.parse().map_err(|_| format!("{text:?} is not an IP address; hostnames and ports are not accepted here"))
+    bare.parse()
+        .map(|ip: IpAddr| ip.to_canonical())
+        .map_err(|_| format!("{text:?} is not an IP address; hostnames and ports are not accepted here"))
 }
 
 fn join_addresses(addresses: &[IpAddr]) -> String {
@@ -213,6 +215,7 @@ mod tests {
     fn lists_hold_addresses_and_templates() {
         check("127.0.0.1 ::1 127.0.0.1", &["127.0.0.1", "::1"]);
         check("[::1]", &["::1"]);
+        check("::ffff:127.0.0.1", &["127.0.0.1"]);
         check("{{ GetPrivateIP }} 127.0.0.1", &["10.0.0.5", "127.0.0.1"]);
         check("", &[]);
         check("{{ GetInterfaceIP \"wlan0\" }}", &[]);

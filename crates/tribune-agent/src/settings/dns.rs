@@ -1,7 +1,7 @@
 //! DNS server settings.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tribune_api::hcl::ConfigNode;
@@ -11,6 +11,7 @@ use tribune_dns::RecursorStrategy;
 
 use super::{address, naming};
 use crate::config::Config;
+use crate::host_port::{parse_literal_address, split_host_port};
 
 const DNS_PORT: u16 = 53;
 
@@ -98,21 +99,28 @@ fn parse_recursors(config: &mut Config, recursors: &mut Vec<SocketAddr>) -> Vec<
     let about =
         "upstream DNS servers for names outside the domain: `ip` or `ip:port`; hostnames are resolved at startup";
     let written = address::read_list(config, "recursors", about);
-    let written: Vec<&str> = written.iter().flat_map(|item| item.split_whitespace()).collect();
+    let words = written.iter().flat_map(|item| item.split_whitespace());
+    // `domain` is the service name of the port.
+    let numbered = |word: &str| word.strip_suffix(":domain").map_or(word.into(), |host| format!("{host}:{DNS_PORT}"));
+    let written: Vec<String> = words.map(numbered).collect();
     let mut has_names = false;
     for text in &written {
-        let address = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, DNS_PORT)));
-        match address {
-            Ok(address) if recursors.contains(&address) => {}
-            Ok(address) => recursors.push(address),
-            Err(_) if is_host_name(text) => has_names = true,
-            Err(_) => {
+        match parse_literal_address(text, DNS_PORT) {
+            Some(address) if recursors.contains(&address) => {}
+            Some(address) => recursors.push(address),
+            None if is_host_name(text) || has_zone(text) => has_names = true,
+            None => {
                 let why = format!("must contain addresses such as \"8.8.8.8\" or \"8.8.8.8:53\", not {text:?}");
                 config.refuse("recursors", &why);
             }
         }
     }
-    if has_names { written.into_iter().map(str::to_owned).collect() } else { Vec::new() }
+    if has_names { written } else { Vec::new() }
+}
+
+/// Returns whether `text` is an IPv6 address with the name of an interface, which is resolved like a hostname.
+fn has_zone(text: &str) -> bool {
+    split_host_port(text).0.split_once('%').is_some_and(|(ip, _)| ip.parse::<Ipv6Addr>().is_ok())
 }
 
 /// Returns whether `text` is a hostname with an optional port, rather than a malformed IP address.
@@ -123,4 +131,25 @@ fn is_host_name(text: &str) -> bool {
     let is_number = |label: &str| label.bytes().all(|c| c.is_ascii_digit());
     let host = host.strip_suffix('.').unwrap_or(host);
     port.parse::<u16>().is_ok() && host.split('.').all(is_label) && !host.rsplit('.').next().is_some_and(is_number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigSource, ConfigSources};
+
+    fn parse(list: &str) -> (Vec<String>, Vec<String>) {
+        let files = vec![ConfigSource::Fragment(format!("recursors = [{list:?}]"))];
+        let mut addresses = Vec::new();
+        let names = parse_recursors(&mut ConfigSources { files, ..ConfigSources::default() }.read(), &mut addresses);
+        (addresses.iter().map(ToString::to_string).collect(), names)
+    }
+
+    #[test]
+    fn recursors_are_read_in_every_spelling() {
+        let (addresses, names) = parse(":54 8.8.8.8:domain [::1] ::2 [::3]:54 ::ffff:1.1.1.1");
+        assert_eq!(addresses, ["127.0.0.1:54", "8.8.8.8:53", "[::1]:53", "[::2]:53", "[::3]:54", "1.1.1.1:53"]);
+        assert!(names.is_empty());
+        assert_eq!(parse("[fe80::1%eth0]:53 dns.example:domain").1, ["[fe80::1%eth0]:53", "dns.example:53"]);
+    }
 }

@@ -114,7 +114,7 @@ fn resolve_sinks(config: &mut Config) -> Vec<MetricsSink> {
         (
             "telemetry.dogstatsd_addr",
             SinkProtocol::Dogstatsd(tags),
-            "host:port of a DogStatsD server that receives tagged metrics over UDP",
+            "host:port of a DogStatsD server that receives tagged metrics over UDP, or its socket as unix:///path",
         ),
     ];
     let read =

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -19,6 +19,7 @@ use super::distribution::quantile;
 use super::render::{VisibleSeries, visible_series};
 use super::series::MetricKind;
 use super::{MetricsRegistry, TelemetrySettings};
+use crate::host_port::resolve_host;
 
 /// Maximum datagram size in bytes, below the MTU of common networks.
 const DATAGRAM_BYTES_MAX: usize = 1400;
@@ -38,7 +39,7 @@ const DEFAULT_PORT: u16 = 8125;
 pub struct MetricsSink {
     /// The sink's protocol.
     pub protocol: SinkProtocol,
-    /// The sink's `host:port`.
+    /// The sink's `host:port`, or `unix:///path` for datagrams.
     pub address: String,
 }
 
@@ -83,12 +84,21 @@ impl MetricsSender {
 
 impl MetricsSink {
     async fn send(&self, lines: &[String]) -> io::Result<()> {
-        let address = self.resolve_address().await?;
+        if let Some(path) = self.address.strip_prefix("unix://").filter(|_| self.protocol != SinkProtocol::Statsite) {
+            let socket = UnixDatagram::unbound()?;
+            for datagram in datagrams(lines) {
+                socket.send_to(datagram.trim_end().as_bytes(), path).await?;
+            }
+            return Ok(());
+        }
+        let addresses = resolve_host(&self.address, DEFAULT_PORT).await.map_err(io::Error::other)?;
         if self.protocol == SinkProtocol::Statsite {
-            let mut stream = TcpStream::connect(address).await?;
+            let mut stream = TcpStream::connect(addresses.as_slice()).await?;
             stream.write_all(lines.concat().as_bytes()).await?;
             return stream.shutdown().await;
         }
+        // Datagrams go to one address. Like Go, prefer IPv4, which is often all that `localhost` is served on.
+        let address = addresses.into_iter().min_by_key(SocketAddr::is_ipv6).ok_or(io::ErrorKind::NotFound)?;
         let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
         socket.connect(address).await?;
@@ -96,14 +106,6 @@ impl MetricsSink {
             socket.send(datagram.trim_end().as_bytes()).await?;
         }
         Ok(())
-    }
-
-    async fn resolve_address(&self) -> io::Result<SocketAddr> {
-        let named = match self.address.rsplit_once(':') {
-            Some((_, port)) if port.parse::<u16>().is_ok() => self.address.clone(),
-            _ => format!("{}:{DEFAULT_PORT}", self.address),
-        };
-        tokio::net::lookup_host(named).await?.next().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -219,6 +221,26 @@ mod tests {
             "consul.runtime.alloc_bytes:7|g|#env:prod",
         ];
         assert_eq!(sent(SinkProtocol::Dogstatsd(vec!["env:prod".to_owned()])).await, expected);
+    }
+
+    #[tokio::test]
+    async fn a_sink_may_be_a_port_alone_a_name_or_a_unix_socket() {
+        let send_to = async |address| {
+            let sinks = vec![MetricsSink { protocol: SinkProtocol::Dogstatsd(Vec::new()), address }];
+            let settings = TelemetrySettings { sinks, ..TelemetrySettings::default() };
+            MetricsSender::default().send_interval(filled(), &settings).await;
+        };
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        for host in ["", "localhost"] {
+            let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            send_to(format!("{host}:{}", socket.local_addr().unwrap().port())).await;
+            timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("dsd.socket");
+        let socket = UnixDatagram::bind(&path).unwrap();
+        send_to(format!("unix://{}", path.display())).await;
+        timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
     }
 
     #[tokio::test]

@@ -37,8 +37,10 @@ impl WatchSubject {
     pub fn build_query(&self) -> anyhow::Result<RawQuery> {
         let state = given(&self.state);
         let query = match (self.kind.as_str(), given(&self.service)) {
-            ("key", _) => kv::get(require(&self.key, "Must specify a single key to watch")?).raw(),
-            ("keyprefix", _) => kv::get_tree(require(&self.prefix, "Must specify a single prefix to watch")?).raw(),
+            ("key", _) => kv::get(relative(require(&self.key, "Must specify a single key to watch")?)).raw(),
+            ("keyprefix", _) => {
+                kv::get_tree(relative(require(&self.prefix, "Must specify a single prefix to watch")?)).raw()
+            }
             ("services", _) => catalog::services().raw(),
             ("nodes", _) => catalog::nodes().raw(),
             ("service", None) => bail!("Must specify a single service to watch"),
@@ -74,6 +76,11 @@ impl WatchSubject {
 
 fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
+}
+
+/// Strips the leading slash of a key or prefix, as Consul's client does. The prefix `/` thus matches all keys.
+fn relative(key: &str) -> &str {
+    key.strip_prefix('/').unwrap_or(key)
 }
 
 fn require<'a>(text: &'a str, missing: &'static str) -> anyhow::Result<&'a str> {

@@ -9,8 +9,8 @@ use tonic::body::Body;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use tribune_core::CheckDefinition;
 use tribune_core::check::PROBE_HEADER;
+use tribune_core::{CheckDefinition, fill_empty_host};
 
 use super::ProbeResult;
 use super::h2ping::connect_stream;
@@ -32,7 +32,8 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 }
 
 async fn request_health(definition: &CheckDefinition, tls: &ProbeTls) -> Result<i32, String> {
-    let (address, service) = definition.grpc.split_once('/').unwrap_or((&definition.grpc, ""));
+    let target = fill_empty_host(&definition.grpc);
+    let (address, service) = target.split_once('/').unwrap_or((&target, ""));
     let scheme = if definition.grpc_use_tls { "https" } else { "http" };
     let origin = format!("{scheme}://{address}").parse().map_err(|error| format!("invalid address: {error}"))?;
     let stream = TokioIo::new(connect_stream(address, definition, definition.grpc_use_tls.then_some(tls)).await?);

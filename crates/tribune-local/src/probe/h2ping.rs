@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tribune_core::CheckDefinition;
+use tribune_core::{CheckDefinition, fill_empty_host};
 
 use super::ProbeResult;
 use super::tls::{ProbeTls, host_of};
@@ -21,7 +21,7 @@ pub(super) async fn probe(definition: &CheckDefinition, tls: &ProbeTls) -> Probe
 
 async fn send_ping(definition: &CheckDefinition, tls: &ProbeTls) -> Result<(), String> {
     let tls = definition.h2ping_use_tls.then_some(tls);
-    let stream = connect_stream(&definition.h2ping, definition, tls).await?;
+    let stream = connect_stream(&fill_empty_host(&definition.h2ping), definition, tls).await?;
     let (_requests, mut connection) = h2::client::handshake(stream).await.map_err(|error| error.to_string())?;
     let mut pings = connection.ping_pong().ok_or("the connection does not support pings")?;
     tokio::select! {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use reqwest::header::{ACCEPT, HOST, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use reqwest::{Client, ClientBuilder, Method, Response, StatusCode, Url, redirect};
 use tokio::time::{Instant, timeout_at};
-use tribune_core::CheckDefinition;
 use tribune_core::check::PROBE_HEADER;
+use tribune_core::{CheckDefinition, fill_empty_host};
 
 use super::tls::ProbeTls;
 use super::{ProbeResult, error_chain};
@@ -68,7 +68,7 @@ impl HttpProbe {
         tls: &ProbeTls,
         method: &str,
     ) -> Result<Response, String> {
-        let url = Url::parse(definition.http.expose_secret()).map_err(|error| error.to_string())?;
+        let url = Url::parse(&fill_empty_host(definition.http.expose_secret())).map_err(|error| error.to_string())?;
         let method = Method::from_str(method).map_err(|error| error.to_string())?;
         let headers = request_headers(definition)?;
         let named = url.scheme() == "https" && !definition.tls_server_name.is_empty();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
-use tribune_core::CheckDefinition;
+use tribune_core::{CheckDefinition, fill_empty_host};
 
 use super::ProbeResult;
 
@@ -21,7 +21,9 @@ pub(super) async fn probe(definition: &CheckDefinition, time: Duration) -> Probe
 
 async fn send_datagram(address: &str) -> std::io::Result<()> {
     let missing = || std::io::Error::new(std::io::ErrorKind::NotFound, "the hostname resolved to no addresses");
-    let target = lookup_host(address).await?.next().ok_or_else(missing)?;
+    // Only one address is tried. Like Go, prefer IPv4.
+    let address = fill_empty_host(address);
+    let target = lookup_host(&*address).await?.min_by_key(SocketAddr::is_ipv6).ok_or_else(missing)?;
     let local: SocketAddr = match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

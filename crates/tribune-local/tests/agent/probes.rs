@@ -202,6 +202,18 @@ async fn hanging_probes_do_not_hold_up_others() {
 }
 
 #[tokio::test]
+async fn an_empty_host_is_this_one() {
+    let (agent, running) = agent().await;
+    let (address, _serving) = serve(Router::new().route("/", any(echo))).await;
+    let target = format!(":{}", address.port());
+    let tcp = CheckDefinition { tcp: target.as_str().into(), ..every_second() };
+    let http = CheckDefinition { http: format!("http://{target}/").as_str().into(), ..every_second() };
+    let (tcp, http) = tokio::join!(probe_once(&agent, check("t", tcp)), probe_once(&agent, check("h", http)));
+    assert_eq!((tcp.0, http.0), (HealthStatus::Passing, HealthStatus::Passing), "{tcp:?} {http:?}");
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn tcp_and_udp_tell_whether_somebody_listens() {
     let (agent, running) = agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,6 +1,7 @@
 //! User-facing tests of the binary: command line, configuration files, demo, and a complete in-process agent.
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic as tests do")]
 
+mod addresses;
 mod cli;
 mod configs;
 mod configurations;
