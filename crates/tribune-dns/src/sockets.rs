@@ -28,13 +28,18 @@ impl DnsSockets {
     /// Binds `udp_sockets` UDP sockets and a TCP listener to `address`, all on the same port. Port 0 selects a free
     /// one. Only the binary calls this, where it opens all its listeners.
     pub fn bind(address: SocketAddr, udp_sockets: usize) -> io::Result<Self> {
+        Self::bind_families(address, udp_sockets, false)
+    }
+
+    /// Like [`DnsSockets::bind`]. If `only_v6` is set, `[::]` does not accept IPv4, which leaves it to other sockets.
+    pub fn bind_families(address: SocketAddr, udp_sockets: usize, only_v6: bool) -> io::Result<Self> {
         let mut last = None;
         for _ in 0..PORT_PICKS_MAX {
-            let first = bind_udp(address)?;
+            let first = bind_udp(address, only_v6)?;
             let address = first.local_addr()?;
-            match bind_tcp(address) {
+            match bind_tcp(address, only_v6) {
                 Ok(tcp) => {
-                    let rest = (1..udp_sockets).map(|_| bind_udp(address));
+                    let rest = (1..udp_sockets).map(|_| bind_udp(address, only_v6));
                     let udp = std::iter::once(Ok(first)).chain(rest).collect::<io::Result<_>>()?;
                     return Ok(Self { udp, tcp });
                 }
@@ -50,7 +55,7 @@ impl DnsSockets {
     }
 }
 
-fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
+fn bind_udp(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_port(true)?;
     // The kernel caps the size at its own limit. A smaller buffer only drops a flood earlier.
@@ -58,14 +63,20 @@ fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     if address.ip().is_unspecified() {
         wildcard::enable_packet_info(&socket, address.is_ipv4())?;
     }
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
     socket.bind(&address.into())?;
     Ok(socket.into())
 }
 
-fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_tcp(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
     socket.bind(&address.into())?;
     socket.listen(TCP_BACKLOG)?;
     Ok(socket.into())

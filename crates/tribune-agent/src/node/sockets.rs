@@ -1,7 +1,7 @@
 //! A node's sockets. They are bound before anything else starts, so that a port conflict is detected immediately.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
 use std::path::PathBuf;
 
@@ -83,8 +83,8 @@ pub(crate) fn bind_all(
     let per_address = cores.max(DNS_SOCKETS_MIN);
     let mut socket_files = Vec::new();
     let mut listeners = |service, key, addresses: &[SocketAddr], paths: &[PathBuf]| {
-        let open = |&address: &SocketAddr| listen_tcp(service, key, address).map(Listener::from);
-        let mut listeners = addresses.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let open = |address, only_v6| listen_tcp(service, key, address, only_v6).map(Listener::from);
+        let mut listeners = bind_each(addresses, open, Listener::local_addr)?;
         for path in paths {
             let (listener, file) = unix_socket::listen(path, &network.unix_sockets)?;
             listeners.push(listener.into());
@@ -92,22 +92,22 @@ pub(crate) fn bind_all(
         }
         anyhow::Ok(listeners)
     };
-    let dns = network.dns.iter().map(|&address| {
-        let sockets = tribune_dns::DnsSockets::bind(address, per_address);
+    let bind_dns = |address, only_v6| {
+        let sockets = tribune_dns::DnsSockets::bind_families(address, per_address, only_v6);
         sockets.map_err(|source| bind_error("DNS", address, "ports.dns", source))
-    });
+    };
     let for_requests = requests.enter();
     let http = listeners("HTTP", "ports.http", &network.http, &network.http_sockets)?;
     let https = listeners("HTTPS", "ports.https", &network.https, &network.https_sockets)?;
-    let dns = dns.collect::<Result<_, _>>()?;
+    let dns = bind_each(&network.dns, bind_dns, tribune_dns::DnsSockets::local_addr)?;
     let dns_tls = listeners("DNS over TLS", "ports.dns_tls", &network.dns_tls, &[])?;
     let dns_https = listeners("DNS over HTTPS", "ports.dns_https", &network.dns_https, &[])?;
-    let nacos = network.nacos.iter().copied().map(bind_nacos).collect::<Result<_, _>>()?;
+    let nacos = bind_each(&network.nacos, bind_nacos, |listeners| listeners.http.local_addr())?;
     drop(for_requests);
     let is_server = settings.cluster.is_server();
-    let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc)).transpose()?;
+    let rpc = is_server.then(|| listen_tcp("server RPC", "ports.server", network.rpc, false)).transpose()?;
     let wan = network.wan.filter(|_| is_server && with_wan);
-    let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address)).transpose()?;
+    let wan = wan.map(|address| listen_tcp("WAN traffic", "ports.serf_wan", address, false)).transpose()?;
     let lan = bind_gossip(network.lan)?;
     let advertised = AdvertisedAddresses {
         rpc: rpc.as_ref().and_then(|socket| advertised_address(network.advertise, socket)),
@@ -115,6 +115,25 @@ pub(crate) fn bind_all(
         wan: wan.as_ref().and_then(|socket| advertised_address(network.advertise_wan, socket)),
     };
     Ok((BoundSockets { http, https, socket_files, dns, dns_tls, dns_https, nacos, rpc, wan, advertised }, lan))
+}
+
+/// Binds the addresses of one client interface. `bind` is told whether to leave IPv4 to the other sockets.
+///
+/// As in Consul, either wildcard alone covers both IP versions: `::` accepts IPv4, and `0.0.0.0` is accompanied by `::`
+/// if the host has IPv6.
+fn bind_each<T>(
+    addresses: &[SocketAddr],
+    bind: impl Fn(SocketAddr, bool) -> anyhow::Result<T>,
+    local_addr: impl Fn(&T) -> io::Result<SocketAddr>,
+) -> anyhow::Result<Vec<T>> {
+    let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
+    let mut bound = addresses.iter().map(|&address| bind(address, has_ipv4)).collect::<Result<Vec<_>, _>>()?;
+    let wildcard = addresses.iter().position(|address| address.ip().is_unspecified());
+    if let Some(at) = wildcard.filter(|_| addresses.iter().all(SocketAddr::is_ipv4)) {
+        let port = local_addr(&bound[at])?.port();
+        bound.extend(bind((Ipv6Addr::UNSPECIFIED, port).into(), true).ok());
+    }
+    Ok(bound)
 }
 
 fn advertised_address(ip: IpAddr, socket: &TcpListener) -> Option<SocketAddr> {
@@ -126,7 +145,7 @@ fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
     let mut tries = if address.port() == 0 { PORT_PAIRS_TRIED } else { 1 };
     loop {
         tries -= 1;
-        let tcp: std::net::TcpListener = open_tcp_socket(address).map_err(refused)?.into();
+        let tcp: std::net::TcpListener = open_tcp_socket(address, false).map_err(refused)?.into();
         let port = tcp.local_addr().map_err(refused)?.port();
         match std::net::UdpSocket::bind(SocketAddr::new(address.ip(), port)) {
             Ok(udp) => return Ok((udp, tcp)),
@@ -136,14 +155,16 @@ fn bind_gossip(address: SocketAddr) -> anyhow::Result<GossipSockets> {
     }
 }
 
-fn bind_nacos(address: SocketAddr) -> anyhow::Result<NacosListeners> {
+fn bind_nacos(address: SocketAddr, only_v6: bool) -> anyhow::Result<NacosListeners> {
     let mut tries = if address.port() == 0 { PORT_PAIRS_TRIED } else { 1 };
     loop {
         tries -= 1;
-        let http = listen_tcp("Nacos", "ports.nacos", address)?;
+        let http = listen_tcp("Nacos", "ports.nacos", address, only_v6)?;
         let port = http.local_addr()?.port().checked_add(GRPC_PORT_OFFSET);
         let port = port.ok_or_else(|| anyhow!("found no free pair of ports for Nacos; set ports.nacos to a number"));
-        match port.and_then(|port| listen_tcp("Nacos gRPC", "ports.nacos", SocketAddr::new(address.ip(), port))) {
+        match port
+            .and_then(|port| listen_tcp("Nacos gRPC", "ports.nacos", SocketAddr::new(address.ip(), port), only_v6))
+        {
             Ok(grpc) => return Ok(NacosListeners { http: http.into(), grpc: grpc.into() }),
             Err(error) if tries == 0 => return Err(error),
             Err(_) => {}
@@ -151,16 +172,19 @@ fn bind_nacos(address: SocketAddr) -> anyhow::Result<NacosListeners> {
     }
 }
 
-fn listen_tcp(service: &str, key: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = open_tcp_socket(address).and_then(|socket| TcpListener::from_std(socket.into()));
+fn listen_tcp(service: &str, key: &str, address: SocketAddr, only_v6: bool) -> anyhow::Result<TcpListener> {
+    let listener = open_tcp_socket(address, only_v6).and_then(|socket| TcpListener::from_std(socket.into()));
     listener.map_err(|source| bind_error(service, address, key, source))
 }
 
-fn open_tcp_socket(address: SocketAddr) -> io::Result<Socket> {
+fn open_tcp_socket(address: SocketAddr, only_v6: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Connections of the previous process that are still closing must not block the port.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket)

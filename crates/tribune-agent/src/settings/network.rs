@@ -1,6 +1,6 @@
 //! Network settings: the addresses that this node listens on and advertises.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -81,6 +81,12 @@ pub(super) fn refuse_secured_dns(config: &mut Config, network: &NetworkSettings)
     }
 }
 
+/// Returns the listen address of a port for other nodes. `0.0.0.0` is widened to `::` if they connect over IPv6.
+fn node_socket(bind: IpAddr, advertised: IpAddr, port: u16) -> SocketAddr {
+    let is_widened = bind.is_unspecified() && advertised.is_ipv6();
+    SocketAddr::new(if is_widened { Ipv6Addr::UNSPECIFIED.into() } else { bind }, port)
+}
+
 struct NetworkResolver<'a> {
     config: &'a mut Config,
     host: HostAddresses,
@@ -135,9 +141,9 @@ impl NetworkResolver<'_> {
         let lan_port = self.required_port("ports.serf_lan", 8301, true, "LAN gossip port");
         let wan_port = self.port("ports.serf_wan", 8302, "port for traffic between datacenters; -1 or 0 disables it");
         NetworkSettings {
-            rpc: SocketAddr::new(bind, rpc_port),
-            lan: SocketAddr::new(lan.unwrap_or(bind), lan_port),
-            wan: wan_port.map(|port| SocketAddr::new(wan.unwrap_or(bind), port)),
+            rpc: node_socket(bind, advertise, rpc_port),
+            lan: node_socket(lan.unwrap_or(bind), advertise, lan_port),
+            wan: wan_port.map(|port| node_socket(wan.unwrap_or(bind), advertise_wan, port)),
             lan_networks: self.allowed_networks("serf_lan_allowed_cidrs"),
             wan_networks: self.allowed_networks("serf_wan_allowed_cidrs"),
             advertise,

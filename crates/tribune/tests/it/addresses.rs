@@ -1,8 +1,19 @@
 //! The spellings of keys and addresses that Consul accepts, against a running agent.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::process::Command;
+use std::time::Duration;
 
-use crate::daemon::{put, start};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use crate::daemon::{get, json, put, start};
+
+/// Timeout for one answer on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A query for the address of `one.node.consul`.
+const QUESTION: &[u8] = b"\0\x07\0\0\0\x01\0\0\0\0\0\0\x03one\x04node\x06consul\0\0\x01\0\x01";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_ignore_a_leading_slash() {
@@ -17,4 +28,28 @@ async fn watches_ignore_a_leading_slash() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("\"app/limit\""), "{subject}: {output:?}");
     }
     daemon.stop(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wildcards_cover_both_ip_versions() {
+    let Ok(free) = TcpListener::bind("[::1]:0").and_then(|listener| listener.local_addr()) else {
+        return eprintln!("skipped: this host has no IPv6");
+    };
+    for (written, ports) in [("0.0.0.0", ""), ("::", ""), ("0.0.0.0 ::", &*format!("http = {}", free.port()))] {
+        let folder = tempfile::tempdir().unwrap();
+        let more =
+            format!("client_addr = {written:?} ports {{ {ports} }} serf_lan = \"0.0.0.0\" advertise_addr = \"::1\"");
+        let daemon = start(folder.path(), &more).await.unwrap();
+        let (http, dns) = (daemon.http_addresses[0].port(), &daemon.dns_addresses);
+        for (ip, dns) in [(IpAddr::from(Ipv4Addr::LOCALHOST), dns[0]), (Ipv6Addr::LOCALHOST.into(), dns[dns.len() - 1])]
+        {
+            assert!(get((ip, http).into(), "/v1/agent/self").await.starts_with("HTTP/1.1 200"), "{written} at {ip}");
+            let socket = UdpSocket::bind((ip, 0)).await.unwrap();
+            socket.send_to(QUESTION, (ip, dns.port())).await.unwrap();
+            timeout(PATIENCE, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
+        }
+        let gossip = json((Ipv4Addr::LOCALHOST, http).into(), "/v1/agent/self").await["Member"]["Port"].clone();
+        TcpStream::connect(format!("[::1]:{gossip}")).await.expect("the advertised address is served");
+        daemon.stop(false).await;
+    }
 }
