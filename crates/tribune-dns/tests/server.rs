@@ -351,16 +351,20 @@ async fn other_names_are_asked_of_the_recursors_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn aliases_that_lead_outside_are_followed() {
-    let (address, thread) = recursor(0, ResponseCode::NoError);
-    let settings = asking(vec![address]);
-    let server = Server::start(settings);
-    server.catalog.register("host", 1, "www.example.com");
-    let answer = server.client(|client| client.udp(&question("host.service.consul.", RecordType::A))).await;
-    assert_eq!(answer.answers.len(), 2);
-    assert_eq!(answer.answers[1].name.to_ascii(), "www.example.com.");
-    assert_eq!(answer.answers[1].ttl, 0);
-    thread.join().unwrap();
-    server.stop().await;
+    // As in Consul, only node lookups pass on the recursor's TTL.
+    for (name, ttls) in [("host.service", vec![0, 0]), ("db.node", vec![0, 60]), ("db.service", vec![0, 0, 0])] {
+        let (address, thread) = recursor(0, ResponseCode::NoError);
+        let server = Server::start(asking(vec![address]));
+        server.catalog.register("host", 1, "www.example.com");
+        server.catalog.register_node("db", "www.example.com");
+        server.catalog.register("db", 1, "db.node.consul");
+        let asked = question(&format!("{name}.consul."), RecordType::A);
+        let answer = server.client(move |client| client.udp(&asked)).await;
+        assert_eq!(answer.answers.iter().map(|record| record.ttl).collect::<Vec<_>>(), ttls, "{name}");
+        assert_eq!(answer.answers.last().unwrap().name.to_ascii(), "www.example.com.");
+        thread.join().unwrap();
+        server.stop().await;
+    }
 }
 
 /// A query without recursion (RD=0) is answered from local data only.

@@ -39,6 +39,8 @@ pub struct AnswerDraft {
     pub records_max: usize,
     /// Whether the draft depends on the client's address, so that resolvers must not share it between clients.
     pub is_client_specific: bool,
+    /// Whether records from recursors keep their own TTL. Otherwise they get that of the record that refers to them.
+    pub keeps_external_ttls: bool,
     /// The inputs that determine how long the draft is valid.
     pub dependencies: DraftDependencies,
 }
@@ -136,6 +138,7 @@ impl AnswerDraft {
             set_section: MessageSection::Answer,
             records_max: usize::MAX,
             is_client_specific: false,
+            keeps_external_ttls: false,
             dependencies: depends,
         }
     }
@@ -164,8 +167,7 @@ impl AnswerDraft {
         names
     }
 
-    /// Adds the resolved records for `name` to each record that refers to it, using that record's TTL. Aliases precede
-    /// addresses.
+    /// Adds the resolved records for `name` to each record that refers to it. Aliases precede addresses.
     pub fn add_external_records(&mut self, name: &DomainName, found: &[DnsRecord]) {
         let aliases = found.iter().filter(|record| matches!(record.data, RecordData::Cname(_)));
         let addresses = found.iter().filter(|record| matches!(record.data, RecordData::A(_) | RecordData::Aaaa(_)));
@@ -175,15 +177,21 @@ impl AnswerDraft {
             let mut behind_alias = Vec::new();
             for unit in set.iter_mut().filter(|unit| unit.external_name.as_ref() == Some(name)) {
                 unit.external_name = None;
-                let ttl = unit.answer.ttl;
-                let records = found.iter().map(|record| DnsRecord { ttl, ..(*record).clone() });
+                let ttl = (!self.keeps_external_ttls).then_some(unit.answer.ttl);
+                let records = found.iter().map(|it| DnsRecord { ttl: ttl.unwrap_or(it.ttl), ..(*it).clone() });
+                let aliases = unit.additional.iter().take_while(|it| matches!(it.data, RecordData::Cname(_))).count();
                 match unit.answer.data.record_type() {
                     RecordType::CNAME => behind_alias.extend(records.map(RecordBundle::from_record)),
-                    _ => drop(unit.additional.splice(0..0, records)),
+                    _ => drop(unit.additional.splice(aliases..aliases, records)),
                 }
             }
             set.append(&mut behind_alias);
         }
+    }
+
+    /// Returns the name that the aliases of [`AnswerDraft::into_alias_records`] lead to, if it still needs resolving.
+    pub fn unresolved_alias_target(&self) -> Option<DomainName> {
+        self.sets.first()?.iter().find_map(|unit| unit.external_name.clone())
     }
 
     /// Converts the draft into the address and alias records of the alias target `name`.

@@ -255,7 +255,7 @@ impl<'a> DnsLookup<'a> {
                 return Some((host, records, external_name, depends));
             }
             None => {
-                let ip = node.address.parse().ok()?;
+                let ip = parse_ip(&node.address)?;
                 (self.node_name(node).or_else(|| self.address_name(ip))?, ip)
             }
         };
@@ -308,7 +308,7 @@ impl<'a> DnsLookup<'a> {
             Some(IpOrHost::Host(host)) => {
                 let (set, more) = self.alias_set(host, ttl);
                 let depends = draft.dependencies.clone().merge(more);
-                AnswerDraft { sets: vec![set], dependencies: depends, ..draft }
+                AnswerDraft { sets: vec![set], keeps_external_ttls: true, dependencies: depends, ..draft }
             }
             Some(IpOrHost::Ip(_)) | None => draft,
         }
@@ -335,7 +335,7 @@ impl<'a> DnsLookup<'a> {
         (set, depends)
     }
 
-    /// Address and alias records of a host name, or the name itself if this view cannot resolve it.
+    /// Address and alias records of a host name, and the name at which this view can no longer follow them.
     fn resolve_alias(self, host: &DomainName, ttl: u32) -> (Vec<DnsRecord>, Option<DomainName>, DraftDependencies) {
         let no_more = DraftDependencies::Topics(Vec::new());
         let Some(budget) = self.budget.filter(|_| self.zone.contains(host)) else {
@@ -348,8 +348,8 @@ impl<'a> DnsLookup<'a> {
         let is_complete = |draft: &AnswerDraft| !draft.external_names().iter().any(|name| self.zone.contains(name));
         match super::resolve_at_depth(&question, self.view, self.zone, self.depth + 1, self.budget) {
             DnsResolution::Answer(draft) if is_complete(&draft) => {
-                let depends = draft.dependencies.clone();
-                (draft.into_alias_records(host, ttl), None, depends)
+                let (outside, depends) = (draft.unresolved_alias_target(), draft.dependencies.clone());
+                (draft.into_alias_records(host, ttl), outside, depends)
             }
             DnsResolution::Answer(_) | DnsResolution::AskRemote { .. } => (Vec::new(), Some(host.clone()), no_more),
             DnsResolution::OutsideZone | DnsResolution::UnknownAddress(_) | DnsResolution::NotImplemented => {
@@ -402,7 +402,7 @@ impl<'a> DnsLookup<'a> {
         if address.is_empty() {
             return None;
         }
-        if let Ok(ip) = address.parse() {
+        if let Some(ip) = parse_ip(address) {
             return Some(IpOrHost::Ip(ip));
         }
         let host = DomainName::parse(address).filter(|host| !host.eq_ignore_case(&self.question.name))?;
@@ -456,7 +456,7 @@ impl<'a> DnsLookup<'a> {
         for instance in self.healthy_instances(SERVER_SERVICE) {
             let node = &instance.node.value;
             let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-            let Ok(ip) = instance.address().parse::<IpAddr>() else { continue };
+            let Some(ip) = parse_ip(instance.address()) else { continue };
             if !node.name.as_str().bytes().all(plain) || !seen.insert(&node.name) {
                 continue;
             }
@@ -481,6 +481,11 @@ impl<'a> DnsLookup<'a> {
         let answer = vec![DnsRecord { owner: RecordOwner::Question, ttl: 0, data: RecordData::Ptr(name) }];
         Some(AnswerDraft { answer, ..AnswerDraft::empty(ResponseCode::NoError, DraftDependencies::Everything) })
     }
+}
+
+/// Parses an IP address. An IPv4-mapped one is served in A records, as in Consul.
+fn parse_ip(address: &str) -> Option<IpAddr> {
+    address.parse().ok().map(|ip: IpAddr| ip.to_canonical())
 }
 
 fn address_record(owner: RecordOwner, ttl: u32, ip: IpAddr) -> DnsRecord {

@@ -34,6 +34,8 @@ pub(super) fn is_required(name: &DomainName, kind: RecordType, zone: &Zone) -> b
 struct FollowedAlias {
     records: Vec<DnsRecord>,
     marks: Vec<ExtendedDnsError>,
+    /// The name outside the zone at which the aliases end.
+    outside: Option<DomainName>,
 }
 
 impl DnsHandler {
@@ -48,21 +50,35 @@ impl DnsHandler {
         let until = Instant::now() + RESOLVE_NAMES_TIMEOUT;
         for name in names {
             if !deferred.config.zone.contains(name) {
-                let resolved = self.recursors.resolve_addresses(&deferred.config, deferred.peer.ip(), name, kind);
-                draft.add_external_records(name, &timeout_at(until, resolved).await.unwrap_or_default());
+                draft.add_external_records(name, &self.ask_recursors(deferred, name, kind, until).await);
                 continue;
             }
-            let followed = match timeout_at(until, self.follow_alias(deferred, name.clone())).await {
+            let mut followed = match timeout_at(until, self.follow_alias(deferred, name.clone())).await {
                 Ok(Some(followed)) => followed,
                 _ if is_required(name, kind, &deferred.config.zone) => return DeferredOutcome::Failed,
-                _ => FollowedAlias { records: Vec::new(), marks: vec![ExtendedDnsError::NoReachableAuthority] },
+                _ => FollowedAlias { marks: vec![ExtendedDnsError::NoReachableAuthority], ..FollowedAlias::default() },
             };
+            if let Some(outside) = followed.outside.filter(|_| deferred.recurses) {
+                followed.records.extend(self.ask_recursors(deferred, &outside, kind, until).await);
+            }
             draft.add_external_records(name, &followed.records);
             for mark in followed.marks {
                 draft.mark(mark);
             }
         }
         DeferredOutcome::Draft(draft)
+    }
+
+    /// Returns the records of a name outside the zone, or none if they do not arrive in time.
+    async fn ask_recursors(
+        &self,
+        deferred: &DeferredQuery,
+        name: &DomainName,
+        kind: RecordType,
+        until: Instant,
+    ) -> Vec<DnsRecord> {
+        let resolved = self.recursors.resolve_addresses(&deferred.config, deferred.peer.ip(), name, kind);
+        timeout_at(until, resolved).await.unwrap_or_default()
     }
 
     /// Returns the aliases and addresses behind a name in the zone, within the limits of a lookup in one state.
@@ -76,9 +92,11 @@ impl DnsHandler {
                 self.draft_in_zone(deferred, &question).await.filter(|it| it.code != ResponseCode::ServFail)?;
             followed.marks.extend(draft.extended_error);
             draft.choose_set(0);
-            next = resolvable_names(&draft, &deferred.config.zone, false).pop();
-            // The records get the TTL of the alias when they are added to its draft.
-            followed.records.extend(draft.into_alias_records(&question.name, 0));
+            let zone = &deferred.config.zone;
+            next = resolvable_names(&draft, zone, false).pop();
+            followed.outside = draft.unresolved_alias_target().filter(|name| !zone.contains(name));
+            // Only the draft of a node keeps this TTL. Others apply their own.
+            followed.records.extend(draft.into_alias_records(&question.name, zone.node_ttl));
         }
         followed.records.truncate(COPIED_RECORDS_MAX);
         Some(followed)

@@ -37,9 +37,17 @@ impl Catalog {
                 ..Node::new(NodeName::new(name.as_str()).unwrap(), format!("10.0.0.{number}"))
             })
         });
+        self.apply(&command);
+    }
+
+    pub(crate) fn register_node(&self, name: &str, address: &str) {
+        self.apply(&Registration::new(Node::new(NodeName::new(name).unwrap(), address)).into());
+    }
+
+    fn apply(&self, command: &Command) {
         let mut held = self.0.lock().unwrap();
         let mut state = State::clone(&held);
-        state.apply(Index(state.index().0 + 1), &command);
+        state.apply(Index(state.index().0 + 1), command);
         *held = Arc::new(state);
     }
 }
