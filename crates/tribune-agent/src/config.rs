@@ -79,8 +79,6 @@ type KeyCheck = Box<dyn Fn(&ConfigNode, &str) -> Vec<Diagnostic>>;
 enum KeyEffect {
     /// No warning.
     Silent,
-    /// Tribune always behaves as if the key were `true`. The text describes that behavior.
-    AlwaysTrue(&'static str),
     /// The key is ignored. The text describes the consequence, if there is one.
     Unsupported(&'static str),
     /// The key is a legacy name for the given key.
@@ -337,11 +335,6 @@ mod tests {
     fn known_keys_without_effect_are_named_once() {
         warn("auto_reload_config = true", "auto_reload_config is recognized but ignored by this version");
         warn("acl_token = \"x\"", "The 'acl_token' field is deprecated. Use the 'acl.tokens.default' field instead.");
-        warn(
-            "encrypt_verify_incoming = true encrypt_verify_outgoing = false",
-            "encrypt_verify_outgoing = false is ignored by this version: an agent with `encrypt` never sends or \
-             accepts plaintext gossip; deploy the key to all agents of the datacenter at once",
-        );
         warn("recursor = \"8.8.8.8\"", "recursor is a legacy name; use recursors");
         let sources = fragments(&["node_name = \"a\" recursors = [\"1.1.1.1\"] recursor = \"8.8.8.8\""]);
         let (settings, _) = Settings::read(&ConfigSources { is_dev: true, ..sources }).unwrap();

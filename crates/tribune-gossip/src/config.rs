@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tribune_core::DatacenterName;
 
 use crate::allowed_networks::AllowedNetworks;
+use crate::crypto::EncryptionStage;
 use crate::keyring::Keyring;
 use crate::pool::GossipPool;
 use crate::rotation::KeyringServers;
@@ -39,6 +40,8 @@ pub struct Config {
     /// The gossip encryption keys. If set, all traffic is encrypted and plaintext is rejected. The WAN pool needs no
     /// keys if its transport uses TLS.
     pub keyring: Option<Keyring>,
+    /// LAN pool only: allows plaintext while encryption is being enabled. Default: [`EncryptionStage::Enforced`].
+    pub encryption_stage: EncryptionStage,
     /// File to which keyring changes are persisted (see `disable_keyring_file`). Default: none.
     pub keyring_file: Option<PathBuf>,
     /// The servers that must confirm each keyring operation. Default: none, so any member may change the keyring.
@@ -86,6 +89,7 @@ impl Config {
             lan_pool: None,
             timing: GossipTiming::lan(),
             keyring: None,
+            encryption_stage: EncryptionStage::default(),
             keyring_file: None,
             keyring_servers: None,
             state_file: None,

@@ -1,5 +1,5 @@
 //! Framing and encryption of packets and frames: a version, the pool label and the body, which is encrypted with
-//! AES-GCM if there is a keyring.
+//! AES-GCM if there is a keyring, subject to the [`EncryptionStage`].
 //!
 //! ```text
 //! packet   version  mode  pool tag (4)             [nonce (12)]  body
@@ -72,6 +72,19 @@ impl PoolLabel {
         tag.copy_from_slice(&digest.as_ref()[..TAG_LEN]);
         Self { text, tag }
     }
+}
+
+/// How far a pool that has a keyring enforces encryption. A running pool passes through these stages in order. Members
+/// in adjacent stages understand each other, and those in the first also understand members without a keyring.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum EncryptionStage {
+    /// Sends plaintext, and accepts both.
+    SendsPlaintext,
+    /// Encrypts, and accepts both.
+    AcceptsPlaintext,
+    /// Encrypts, and rejects plaintext.
+    #[default]
+    Enforced,
 }
 
 /// The reason a message was rejected. The text is logged and sent to the peer.
@@ -150,12 +163,23 @@ impl AnswerBinding {
 pub(crate) struct GossipCrypto {
     label: PoolLabel,
     keyring: ArcSwapOption<Keyring>,
+    pub(crate) stage: EncryptionStage,
     random: SystemRandom,
 }
 
 impl GossipCrypto {
     pub(crate) fn new(label: PoolLabel, keyring: Option<Keyring>) -> Self {
-        Self { label, keyring: ArcSwapOption::new(keyring.map(Arc::new)), random: SystemRandom::new() }
+        let keyring = ArcSwapOption::new(keyring.map(Arc::new));
+        Self { label, keyring, stage: EncryptionStage::Enforced, random: SystemRandom::new() }
+    }
+
+    pub(crate) fn with_stage(self, stage: EncryptionStage) -> Self {
+        Self { stage, ..self }
+    }
+
+    /// Returns whether messages other than those about keys are encrypted, if there is a keyring.
+    fn encrypts(&self) -> bool {
+        self.stage != EncryptionStage::SendsPlaintext
     }
 
     pub(crate) fn keyring(&self) -> Option<Arc<Keyring>> {
@@ -168,7 +192,7 @@ impl GossipCrypto {
 
     /// Encrypts a packet.
     pub(crate) fn seal_packet(&self, body: &[u8]) -> Bytes {
-        self.seal(PACKET, body)
+        self.seal(PACKET, body, self.encrypts())
     }
 
     /// Decrypts a packet.
@@ -178,7 +202,7 @@ impl GossipCrypto {
 
     /// Encrypts a payload sent outside gossip, to prove that this node holds a key of the pool.
     pub(crate) fn seal_proof(&self, body: &[u8]) -> Bytes {
-        self.seal(PROOF, body)
+        self.seal(PROOF, body, self.encrypts())
     }
 
     /// Decrypts the output of [`GossipCrypto::seal_proof`].
@@ -186,12 +210,26 @@ impl GossipCrypto {
         self.open(PROOF, sealed)
     }
 
-    fn seal(&self, kind: u8, body: &[u8]) -> Bytes {
+    /// Like [`GossipCrypto::seal_proof`], for a request about keys, which is encrypted in every stage.
+    pub(crate) fn seal_keyring_proof(&self, body: &[u8]) -> Bytes {
+        self.seal(PROOF, body, true)
+    }
+
+    /// Like [`GossipCrypto::open_proof`], but rejects plaintext in every stage.
+    pub(crate) fn open_keyring_proof(&self, sealed: &[u8]) -> Result<Vec<u8>, GossipRefusal> {
+        if let [VERSION, PLAIN, ..] = sealed {
+            return Err(GossipRefusal::Plaintext);
+        }
+        self.open(PROOF, sealed)
+    }
+
+    fn seal(&self, kind: u8, body: &[u8], encrypts: bool) -> Bytes {
         let keyring = self.keyring.load();
+        let keyring = keyring.as_ref().filter(|_| encrypts);
         let mut out = Vec::with_capacity(body.len() + 40);
         out.extend([VERSION, if keyring.is_some() { SEALED } else { PLAIN }]);
         out.extend(self.label.tag);
-        match keyring.as_ref() {
+        match keyring {
             None => out.extend(body),
             Some(keyring) => {
                 let nonce = self.random_nonce();
@@ -220,8 +258,17 @@ impl GossipCrypto {
 
     /// Encrypts a request. The response is bound to the returned nonce.
     pub(crate) fn seal_request(&self, body: &[u8]) -> (Bytes, [u8; NONCE_LEN]) {
+        self.encode_request(body, self.encrypts())
+    }
+
+    /// Like [`GossipCrypto::seal_request`], for a request about keys, which is encrypted in every stage.
+    pub(crate) fn seal_keyring_request(&self, body: &[u8]) -> (Bytes, [u8; NONCE_LEN]) {
+        self.encode_request(body, true)
+    }
+
+    fn encode_request(&self, body: &[u8], encrypts: bool) -> (Bytes, [u8; NONCE_LEN]) {
         let keyring = self.keyring.load();
-        let writer = keyring.as_ref().map(|ring| ring.primary_key());
+        let writer = keyring.as_ref().filter(|_| encrypts).map(|ring| ring.primary_key());
         let nonce = self.random_nonce();
         (self.seal_frame(REQUEST, writer, nonce, &[], body), nonce)
     }
@@ -275,20 +322,22 @@ impl GossipCrypto {
         let parts = self.split_frame(frame)?;
         self.check_mode(VERSION, parts.mode)?;
         if parts.mode == PLAIN {
-            return Ok(parts.body.to_vec());
+            // The response to an encrypted request is always encrypted.
+            let was_encrypted = self.encrypts() && self.keyring.load().is_some();
+            return if was_encrypted { Err(GossipRefusal::Plaintext) } else { Ok(parts.body.to_vec()) };
         }
         let aad = self.associated_data(ANSWER, &request);
         Ok(decrypt(&*self.require_keyring()?, parts.nonce, &aad, parts.body)?.0)
     }
 
-    /// Checks the version, and that the message is encrypted if and only if the pool is.
+    /// Checks the version, and that the message is encrypted only if the pool is, and always if the pool enforces it.
     fn check_mode(&self, version: u8, mode: u8) -> Result<(), GossipRefusal> {
         if version != VERSION {
             return Err(GossipRefusal::Version(version));
         }
         let encrypted = self.keyring.load().is_some();
         match mode {
-            PLAIN if encrypted => Err(GossipRefusal::Plaintext),
+            PLAIN if encrypted && self.stage == EncryptionStage::Enforced => Err(GossipRefusal::Plaintext),
             PLAIN => Ok(()),
             SEALED if encrypted => Ok(()),
             SEALED => Err(GossipRefusal::UnexpectedEncryption),

@@ -40,6 +40,7 @@ mod attacks;
 pub use allowed_networks::AllowedNetworks;
 pub use config::{Config, GossipTiming, RECONNECT_TIMEOUT};
 pub use consul::{ConsulAgentFound, is_consul_agent};
+pub use crypto::EncryptionStage;
 pub use error::Error;
 pub use event::{UserEvent, UserEventError};
 pub use keyring::{KeyError, Keyring, KeyringFileError, generate_key};

@@ -133,7 +133,7 @@ pub async fn start_lan_pool(
 ) -> Result<(GossipPool, GossipTasks), Error> {
     check_config(&config)?;
     let keyring = load_keyring(&config).await?;
-    let crypto = GossipCrypto::new(PoolLabel::lan(&config.datacenter), keyring);
+    let crypto = GossipCrypto::new(PoolLabel::lan(&config.datacenter), keyring).with_stage(config.encryption_stage);
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
     let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);

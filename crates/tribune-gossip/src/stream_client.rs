@@ -27,7 +27,10 @@ impl StreamClient {
         request: &GossipRequest,
         wait: Duration,
     ) -> Result<GossipResponse, String> {
-        let (frame, nonce) = self.crypto.seal_request(&encode_message(request));
+        let (frame, nonce) = match request {
+            GossipRequest::Keyring { .. } => self.crypto.seal_keyring_request(&encode_message(request)),
+            _ => self.crypto.seal_request(&encode_message(request)),
+        };
         metrics::counter!("memberlist.tcp.sent", "network" => self.network).increment(frame.len() as u64);
         let answer = match timeout(wait, self.transport.send_request(to, frame)).await {
             Ok(answer) => answer.map_err(|error| error.reason().to_owned())?,

@@ -34,6 +34,7 @@ mod partitions;
 mod rejoin;
 mod remote_commands;
 mod remote_operations;
+mod rollout;
 mod scenarios;
 mod security;
 mod service_clients;

@@ -149,9 +149,6 @@ impl KeyEffect {
             ConfigValue::Null => true,
         };
         match self {
-            Self::AlwaysTrue(instead) if *value == ConfigValue::Bool(false) => {
-                Some(format!("{path} = false is ignored by this version: {instead}"))
-            }
             Self::Unsupported(meaning) if !asks_for_nothing => {
                 let meaning = if meaning.is_empty() { String::new() } else { format!(": {meaning}") };
                 Some(format!("{path} is recognized but ignored by this version{meaning}"))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tribune_api::hcl::ConfigValue;
 
-use super::KeyEffect::{self, AlwaysTrue, Silent, Unsupported};
+use super::KeyEffect::{self, Silent, Unsupported};
 use super::PORTS;
 use super::value::{SecretText, check_number, check_type, whole_number};
 
@@ -16,9 +16,6 @@ const SECRET: TypeCheck = check_type::<SecretText>;
 const BOOL: TypeCheck = check_type::<bool>;
 const COUNT: TypeCheck = check_type::<u64>;
 const DURATION: TypeCheck = check_type::<Duration>;
-
-const ALWAYS_ENCRYPTED: &str = "an agent with `encrypt` never sends or accepts plaintext gossip; deploy the key to \
-                 all agents of the datacenter at once";
 
 /// Space-separated keys. `Silent` keys are those whose absence makes no difference to Tribune's behavior.
 pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
@@ -31,7 +28,6 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (Silent, DURATION, "acl.disabled_ttl acl_disabled_ttl dns_config.cache_max_age performance.leave_drain_time"),
     // 0 stands for the default.
     (Silent, |written| whole_number(written, &(0..=3)).map(drop), "protocol raft_protocol"),
-    (AlwaysTrue(ALWAYS_ENCRYPTED), BOOL, "encrypt_verify_incoming encrypt_verify_outgoing"),
     (Unsupported(""), SECRET, "telemetry.circonus_api_token"),
     (
         Unsupported(""),

@@ -38,6 +38,7 @@ pub(crate) async fn start_lan_pool(
         config.keyring_servers = Some(Arc::new(servers));
     }
     config.keyring = settings.cluster.gossip_key.clone();
+    config.encryption_stage = settings.cluster.encryption_stage;
     if settings.cluster.persists_keyring {
         config.keyring_file = state_file_path(data_dir, "local.keyring")?;
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tribune_gossip::Keyring;
+use tribune_gossip::{EncryptionStage, Keyring};
 
 use super::address;
 use crate::config::{Config, SecretText};
@@ -26,6 +26,8 @@ pub struct ClusterSettings {
     pub wan: JoinSettings,
     /// Encryption keys for LAN gossip. `None` means plaintext.
     pub gossip_key: Option<Keyring>,
+    /// Whether plaintext is still sent or accepted despite the keys.
+    pub encryption_stage: EncryptionStage,
     /// Whether the keys are kept in the data directory.
     pub persists_keyring: bool,
     /// Whether instances of other datacenters are shown at their `wan` addresses.
@@ -107,6 +109,7 @@ pub(super) fn resolve_cluster(config: &mut Config) -> ClusterSettings {
         lan: resolve_joining(config, "", rejoin),
         wan: resolve_joining(config, "_wan", rejoin),
         gossip_key: parse_gossip_key(config),
+        encryption_stage: resolve_encryption_stage(config),
         persists_keyring: keeps_keyring && !config.is_dev,
         translate_wan_addrs: config.get(
             "translate_wan_addrs",
@@ -202,6 +205,24 @@ fn resolve_joining(config: &mut Config, suffix: &str, rejoin_after_leave: bool) 
         config.warn(&reconnect_timeout, why);
     }
     joining
+}
+
+fn resolve_encryption_stage(config: &mut Config) -> EncryptionStage {
+    let about = "reject plaintext gossip; turn it off only while enabling encryption in a running datacenter";
+    let incoming = config.get("encrypt_verify_incoming", true, about);
+    let about = "encrypt outgoing gossip; turn it off only while enabling encryption in a running datacenter";
+    let outgoing = config.get("encrypt_verify_outgoing", true, about);
+    if incoming && !outgoing {
+        let why = "= false has no effect unless encrypt_verify_incoming is false too: other agents with this \
+                   configuration would reject the plaintext";
+        config.warn("encrypt_verify_outgoing", why);
+    }
+    if incoming {
+        return EncryptionStage::Enforced;
+    }
+    let why = "is false: hosts without the gossip key can join; remove it as soon as all agents encrypt";
+    config.warn("encrypt_verify_incoming", why);
+    if outgoing { EncryptionStage::AcceptsPlaintext } else { EncryptionStage::SendsPlaintext }
 }
 
 fn parse_gossip_key(config: &mut Config) -> Option<Keyring> {

@@ -112,3 +112,38 @@ fn a_reason_in_clear_text_cannot_do_harm() {
     assert_eq!(ours.open_answer(nonce, &[VERSION, REFUSAL]), Err(GossipRefusal::RefusedByOther(String::new())));
     assert_eq!(ours.open_request(&[9, 0, 0, 0]).err(), Some(GossipRefusal::Version(9)));
 }
+
+#[test]
+fn members_in_adjacent_stages_understand_each_other() {
+    let staged = |stage| new_crypto(dc("dc1"), &[OLD]).with_stage(stage);
+    let rollout = [
+        new_crypto(dc("dc1"), &[]),
+        staged(EncryptionStage::SendsPlaintext),
+        staged(EncryptionStage::AcceptsPlaintext),
+        staged(EncryptionStage::Enforced),
+    ];
+    for pair in rollout.windows(2) {
+        for (from, to) in [(&pair[0], &pair[1]), (&pair[1], &pair[0])] {
+            assert_eq!(to.open_packet(&from.seal_packet(b"x")), Ok(b"x".to_vec()));
+            assert_eq!(to.open_proof(&from.seal_proof(b"x")), Ok(b"x".to_vec()));
+            let (request, nonce) = from.seal_request(b"x");
+            let answer = to.seal_answer(&to.open_request(&request).unwrap().envelope, b"y");
+            assert_eq!(from.open_answer(nonce, &answer), Ok(b"y".to_vec()));
+        }
+    }
+    assert_eq!(rollout[3].open_packet(&rollout[1].seal_packet(b"x")), Err(GossipRefusal::Plaintext));
+}
+
+#[test]
+fn keys_never_travel_in_plaintext() {
+    let stranger = new_crypto(dc("dc1"), &[]);
+    let member = new_crypto(dc("dc1"), &[OLD]).with_stage(EncryptionStage::SendsPlaintext);
+    assert!(stranger.open_request(&member.seal_keyring_request(b"x").0).is_err());
+    assert!(stranger.open_proof(&member.seal_keyring_proof(b"x")).is_err());
+    assert_eq!(member.open_keyring_proof(&stranger.seal_proof(b"x")), Err(GossipRefusal::Plaintext));
+
+    // A forged response could otherwise offer keys to a member that encrypts.
+    let member = member.with_stage(EncryptionStage::AcceptsPlaintext);
+    let forged = stranger.seal_answer(&stranger.open_request(&stranger.seal_request(b"x").0).unwrap().envelope, b"y");
+    assert_eq!(member.open_answer(member.seal_request(b"x").1, &forged), Err(GossipRefusal::Plaintext));
+}

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use crate::crypto::EncryptionStage;
 use crate::member::GossipMember;
 use crate::pool::{GossipPool, PoolShared};
 use crate::wire::{GossipKeyringOperation, decode_message, encode_message};
@@ -76,8 +77,10 @@ impl GossipPool {
     /// Handles, on a server, a request that a member sent through [`KeyringServers::request`]. The response may contain
     /// keys, so send it only over TLS.
     pub fn answer_keyring_request(&self, sealed: &[u8]) -> Result<Vec<u8>, String> {
-        let keyring = self.shared.stream_client.crypto.keyring().ok_or("gossip is not encrypted on this server")?;
-        match decode_message(&self.open_proof(sealed)?).ok_or("failed to decode the request")? {
+        let crypto = &self.shared.stream_client.crypto;
+        let keyring = crypto.keyring().ok_or("gossip is not encrypted on this server")?;
+        let body = crypto.open_keyring_proof(sealed).map_err(|refusal| refusal.to_string())?;
+        match decode_message(&body).ok_or("failed to decode the request")? {
             KeyringServerRequest::Confirm(sent) => {
                 let is_sent = self.shared.sent_keyring_operations.lock().contains(&sent);
                 if is_sent { Ok(Vec::new()) } else { Err("this server did not send the operation".to_owned()) }
@@ -123,6 +126,10 @@ impl PoolShared {
     /// Handles a peer's report that the keys were rotated. The offered keys are trusted only if servers cannot be
     /// verified.
     pub(crate) async fn catch_up_keyring(&self, offered: &[String]) {
+        // Anyone could have sent the report if it answers a plaintext request.
+        if self.stream_client.crypto.stage == EncryptionStage::SendsPlaintext {
+            return;
+        }
         let Some(servers) = &self.keyring_servers else { return self.adopt_keyring(offered).await };
         let Ok(_only_one) = self.keyring_catch_up.try_lock() else { return };
         for _ in 0..CATCH_UP_ATTEMPTS {
@@ -137,7 +144,7 @@ impl PoolShared {
     }
 
     async fn ask_servers(&self, servers: &dyn KeyringServers, request: &KeyringServerRequest) -> Result<Bytes, String> {
-        let sealed = self.stream_client.crypto.seal_proof(&encode_message(request));
+        let sealed = self.stream_client.crypto.seal_keyring_proof(&encode_message(request));
         let members = self.members.load_full();
         let answer = self.stop.run_until_cancelled(servers.request(&members, sealed)).await;
         answer.unwrap_or_else(|| Err("this agent is stopping".to_owned()))
