@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow};
 use http::{HeaderValue, Request};
@@ -32,8 +32,15 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Failures are logged once the backoff reaches this value, because a newly started agent knows no server yet.
 const REPORTED_FROM: Duration = Duration::from_secs(2);
 
-/// Interval between checks for whether all servers reject the certificate because theirs or the CA was replaced.
-const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between checks for whether a certificate must be renewed.
+const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Certificates are backdated by this much. If the clock is set back further, they are not valid yet.
+const CLOCK_STEP_TOLERATED: Duration = Duration::from_secs(60);
+
+/// After a server's certificate is replaced, the agents spread their requests over this time per member, up to
+/// [`KEPT_MAX`].
+const SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// Minimum time to keep a certificate that replaces a rejected one. Doubles up to [`KEPT_MAX`], so that a persistent
 /// rejection does not cause a flood of requests.
@@ -96,7 +103,10 @@ impl CertificateRenewal {
             () = fall_back => {}
         }
         loop {
-            sleep(RENEW_AFTER).await;
+            let schedule = RenewalSchedule::new(https.expiry(), SystemTime::now());
+            while !schedule.is_due(SystemTime::now()) {
+                sleep(DUE_CHECK_INTERVAL).await;
+            }
             self.retry_until_issued("HTTPS", || self.renew_https(https)).await;
         }
     }
@@ -166,16 +176,58 @@ impl CertificateRenewal {
         servers.filter_map(membership::rpc_address).collect()
     }
 
-    /// Waits until half of the certificate's lifetime has passed, or all servers reject it.
+    /// Waits until half of the certificate's lifetime has passed, all servers reject it, or the server certificate that
+    /// issued it has been replaced. The last precedes the removal of an old CA, so that no request fails afterward.
     async fn wait_until_due(&self, kept_min: Duration) {
-        let since = Instant::now();
-        // A certificate expires no later than that of the issuing server.
-        let left = self.credentials.expiry().and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
-        let due = RENEW_AFTER.min(left.unwrap_or_default() / 2).max(KEPT_MAX);
-        let is_refused = || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
-        while since.elapsed() < due && !(since.elapsed() >= kept_min && is_refused()) {
-            sleep(REFUSAL_CHECK_INTERVAL).await;
+        let schedule = RenewalSchedule::new(self.credentials.expiry(), SystemTime::now());
+        let issuer_end = self.credentials.issuer_expiry().and_then(|end| end.duration_since(UNIX_EPOCH).ok());
+        let issuer_end = issuer_end.map(|end| end.as_secs().to_string());
+        let mut replaced_due = None;
+        while !schedule.is_due(SystemTime::now()) {
+            if replaced_due.is_none() && issuer_end.as_ref().is_some_and(|end| self.is_issuer_replaced(end)) {
+                let spread = SPREAD_PER_MEMBER.mul_f64(self.pool.members().len() as f64).min(KEPT_MAX);
+                replaced_due = Some(Instant::now() + spread.mul_f64(rand::random()));
+            }
+            let is_outdated = replaced_due.is_some_and(|due| Instant::now() >= due)
+                || refuse_all(&self.servers(), |server| self.refusals.is_refused_by(server));
+            if is_outdated && schedule.since.elapsed() >= kept_min {
+                return;
+            }
+            sleep(DUE_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Returns whether every server advertises a certificate with another expiry than `issuer_end`. Failed servers
+    /// count, so that a failure does not make agents reconnect to the others.
+    fn is_issuer_replaced(&self, issuer_end: &str) -> bool {
+        let members = self.pool.members();
+        let servers = members.iter().filter(|it| membership::is_server(it) && it.status != MemberStatus::Left);
+        let mut ends = servers.map(|server| server.tags.get(membership::CERTIFICATE_END_TAG)).peekable();
+        ends.peek().is_some() && ends.all(|end| end.is_some_and(|end| end != issuer_end))
+    }
+}
+
+/// The time to renew a certificate. Validity is judged by the wall clock, which can be stepped and which, unlike the
+/// monotonic clock, advances while the host is suspended, so both are consulted.
+struct RenewalSchedule {
+    since: Instant,
+    obtained: SystemTime,
+    renew_after: Duration,
+}
+
+impl RenewalSchedule {
+    fn new(expiry: Option<SystemTime>, now: SystemTime) -> Self {
+        // A certificate expires no later than that of the issuing server.
+        let left = expiry.and_then(|expiry| expiry.duration_since(now).ok()).unwrap_or_default();
+        Self { since: Instant::now(), obtained: now, renew_after: RENEW_AFTER.min(left / 2).max(KEPT_MAX) }
+    }
+
+    fn is_due(&self, now: SystemTime) -> bool {
+        self.since.elapsed() >= self.renew_after
+            || match now.duration_since(self.obtained) {
+                Ok(age) => age >= self.renew_after,
+                Err(stepped_back) => stepped_back.duration() > CLOCK_STEP_TOLERATED,
+            }
     }
 }
 
@@ -204,6 +256,14 @@ mod tests {
         }
         assert_eq!(kept.iter().map(Duration::as_secs).collect::<Vec<_>>(), [0, 1, 2, 4, 8, 16, 20, 20, 20]);
         assert_eq!(next_kept_min(KEPT_MAX, Duration::from_secs(3600)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_step_of_the_clock_makes_the_renewal_due() {
+        let (now, day) = (SystemTime::now(), Duration::from_secs(24 * 3600));
+        let schedule = RenewalSchedule::new(Some(now + 3 * day), now);
+        let clocks = [now, now + day, now - Duration::from_secs(5), now + 2 * day, now + 5 * day, now - day];
+        assert_eq!(clocks.map(|clock| schedule.is_due(clock)), [false, false, false, true, true, true]);
     }
 
     #[test]

@@ -11,6 +11,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use rcgen::{Issuer, KeyPair, PublicKeyData, SubjectPublicKeyInfo};
 use rustls::SignatureScheme;
@@ -93,6 +94,13 @@ impl TlsCredentials {
         let own = CertifiedKey::new(chain.into_iter().map(CertificateDer::from).collect(), private_key);
         own.keys_match().map_err(|error| unusable(error.to_string()))?;
         self.replace_issued(own).map_err(|error| unusable(error.why))
+    }
+
+    /// Returns the expiry of the server certificate that issued this node's.
+    pub fn issuer_expiry(&self) -> Option<SystemTime> {
+        let own = self.own_certificate()?;
+        let (_, issuer) = parse_x509_certificate(own.cert.get(1)?).ok()?;
+        Some(identity::system_time(issuer.validity().not_after.timestamp()))
     }
 
     /// Adopts the issued certificate of `other` if this one is missing or expires earlier.
