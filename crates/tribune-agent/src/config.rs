@@ -29,6 +29,7 @@ pub use tribune_api::hcl::Diagnostic;
 
 pub(crate) use definition::DefinitionKind;
 pub use port::ConfiguredPort;
+pub(crate) use sources::list_folder;
 pub(crate) use value::{ConfigType, SecretText, TextMap};
 
 use ignored_keys::{INERT_KEYS, TypeCheck};
@@ -333,7 +334,7 @@ mod tests {
 
     #[test]
     fn known_keys_without_effect_are_named_once() {
-        warn("auto_reload_config = true", "auto_reload_config is recognized but ignored by this version");
+        warn("enable_debug = true", "enable_debug is recognized but ignored by this version");
         warn("acl_token = \"x\"", "The 'acl_token' field is deprecated. Use the 'acl.tokens.default' field instead.");
         warn("recursor = \"8.8.8.8\"", "recursor is a legacy name; use recursors");
         let sources = fragments(&["node_name = \"a\" recursors = [\"1.1.1.1\"] recursor = \"8.8.8.8\""]);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
+use futures::future::join;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
@@ -172,7 +173,7 @@ impl Daemon {
         self.follow_sync_requests();
         self.start_lookup_reports();
         self.follow_provisional_catalogs();
-        self.follow_recursors();
+        self.follow_configuration();
         self.start_coordinate_updates();
         self.start_watches();
         self.follow_access_control();
@@ -486,12 +487,12 @@ impl Daemon {
         });
     }
 
-    fn follow_recursors(&mut self) {
+    fn follow_configuration(&mut self) {
         let (node, stop) = (self.node.clone(), self.stop_serving.clone());
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(node.follow_recursors()).await;
+            stop.run_until_cancelled(join(node.follow_recursors(), Box::pin(node.reload_on_changes()))).await;
             stop.cancelled().await;
-            "the recursor lookup task"
+            "the configuration task"
         });
     }
 

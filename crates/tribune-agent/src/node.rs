@@ -5,6 +5,7 @@ mod agent_authorizer;
 mod agent_ca_store;
 mod agent_certificate;
 mod agent_self;
+mod auto_reload;
 mod certificate_issuer;
 mod client_agent;
 mod cluster_affinity;

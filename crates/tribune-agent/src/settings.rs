@@ -115,6 +115,8 @@ pub struct Settings {
     pub logging: LoggingSettings,
     /// File that holds the process id while the agent runs.
     pub pid_file: Option<PathBuf>,
+    /// With `auto_reload_config`, the time at which the files were first read.
+    pub(crate) auto_reload_since: Option<std::time::SystemTime>,
     /// Services and checks defined in configuration files.
     pub definitions: FileDefinitions,
     /// Configured watches and their handlers.
@@ -208,6 +210,7 @@ impl Settings {
             telemetry: logging::resolve_telemetry(config, &identity),
             logging: logging::resolve_logging(config),
             pid_file: pid_file.map(PathBuf::from),
+            auto_reload_since: reload::resolve_auto_reload(config),
             definitions: definitions::read_definitions(config),
             watches: watches::resolve_watches(config),
             left_out: config.take_left_out(),

@@ -1,6 +1,8 @@
 //! Changes to the keys and certificates of a running datacenter, during which no request may fail.
 
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,7 +11,8 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tribune_integration::{
-    CertificateAuthority, ClusterSettings, Program, Request, SetOnDrop, TestCluster, merge_json, skip,
+    CertificateAuthority, ClusterSettings, Program, Request, SetOnDrop, TestCluster, eventually, long_election_timeout,
+    merge_json, skip,
 };
 
 use crate::LIMIT;
@@ -98,4 +101,61 @@ fn restart_with(cluster: &mut TestCluster, agent: usize, configuration: &Value) 
     node.relaunch().unwrap();
     cluster.wait_formed().unwrap();
     cluster.send_until_ok(agent, &Request::new("PUT", "/v1/kv/load")).unwrap();
+}
+
+#[test]
+fn certificates_and_their_ca_are_replaced_on_disk() {
+    /// Shorter than the lifetime of an issued certificate, which therefore shows its issuer.
+    const NEW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+    if Program::under_test().is_consul() {
+        return skip("1.8.7 has no auto_reload_config");
+    }
+    let [old, new] = [(); 2].map(|()| CertificateAuthority::create(&Program::under_test()).unwrap());
+    let mut configuration = long_election_timeout();
+    merge_json(&mut configuration, &json!({"auto_reload_config": true, "encrypt": GOSSIP_KEY}));
+    let settings = ClusterSettings { servers: 2, clients: 2, configuration, ..ClusterSettings::default() };
+    let (files, locations) = (tls_configurations(&old, settings.servers), settings.locations().unwrap());
+    let mut cluster = TestCluster::launch(settings, locations, &files).unwrap();
+    cluster.wait_formed().unwrap();
+    let agents = 0..files.len();
+    for agent in agents.clone() {
+        cluster.send_until_ok(agent, &Request::new("PUT", "/v1/kv/load")).unwrap();
+    }
+    let path = |agent: usize, key: &str| Path::new(files[agent][key].as_str().unwrap());
+    let renewed = ["server", "server", "client"].map(|role| new.ends_in(NEW_LIFETIME, role, "dc1").unwrap());
+    let [old_ca, new_ca] = [path(0, "ca_file"), &renewed[0].authority].map(|path| fs::read_to_string(path).unwrap());
+    let wait_for_all = |what: &str, holds: &dyn Fn(usize) -> bool| {
+        eventually(what, LIMIT, || Ok(agents.clone().all(holds)))
+            .map_err(|it| it.context(cluster.log_tails()))
+            .unwrap();
+    };
+    let count_in_log = |agent: usize, text: &str| cluster.node(agent).log().matches(text).count();
+    // All agents share the file.
+    let trust = |bundle: &str| {
+        let before: Vec<_> = agents.clone().map(|agent| count_in_log(agent, "configuration reloaded")).collect();
+        fs::write(path(0, "ca_file"), bundle).unwrap();
+        wait_for_all("the CAs are reloaded", &|agent| count_in_log(agent, "configuration reloaded") > before[agent]);
+    };
+    let addresses: Vec<_> = agents.clone().map(|agent| Mutex::new(cluster.http(agent))).collect();
+    let requests = [Request::new("PUT", "/v1/kv/load"), Request::new("GET", "/v1/kv/load?consistent")];
+    let failures = failures_during(&addresses, &requests, || {
+        trust(&format!("{old_ca}{new_ca}"));
+        // The first server sees its new certificate well before the key.
+        fs::copy(&renewed[0].certificate, path(0, "cert_file")).unwrap();
+        wait_for_all("half a pair is rejected", &|_| count_in_log(0, "does not match the key") > 0);
+        for (agent, renewed) in renewed.iter().enumerate() {
+            fs::copy(&renewed.certificate, path(agent, "cert_file")).unwrap();
+            fs::copy(&renewed.key, path(agent, "key_file")).unwrap();
+        }
+        wait_for_all("the new certificates are in use", &|agent| {
+            let stats = &cluster.node(agent).json("/v1/agent/self").unwrap()["Stats"];
+            stats["tls"]["expires_in_seconds"].as_str().unwrap().parse::<u64>().unwrap() <= NEW_LIFETIME.as_secs()
+        });
+        trust(&new_ca);
+        for agent in agents.clone() {
+            cluster.node(agent).put("/v1/kv/after", &json!(agent)).unwrap();
+        }
+    });
+    assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.log_tails());
 }

@@ -32,7 +32,7 @@ pub(super) const INERT_KEYS: &[(KeyEffect, TypeCheck, &str)] = &[
     (
         Unsupported(""),
         BOOL,
-        "acl.msp_disable_bootstrap auto_reload_config \
+        "acl.msp_disable_bootstrap \
          autopilot.disable_upgrade_migration disable_http_unprintable_char_filter disable_kv_key_validation \
          dns_config.prefer_namespace enable_acl_replication enable_central_service_config enable_debug enable_ui \
          telemetry.disable_per_tenancy_usage_metrics telemetry.enable_host_metrics \

@@ -60,6 +60,19 @@ impl ConfigSources {
         Config { text_only, refuses_faults, ..Config::new(parsed, self.is_dev) }
     }
 
+    /// Returns the files that [`ConfigSources::read`] would read now.
+    pub(crate) fn file_paths(&self) -> Vec<PathBuf> {
+        let named = self.files.iter().filter_map(|source| match source {
+            ConfigSource::Path(path) => Some(path),
+            ConfigSource::Fragment(_) => None,
+        });
+        let expand = |path: &PathBuf| match list_folder(path) {
+            Ok(paths) => paths.into_iter().filter(|path| format_of(path, self.format).is_some()).collect(),
+            Err(_) => vec![path.clone()],
+        };
+        self.environment.directory.iter().chain(named).flat_map(expand).collect()
+    }
+
     fn names_path(&self, path: &Path) -> bool {
         self.files.iter().any(|source| matches!(source, ConfigSource::Path(named) if named == path))
     }
@@ -90,18 +103,24 @@ fn read_source(source: &ConfigSource, forced: Option<ConfigFormat>, parsed: &mut
 
 /// Reads a directory's configuration files in name order, skipping other files and subdirectories.
 fn read_folder(folder: &Path, forced: Option<ConfigFormat>, parsed: &mut Vec<ParsedSource>) {
-    let listed = fs::read_dir(folder)
-        .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>());
-    let mut paths = match listed {
+    let paths = match list_folder(folder) {
         Ok(paths) => paths,
         Err(error) => return parsed.push(refuse_file(folder, &format!("cannot be listed: {error}"))),
     };
-    paths.sort();
-    for path in paths.iter().filter(|path| !path.is_dir()) {
+    for path in &paths {
         if let Some(format) = format_of(path, forced) {
             parsed.push(read_file(path, format));
         }
     }
+}
+
+/// Lists a directory in name order, without its subdirectories.
+pub(crate) fn list_folder(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths =
+        fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
+    paths.retain(|path| !path.is_dir());
+    paths.sort();
+    Ok(paths)
 }
 
 fn read_file(path: &Path, format: ConfigFormat) -> ParsedSource {

@@ -1,6 +1,15 @@
 //! Defines which settings a reload applies. The decision is made per group of settings, not per key.
 
+use std::time::SystemTime;
+
 use super::Settings;
+use crate::config::Config;
+
+/// Returns the current time if later changes to files are to be applied automatically.
+pub(super) fn resolve_auto_reload(config: &mut Config) -> Option<SystemTime> {
+    let about = "reload when a configuration file, a certificate or a key changes";
+    config.get("auto_reload_config", false, about).then(SystemTime::now)
+}
 
 impl Settings {
     /// Applies the reloadable settings of `new`. Returns the names of other changed settings, which need a restart.
@@ -54,6 +63,7 @@ impl Settings {
             ("alerts", self.alerts != new.alerts),
             ("raft settings", self.raft != new.raft),
             ("ui_config.enabled and content_path", self.ui_path != new.ui_path),
+            ("auto_reload_config", self.auto_reload_since.is_some() != new.auto_reload_since.is_some()),
             ("pid_file", self.pid_file != new.pid_file),
             ("mass_failure_timeout", self.mass_failure_timeout != new.mass_failure_timeout),
             ("provisional_catalog", self.provisional_catalog != new.provisional_catalog),
@@ -81,6 +91,7 @@ mod tests {
             r#"pid_file = "pid""#,
             r#"mass_failure_timeout = "7m""#,
             "provisional_catalog = false",
+            "auto_reload_config = true",
             r#"restored_node_timeout = "7m""#,
         ] {
             assert_eq!(read("").apply_reloadable(read(text)).len(), 1, "{text}");
