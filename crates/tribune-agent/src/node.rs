@@ -11,6 +11,7 @@ mod client_agent;
 mod cluster_affinity;
 mod connection_limits;
 mod cross_site;
+mod debug_config;
 mod disk_usage;
 mod encrypted_dns;
 mod events;

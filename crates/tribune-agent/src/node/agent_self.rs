@@ -2,21 +2,18 @@
 //! secrets.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::num::NonZero;
-use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use serde_json::{Value, json};
-use tribune_api::GoDuration;
 use tribune_api::agent::{AgentSelf, AgentSelfConfig, CoordinateBody};
 use tribune_core::Node as Record;
 use tribune_core::acl::TokenSecret;
 use tribune_core::coordinate::Coordinate as Place;
 use tribune_gossip::{GossipMember, MemberStatus};
-use tribune_local::{ScriptPolicy, SyncToken};
+use tribune_local::SyncToken;
 use tribune_raft::ClusterView;
 
+use super::debug_config::{debug_config, first_port, go_duration};
 use super::{Federation, RunningNode, RunningRole};
 use crate::agent_tokens::AgentTokenPurpose;
 use crate::settings::Settings;
@@ -52,100 +49,6 @@ fn node_coordinate(node: &RunningNode, record: &Record) -> Place {
         .ok()
         .and_then(|server| server.replica.state().coordinate(record.name.folded().as_str()).cloned());
     known.unwrap_or_else(Place::unknown)
-}
-
-/// Returns the effective settings under Consul's field names.
-fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Value> {
-    let (cluster, checks, telemetry) = (&settings.cluster, &settings.checks, &settings.telemetry);
-    let (network, advertised, served) = (&settings.network, &node.parts.advertised, &node.parts.served);
-    let (dns, zone) = (&settings.dns, &settings.dns.zone);
-    let metrics = json!({
-        "DisableHostname": telemetry.host_name.is_none(),
-        "FilterDefault": telemetry.filter_default,
-        "MetricsPrefix": telemetry.prefix,
-        "PrometheusRetentionTime": go_duration(telemetry.prometheus_retention.unwrap_or_default()),
-    });
-    let acl = &settings.acl;
-    let entries = [
-        ("ACLDefaultPolicy", json!(acl.default_policy.as_str())),
-        ("ACLDownPolicy", json!(acl.down_policy.as_str())),
-        ("ACLEnableKeyListPolicy", json!(acl.requires_key_list)),
-        ("ACLEnableTokenPersistence", json!(acl.persists_tokens)),
-        ("ACLTokenReplication", json!(acl.replicates_tokens)),
-        ("ACLTokenTTL", json!(go_duration(acl.token_ttl))),
-        ("ACLsEnabled", json!(acl.enabled)),
-        ("AdvertiseAddrLAN", json!(network.advertise)),
-        ("AdvertiseAddrWAN", json!(network.advertise_wan)),
-        ("BindAddr", json!(network.rpc.ip())),
-        ("Bootstrap", json!(cluster.bootstraps_alone() && !settings.is_dev)),
-        ("BootstrapExpect", json!(cluster.bootstrap_expect())),
-        ("CheckOutputMaxSize", json!(checks.output_bytes_max)),
-        ("CheckUpdateInterval", json!(go_duration(checks.update_interval))),
-        ("ClientAddrs", json!(network.client)),
-        // Nomad checks this before placing jobs that need a service mesh.
-        ("ConnectEnabled", json!(false)),
-        ("DNSAddrs", json!(address_urls(&served.dns, "udp"))),
-        ("DNSAltDomain", json!(zone.alt_domain.as_ref().map(ToString::to_string))),
-        ("DNSDomain", json!(zone.domain.to_string())),
-        ("DNSEnableTruncate", json!(zone.enable_truncate)),
-        ("DNSNodeTTL", json!(go_duration(Duration::from_secs(zone.node_ttl.into())))),
-        ("DNSOnlyPassing", json!(zone.only_passing)),
-        ("DNSPort", json!(first_port(&served.dns))),
-        ("DNSRecursorTimeout", json!(go_duration(dns.recursor_timeout))),
-        ("DNSRecursors", json!(dns.recursors)),
-        ("DNSUDPAnswerLimit", json!(zone.udp_answer_limit)),
-        ("DataDir", json!(settings.data_dir)),
-        ("Datacenter", json!(settings.datacenter.as_str())),
-        ("DevMode", json!(settings.is_dev)),
-        ("DiscardCheckOutput", json!(checks.discard_output)),
-        ("EnableLocalScriptChecks", json!(checks.scripts != ScriptPolicy::Nobody)),
-        ("EnableRemoteScriptChecks", json!(checks.scripts == ScriptPolicy::Anyone)),
-        ("GRPCPort", json!(-1)),
-        ("HTTPAddrs", json!(http_urls(&served.http, &network.http_sockets))),
-        ("HTTPBlockEndpoints", json!(settings.http.block_endpoints)),
-        ("HTTPMaxConnsPerClient", json!(settings.client_limits.per_client_max.unwrap_or(0))),
-        ("HTTPPort", json!(first_port(&served.http))),
-        ("HTTPSPort", json!(first_port(&served.https))),
-        ("LeaveOnTerm", json!(settings.leaving.on_terminate)),
-        ("LogLevel", json!(settings.logging.level.as_str())),
-        ("NodeID", json!(node.record.id)),
-        ("NodeMeta", json!(settings.identity.meta)),
-        ("NodeName", json!(node.record.name.as_str())),
-        ("PrimaryDatacenter", json!(settings.primary_datacenter.as_str())),
-        ("RaftSnapshotThreshold", json!(settings.raft.snapshot_threshold)),
-        ("RaftTrailingLogs", json!(settings.raft.trailing_logs)),
-        ("Revision", json!(version::REVISION)),
-        ("SerfPortLAN", json!(advertised.lan.port())),
-        ("SerfPortWAN", json!(advertised.wan.map_or(-1, |wan| i32::from(wan.port())))),
-        ("ServerMode", json!(cluster.is_server())),
-        ("ServerPort", json!(advertised.rpc.map_or(-1, |rpc| i32::from(rpc.port())))),
-        ("SkipLeaveOnInt", json!(!settings.leaving.on_interrupt)),
-        ("TaggedAddresses", json!(network.tagged_addresses)),
-        ("Telemetry", metrics),
-        ("Version", json!(version::CONSUL)),
-    ];
-    // Consul lists these keys but never reveals whether they are set.
-    let hidden = ["ACLAgentMasterToken", "ACLAgentToken", "ACLMasterToken", "ACLReplicationToken", "ACLToken"];
-    let hidden = hidden.map(|name| (name, json!("hidden")));
-    entries.into_iter().chain(hidden).map(|(name, value)| (name.to_owned(), value)).collect()
-}
-
-fn go_duration(span: Duration) -> String {
-    GoDuration::from(span).to_string()
-}
-
-fn address_urls(addresses: &[SocketAddr], scheme: &str) -> Vec<String> {
-    addresses.iter().map(|address| format!("{scheme}://{address}")).collect()
-}
-
-fn http_urls(addresses: &[SocketAddr], sockets: &[PathBuf]) -> Vec<String> {
-    let sockets = sockets.iter().map(|path| format!("unix://{}", path.display()));
-    sockets.chain(address_urls(addresses, "tcp")).collect()
-}
-
-/// Returns the port shared by all addresses, or -1 if the interface is disabled.
-fn first_port(addresses: &[SocketAddr]) -> i32 {
-    addresses.first().map_or(-1, |address| i32::from(address.port()))
 }
 
 type StatsSection = BTreeMap<String, String>;
@@ -293,6 +196,10 @@ fn server_section(settings: &Settings, cluster: &ClusterView, datacenters: usize
 fn raft_section(cluster: &ClusterView) -> (String, StatsSection) {
     let state = if cluster.is_leader { "Leader" } else { "Follower" };
     let diverged: Vec<&str> = cluster.diverged.iter().map(|server| server.name.as_str()).collect();
+    let members = cluster.servers.iter().map(|it| {
+        let suffrage = if it.voter { "Voter" } else { "Nonvoter" };
+        format!("{{Suffrage:{suffrage} ID:{} Address:{}}}", it.server.id, it.server.address)
+    });
     let entries = [
         ("applied_index", cluster.applied.to_string()),
         ("commit_index", cluster.commit.to_string()),
@@ -300,7 +207,9 @@ fn raft_section(cluster: &ClusterView) -> (String, StatsSection) {
         ("last_contact", cluster.last_contact.map_or("never".to_owned(), go_duration)),
         ("last_log_index", cluster.last_log.to_string()),
         ("last_snapshot_index", cluster.snapshot.to_string()),
+        ("latest_configuration", format!("[{}]", members.collect::<Vec<_>>().join(" "))),
         ("num_peers", cluster.servers.len().saturating_sub(1).to_string()),
+        ("protocol_version", "3".to_owned()),
         ("state", state.to_owned()),
         ("term", cluster.term.to_string()),
     ];

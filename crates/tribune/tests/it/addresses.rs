@@ -48,8 +48,10 @@ async fn wildcards_cover_both_ip_versions() {
             socket.send_to(QUESTION, (ip, dns.port())).await.unwrap();
             timeout(PATIENCE, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
         }
-        let gossip = json((Ipv4Addr::LOCALHOST, http).into(), "/v1/agent/self").await["Member"]["Port"].clone();
-        TcpStream::connect(format!("[::1]:{gossip}")).await.expect("the advertised address is served");
+        let itself = json((Ipv4Addr::LOCALHOST, http).into(), "/v1/agent/self").await;
+        let gossip = format!("[::1]:{}", itself["Member"]["Port"]);
+        assert_eq!(itself["DebugConfig"]["SerfAdvertiseAddrLAN"], format!("tcp://{gossip}"));
+        TcpStream::connect(gossip).await.expect("the advertised address is served");
         daemon.stop(false).await;
     }
 }

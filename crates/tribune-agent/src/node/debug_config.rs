@@ -1,0 +1,269 @@
+//! `DebugConfig` in `/v1/agent/self`: the effective settings under Consul's field names, without secrets. Programs
+//! assert the types of these fields, so a setting that is off has Consul's empty value.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tribune_api::GoDuration;
+use tribune_gossip::EncryptionStage;
+use tribune_local::ScriptPolicy;
+
+use super::RunningNode;
+use crate::logging::LogFormat;
+use crate::settings::{NodeRole, Settings};
+use crate::telemetry::{SinkProtocol, TelemetrySettings};
+use crate::version;
+
+/// Consul lists these fields but never reveals whether they are set.
+const HIDDEN_FIELDS: [&str; 7] = [
+    "ACLAgentMasterToken",
+    "ACLAgentToken",
+    "ACLMasterToken",
+    "ACLReplicationToken",
+    "ACLToken",
+    "EncryptKey",
+    "KeyFile",
+];
+
+type DebugFields = Vec<(&'static str, Value)>;
+
+pub(super) fn debug_config(node: &RunningNode, settings: &Settings) -> BTreeMap<String, Value> {
+    let groups = [
+        node_fields(node, settings),
+        address_fields(node, settings),
+        cluster_fields(settings),
+        security_fields(settings),
+        http_fields(settings),
+        dns_fields(settings),
+        HIDDEN_FIELDS.map(|name| (name, json!("hidden"))).into(),
+    ];
+    groups.into_iter().flatten().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn node_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
+    let (checks, logging) = (&settings.checks, &settings.logging);
+    let log = json!({
+        "EnableSyslog": logging.syslog.is_some(),
+        "LogFilePath": path_text(logging.file.as_ref().map(|file| &file.path)),
+        "LogJSON": logging.form == LogFormat::Json,
+        "LogLevel": logging.level.as_str(),
+    });
+    vec![
+        ("AutoReloadConfig", json!(settings.auto_reload_since.is_some())),
+        ("CheckOutputMaxSize", json!(checks.output_bytes_max)),
+        ("CheckUpdateInterval", json!(go_duration(checks.update_interval))),
+        // Nomad checks this before placing jobs that need a service mesh.
+        ("ConnectEnabled", json!(false)),
+        ("DataDir", path_text(settings.data_dir.as_ref())),
+        ("Datacenter", json!(settings.datacenter.as_str())),
+        ("DevMode", json!(settings.is_dev)),
+        ("DisableRemoteExec", json!(true)),
+        ("DiscardCheckOutput", json!(checks.discard_output)),
+        ("EnableLocalScriptChecks", json!(checks.scripts != ScriptPolicy::Nobody)),
+        ("EnableRemoteScriptChecks", json!(checks.scripts == ScriptPolicy::Anyone)),
+        ("LeaveOnTerm", json!(settings.leaving.on_terminate)),
+        ("LogLevel", json!(logging.level.as_str())),
+        ("Logging", log),
+        ("NodeID", json!(node.record.id)),
+        ("NodeMeta", json!(settings.identity.meta)),
+        ("NodeName", json!(node.record.name.as_str())),
+        ("PidFile", path_text(settings.pid_file.as_ref())),
+        ("PrimaryDatacenter", json!(settings.primary_datacenter.as_str())),
+        ("Revision", json!(version::REVISION)),
+        ("SegmentName", json!("")),
+        ("SkipLeaveOnInt", json!(!settings.leaving.on_interrupt)),
+        ("Telemetry", telemetry_fields(&settings.telemetry)),
+        ("Version", json!(version::CONSUL)),
+        ("VersionPrerelease", json!("")),
+    ]
+}
+
+fn telemetry_fields(telemetry: &TelemetrySettings) -> Value {
+    let prefixes = |is_allowed| {
+        let rules = telemetry.filter.iter().filter(move |(_, allows)| *allows == is_allowed);
+        rules.map(|(prefix, _)| prefix).collect::<Vec<_>>()
+    };
+    let mut fields = json!({
+        "AllowedPrefixes": prefixes(true),
+        "BlockedPrefixes": prefixes(false),
+        "DisableHostname": telemetry.host_name.is_none(),
+        "DogstatsdAddr": "",
+        "DogstatsdTags": [],
+        "FilterDefault": telemetry.filter_default,
+        "MetricsPrefix": telemetry.prefix,
+        "PrometheusRetentionTime": go_duration(telemetry.prometheus_retention.unwrap_or_default()),
+        "StatsdAddr": "",
+        "StatsiteAddr": "",
+    });
+    for sink in &telemetry.sinks {
+        let name = match &sink.protocol {
+            SinkProtocol::Statsd => "StatsdAddr",
+            SinkProtocol::Statsite => "StatsiteAddr",
+            SinkProtocol::Dogstatsd(tags) => {
+                fields["DogstatsdTags"] = json!(tags);
+                "DogstatsdAddr"
+            }
+        };
+        fields[name] = json!(sink.address);
+    }
+    fields
+}
+
+fn address_fields(node: &RunningNode, settings: &Settings) -> DebugFields {
+    let (network, advertised, served) = (&settings.network, &node.parts.advertised, &node.parts.served);
+    // As in Consul, these show the configured port on a node that does not listen on it.
+    let rpc_port = advertised.rpc.unwrap_or(network.rpc).port();
+    let wan_port = advertised.wan.or(network.wan).map(|wan| wan.port());
+    let url = |ip, port| format!("tcp://{}", SocketAddr::new(ip, port));
+    vec![
+        ("AdvertiseAddrLAN", json!(network.advertise)),
+        ("AdvertiseAddrWAN", json!(network.advertise_wan)),
+        ("BindAddr", json!(network.rpc.ip())),
+        ("ClientAddrs", json!(network.client)),
+        ("DNSAddrs", json!([address_urls(&served.dns, "tcp"), address_urls(&served.dns, "udp")].concat())),
+        ("DNSPort", json!(first_port(&served.dns))),
+        ("GRPCAddrs", json!([])),
+        ("GRPCPort", json!(-1)),
+        ("HTTPAddrs", json!(http_urls(&served.http, &network.http_sockets))),
+        ("HTTPPort", json!(first_port(&served.http))),
+        ("HTTPSAddrs", json!(http_urls(&served.https, &network.https_sockets))),
+        ("HTTPSPort", json!(first_port(&served.https))),
+        ("RPCAdvertiseAddr", json!(url(network.advertise, rpc_port))),
+        ("RPCBindAddr", json!(url(network.rpc.ip(), rpc_port))),
+        ("SerfAdvertiseAddrLAN", json!(url(network.advertise, advertised.lan.port()))),
+        ("SerfAdvertiseAddrWAN", json!(wan_port.map(|port| url(network.advertise_wan, port)))),
+        ("SerfBindAddrLAN", json!(url(network.lan.ip(), advertised.lan.port()))),
+        ("SerfBindAddrWAN", json!(network.wan.zip(wan_port).map(|(wan, port)| url(wan.ip(), port)))),
+        ("SerfPortLAN", json!(advertised.lan.port())),
+        ("SerfPortWAN", json!(advertised.wan.map_or(-1, |wan| i32::from(wan.port())))),
+        ("ServerPort", json!(advertised.rpc.map_or(-1, |rpc| i32::from(rpc.port())))),
+        ("TaggedAddresses", json!(network.tagged_addresses)),
+        ("TranslateWANAddrs", json!(settings.cluster.translate_wan_addrs)),
+    ]
+}
+
+fn cluster_fields(settings: &Settings) -> DebugFields {
+    let (cluster, raft, autopilot) = (&settings.cluster, &settings.raft, &settings.autopilot);
+    // The arguments of a cloud auto-join entry may be credentials.
+    let addresses =
+        |all: &[String]| all.iter().map(|it| if it.contains('=') { "hidden" } else { it.as_str() }).collect::<Value>();
+    vec![
+        ("AutopilotCleanupDeadServers", json!(autopilot.cleanup_dead_servers)),
+        ("AutopilotLastContactThreshold", json!(go_duration(autopilot.last_contact_threshold))),
+        ("AutopilotMaxTrailingLogs", json!(autopilot.max_trailing_logs)),
+        ("AutopilotMinQuorum", json!(autopilot.min_quorum)),
+        ("AutopilotServerStabilizationTime", json!(go_duration(autopilot.server_stabilization_time))),
+        ("Bootstrap", json!(cluster.bootstraps_alone() && !settings.is_dev)),
+        ("BootstrapExpect", json!(cluster.bootstrap_expect())),
+        ("DisableCoordinates", json!(!cluster.measures_distances)),
+        ("NonVotingServer", json!(matches!(cluster.role, NodeRole::Server { votes: false, .. }))),
+        ("RPCHoldTimeout", json!(go_duration(raft.rpc_hold_timeout))),
+        ("RaftProtocol", json!(3)),
+        ("RaftSnapshotInterval", json!(go_duration(raft.snapshot_interval))),
+        ("RaftSnapshotThreshold", json!(raft.snapshot_threshold)),
+        ("RaftTrailingLogs", json!(raft.trailing_logs)),
+        ("ReconnectTimeoutLAN", json!(go_duration(cluster.lan.reconnect_timeout))),
+        ("ReconnectTimeoutWAN", json!(go_duration(cluster.wan.reconnect_timeout))),
+        ("RejoinAfterLeave", json!(cluster.lan.rejoin_after_leave)),
+        ("RetryJoinIntervalLAN", json!(go_duration(cluster.lan.retry_interval))),
+        ("RetryJoinIntervalWAN", json!(go_duration(cluster.wan.retry_interval))),
+        ("RetryJoinLAN", addresses(&cluster.lan.retry_join)),
+        ("RetryJoinMaxAttemptsLAN", json!(cluster.lan.retry_max.unwrap_or(0))),
+        ("RetryJoinMaxAttemptsWAN", json!(cluster.wan.retry_max.unwrap_or(0))),
+        ("RetryJoinWAN", addresses(&cluster.wan.retry_join)),
+        ("ServerMode", json!(cluster.is_server())),
+        ("StartJoinAddrsLAN", addresses(&cluster.lan.start_join)),
+        ("StartJoinAddrsWAN", addresses(&cluster.wan.start_join)),
+    ]
+}
+
+fn security_fields(settings: &Settings) -> DebugFields {
+    let (acl, tls, stage) = (&settings.acl, &settings.tls, settings.cluster.encryption_stage);
+    let files = tls.files.as_ref().or(tls.https_files.as_ref()).cloned().unwrap_or_default();
+    vec![
+        ("ACLDatacenter", json!(settings.primary_datacenter.as_str())),
+        ("ACLDefaultPolicy", json!(acl.default_policy.as_str())),
+        ("ACLDownPolicy", json!(acl.down_policy.as_str())),
+        ("ACLEnableKeyListPolicy", json!(acl.requires_key_list)),
+        ("ACLEnableTokenPersistence", json!(acl.persists_tokens)),
+        ("ACLTokenReplication", json!(acl.replicates_tokens)),
+        ("ACLTokenTTL", json!(go_duration(acl.token_ttl))),
+        ("ACLsEnabled", json!(acl.enabled)),
+        ("AutoEncryptAllowTLS", json!(tls.issues_certificates)),
+        ("AutoEncryptTLS", json!(tls.awaits_certificate)),
+        ("CAFile", path_text(files.ca_file.as_ref())),
+        ("CAPath", path_text(files.ca_path.as_ref())),
+        ("CertFile", path_text(files.cert_file.as_ref())),
+        ("DisableKeyringFile", json!(!settings.cluster.persists_keyring)),
+        ("EnableAgentTLSForChecks", json!(tls.shows_certificate_to_checks)),
+        ("EncryptVerifyIncoming", json!(stage == EncryptionStage::Enforced)),
+        ("EncryptVerifyOutgoing", json!(stage != EncryptionStage::SendsPlaintext)),
+        ("ServerName", json!(tls.server_name.as_deref().unwrap_or_default())),
+        ("VerifyIncoming", json!(tls.verify_incoming_rpc && tls.verify_incoming_https)),
+        ("VerifyIncomingHTTPS", json!(tls.verify_incoming_https)),
+        ("VerifyIncomingRPC", json!(tls.verify_incoming_rpc)),
+        ("VerifyOutgoing", json!(tls.files.is_some() && !tls.is_optional_for_rpc)),
+        ("VerifyServerHostname", json!(tls.files.is_some() && !tls.accepts_host_names)),
+    ]
+}
+
+fn http_fields(settings: &Settings) -> DebugFields {
+    let (api, entry) = (&settings.api, &settings.entry);
+    vec![
+        ("DefaultQueryTime", json!(go_duration(api.waits.default))),
+        ("DiscoveryMaxStale", json!(go_duration(entry.discovery_max_stale.unwrap_or_default()))),
+        ("EnableUI", json!(settings.ui_path.is_some())),
+        ("HTTPBlockEndpoints", json!(settings.http.block_endpoints)),
+        ("HTTPMaxConnsPerClient", json!(settings.client_limits.per_client_max.unwrap_or(0))),
+        ("HTTPUseCache", json!(entry.use_cache)),
+        ("KVMaxValueSize", json!(entry.value_bytes_max)),
+        ("MaxQueryTime", json!(go_duration(api.waits.max))),
+        ("SessionTTLMin", json!(go_duration(api.session_ttl_min))),
+        ("TxnMaxReqLen", json!(entry.txn_bytes_max)),
+        ("UIContentPath", json!(settings.ui_path.as_deref().unwrap_or_default())),
+    ]
+}
+
+fn dns_fields(settings: &Settings) -> DebugFields {
+    let (dns, zone, soa) = (&settings.dns, &settings.dns.zone, &settings.dns.zone.soa);
+    vec![
+        ("DNSARecordLimit", json!(zone.a_record_limit)),
+        ("DNSAltDomain", json!(zone.alt_domain.as_ref().map(ToString::to_string).unwrap_or_default())),
+        ("DNSDisableCompression", json!(zone.disable_compression)),
+        ("DNSDomain", json!(zone.domain.to_string())),
+        ("DNSEnableTruncate", json!(zone.enable_truncate)),
+        ("DNSMaxStale", json!(go_duration(dns.max_stale.unwrap_or_default()))),
+        ("DNSNodeMetaTXT", json!(zone.additional_node_meta_txt)),
+        ("DNSNodeTTL", json!(go_duration(Duration::from_secs(zone.node_ttl.into())))),
+        ("DNSOnlyPassing", json!(zone.only_passing)),
+        ("DNSRecursorTimeout", json!(go_duration(dns.recursor_timeout))),
+        ("DNSRecursors", json!(dns.recursors)),
+        ("DNSSOA", json!({"Expire": soa.expire, "Minttl": soa.min_ttl, "Refresh": soa.refresh, "Retry": soa.retry})),
+        ("DNSUDPAnswerLimit", json!(zone.udp_answer_limit)),
+    ]
+}
+
+pub(super) fn go_duration(span: Duration) -> String {
+    GoDuration::from(span).to_string()
+}
+
+fn path_text(path: Option<&PathBuf>) -> Value {
+    json!(path.map(|path| path.to_string_lossy()).unwrap_or_default())
+}
+
+fn address_urls(addresses: &[SocketAddr], scheme: &str) -> Vec<String> {
+    addresses.iter().map(|address| format!("{scheme}://{address}")).collect()
+}
+
+fn http_urls(addresses: &[SocketAddr], sockets: &[PathBuf]) -> Vec<String> {
+    let sockets = sockets.iter().map(|path| format!("unix://{}", path.display()));
+    sockets.chain(address_urls(addresses, "tcp")).collect()
+}
+
+/// Returns the port shared by all addresses, or -1 if the interface is disabled.
+pub(super) fn first_port(addresses: &[SocketAddr]) -> i32 {
+    addresses.first().map_or(-1, |address| i32::from(address.port()))
+}
