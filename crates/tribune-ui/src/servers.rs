@@ -167,16 +167,20 @@ async fn log(visit: &PageRequest) -> Markup {
     html! { @if !log_level.is_empty() { (panel("Log", html! {}, body)) } }
 }
 
+/// Lists the keys of the LAN pool. The WAN entry only repeats them.
 fn gossip_keys(pools: &[KeyringPool]) -> Markup {
-    let rows: Vec<_> =
-        pools.iter().flat_map(|pool| pool.keys.iter().map(move |(key, count)| (pool, key, count))).collect();
+    let rows: Vec<_> = pools
+        .iter()
+        .filter(|pool| !pool.wan)
+        .flat_map(|pool| pool.keys.iter().map(move |(key, count)| (pool, key, count)))
+        .collect();
     let table = html! {
         table.list {
             thead { tr { th { "Key" } th { "Pool" } th { "Installed on" } } }
             tbody { @for (pool, key, count) in &rows { tr {
                 // A short prefix identifies a key without disclosing it.
                 td { code { (key.chars().take(6).collect::<String>()) "…" } @if pool.primary_keys.contains_key(*key) { " " span.tag { "primary" } } }
-                td { @if pool.wan { "WAN" } @else { (pool.datacenter) } }
+                td { (pool.datacenter) }
                 td { (count) " of " (counted(pool.num_nodes, "node", "nodes")) }
             } } }
         }

@@ -88,8 +88,12 @@ fn tls_and_gossip_encryption_are_enabled_host_by_host() {
         }
     });
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.log_tails());
-    let keys = cluster.send_until_ok(0, &Request::new("GET", "/v1/operator/keyring")).unwrap().json().unwrap();
-    assert_eq!(keys[0]["Keys"][GOSSIP_KEY], certificates.len());
+    for (query, wan_flags) in [("", &[true, false][..]), ("?local-only=true", &[false])] {
+        let request = Request::new("GET", &format!("/v1/operator/keyring{query}"));
+        let pools: Vec<Value> = serde_json::from_slice(&cluster.send_until_ok(0, &request).unwrap().body).unwrap();
+        assert_eq!(pools.iter().map(|pool| pool["WAN"] == true).collect::<Vec<_>>(), wan_flags);
+        assert!(pools.iter().all(|pool| pool["Keys"][GOSSIP_KEY] == certificates.len()), "{pools:?}");
+    }
 }
 
 /// Restarts an agent, and waits until it sees all members and can write.

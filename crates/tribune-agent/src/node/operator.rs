@@ -221,13 +221,15 @@ impl ServerOperations for RunningNode {
         }
     }
 
-    /// Applies only to the LAN pool. Traffic between datacenters uses mTLS and has no keys of its own.
+    /// Applies only to the LAN pool. Traffic between datacenters uses mTLS and has no keys of its own. Clients expect a
+    /// WAN pool with the same keys, so the result is also reported as that.
     async fn run_keyring_command(&self, operation: &KeyringCommand) -> Result<Vec<KeyringPool>, OperationError> {
         let datacenter = self.settings.load().datacenter.to_string();
         match (apply_keyring_command(&self.parts.lan_pool, operation).await, operation) {
             // A partial listing reports the unresponsive members along with the keys of the others.
             (Ok(report), _) | (Err(KeyringError::Partial { report, .. }), KeyringCommand::List) => {
-                Ok(vec![pool_keys(datacenter, report)])
+                let lan = pool_keys(datacenter, report);
+                Ok(vec![KeyringPool { wan: true, ..lan.clone() }, lan])
             }
             (Err(KeyringError::NotEncrypted), _) => {
                 let why = "Keyring is empty (encryption not enabled)".to_owned();

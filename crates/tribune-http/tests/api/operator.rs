@@ -317,7 +317,7 @@ async fn keys_are_listed_and_changed() {
     let (node, others) = start().await;
     let path = "/v1/operator/keyring";
     assert_eq!(
-        node.get(&format!("{path}?relay-factor=3&local-only=true")).await.json()[0],
+        node.get(&format!("{path}?relay-factor=3&local-only=false")).await.json()[0],
         json!({"WAN": true, "Datacenter": "dc1", "Segment": "", "Keys": {"a2V5": 2}, "PrimaryKeys": {},
                "NumNodes": 2})
     );

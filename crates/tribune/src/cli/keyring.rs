@@ -33,7 +33,7 @@ pub(super) struct KeyringArguments {
     /// Accepted for compatibility (0 to 5). Members always respond directly.
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     relay_factor: u8,
-    /// Accepted for compatibility. Only the keys of one datacenter are ever listed.
+    /// Omits the WAN entry, which repeats the keys of the datacenter for compatibility.
     #[arg(long)]
     local_only: bool,
     /// Datacenter whose keys to manage. Defaults to the agent's.

@@ -27,8 +27,9 @@ pub(super) fn routes() -> Router<Guarded<ServerContext>> {
 }
 
 async fn list_keys(context: Authorized<ServerContext>, query: Query) -> Result<JsonBody, Error> {
-    is_local_only(&query)?;
-    let pools = context.server.run_keyring_command(&KeyringCommand::List).await?;
+    let omits_wan = is_local_only(&query)?;
+    let mut pools = context.server.run_keyring_command(&KeyringCommand::List).await?;
+    pools.retain(|pool| !(omits_wan && pool.wan));
     Ok(json::list_to_vec(pools, query.layout)?.into())
 }
 
@@ -55,8 +56,7 @@ async fn change_keyring(
     Ok(headers)
 }
 
-/// Parses `?local-only` and validates `?relay-factor`. Neither has an effect, because only this datacenter's pool has
-/// keys and no member relays responses.
+/// Parses `?local-only` and validates `?relay-factor`, which has no effect because no member relays responses.
 fn is_local_only(query: &Query) -> Result<bool, ApiError> {
     if let Some(text) = query.get_non_empty("relay-factor") {
         check_relay_factor(text)?;
