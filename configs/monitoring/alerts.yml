@@ -1,7 +1,7 @@
 # Prometheus alert rules for Tribune. They expect the job name "tribune" and the target labels "dc" and "role" from
 # docs/operations/monitoring.md, which also says how to respond to each alert.
 #
-# consul_autopilot_healthy is NaN except on the leader, so "consul_autopilot_healthy >= 0" selects the leader.
+# consul_autopilot_failure_tolerance is NaN except on the leader, so comparing it with ">= 0" selects the leader.
 groups:
   - name: tribune-availability
     rules:
@@ -114,7 +114,7 @@ groups:
       - alert: TribuneACLReplicationFailing
         expr: |
           consul_leader_replication_acl_tokens_status{job="tribune"} == 0
-          and consul_autopilot_healthy{job="tribune"} >= 0
+          and consul_autopilot_failure_tolerance{job="tribune"} >= 0
         for: 5m
         labels:
           severity: warning

@@ -295,6 +295,7 @@ impl RunningNode {
         metrics::gauge!("state.services").set(view.services().count() as f64);
         let instances: usize = view.services().map(|service| service.instance_count()).sum();
         metrics::gauge!("state.service_instances").set(instances as f64);
+        metrics::gauge!("state.kv_entries").set(state.key_count() as f64);
         let cluster = server.replica.cluster();
         metrics::gauge!("raft.last_index").set(cluster.last_log.0 as f64);
         metrics::gauge!("raft.applied_index").set(cluster.applied.0 as f64);
@@ -304,9 +305,10 @@ impl RunningNode {
             let timed = view.sessions().filter(|session| session.value.ttl.is_some()).count();
             metrics::gauge!("session_ttl.active").set(timed as f64);
         }
-        // Only the leader knows the health of the servers.
+        // Only the leader knows the health of the servers, but a datacenter without one is unhealthy.
         let (healthy, tolerance) = match server.health_report.load_full() {
             Some(report) => (f64::from(u8::from(report.healthy)), report.failure_tolerance as f64),
+            None if !server.replica.leader_status().known_leader => (0.0, f64::NAN),
             None => (f64::NAN, f64::NAN),
         };
         metrics::gauge!("autopilot.healthy").set(healthy);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use metrics::{Counter, Histogram};
 use moka::sync::Cache;
 use tokio::time::{Instant, sleep, timeout};
 use tribune_core::acl::{DefaultPolicy, RefusalCount, Rights, TokenSecret};
@@ -45,13 +46,26 @@ pub struct CatalogAuthorizer {
     /// Permission sets interned by digest, so that responses can be shared without comparing every rule.
     shared: Cache<u64, Arc<Rights>>,
     refusals: DenialCounter,
+    resolve_time: Histogram,
+    cache_hits: Counter,
+    cache_misses: Counter,
 }
 
 impl CatalogAuthorizer {
     /// Creates an authorizer on a catalog that holds the whole state, such as a server's replica.
     pub fn new(catalog: Arc<dyn Catalog>, scope: AccessScope) -> Self {
         let (known, shared) = (Cache::new(TOKENS_MAX), Cache::new(RIGHTS_MAX));
-        Self { catalog, scope, first_token: None, known, shared, refusals: DenialCounter::new() }
+        Self {
+            catalog,
+            scope,
+            first_token: None,
+            known,
+            shared,
+            refusals: DenialCounter::new(),
+            resolve_time: metrics::histogram!("acl.ResolveToken"),
+            cache_hits: metrics::counter!("acl.token.cache_hit"),
+            cache_misses: metrics::counter!("acl.token.cache_miss"),
+        }
     }
 
     /// Makes requests with this token wait until a new datacenter has created it. Clients start together with their
@@ -85,14 +99,23 @@ impl CatalogAuthorizer {
     }
 
     fn look_up(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
+        let begun = Instant::now();
+        let authority = self.find_or_compute(state, secret);
+        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
+        authority
+    }
+
+    fn find_or_compute(&self, state: &State, secret: &TokenSecret) -> Option<Authority> {
         let index = state.index_of(&Topic::Acl);
         let is_valid =
             |token: &TokenAuthority| token.expires.is_none_or(|expires| Timestamp::from(SystemTime::now()) < expires);
         if let Some((at, token)) = self.known.get(secret)
             && at == index
         {
+            self.cache_hits.increment(1);
             return is_valid(&token).then_some(Authority::Token(token));
         }
+        self.cache_misses.increment(1);
         let found = state.authorize(secret, &self.scope, Timestamp::from(SystemTime::now()))?;
         let strict = (self.scope.default == DefaultPolicy::Allow).then(|| {
             self.share_rights(Arc::new(Rights::new(DefaultPolicy::Deny, &found.rights.rules().collect::<Vec<_>>())))

@@ -22,6 +22,8 @@ pub(crate) const FACTS_BYTES_IN_PACKET: usize = 700;
 pub(crate) enum BroadcastEffect {
     /// A member's facts changed.
     FactsChanged(MemberKey),
+    /// The tags of a known member changed.
+    TagsChanged,
     /// Newer facts must be fetched, preferably from the member that announced them.
     FetchFacts { key: MemberKey, from: MemberKey },
     /// Another member holds conflicting facts about this node, with a version at least as high as the local one.
@@ -162,6 +164,9 @@ impl BroadcastStore {
             || (unknown && self.facts.len() >= MEMBERS_MAX)
         {
             return false;
+        }
+        if self.facts.get(&key).is_some_and(|known| known.tags != facts.tags) {
+            self.effects.push(BroadcastEffect::TagsChanged);
         }
         self.facts.insert(key, Arc::new(facts));
         self.announced_versions.remove(&key);

@@ -414,6 +414,9 @@ impl GossipEngine {
     fn apply_broadcast_effect(&mut self, effect: BroadcastEffect, now: Instant) {
         match effect {
             BroadcastEffect::FactsChanged(_) => self.dirty = true,
+            BroadcastEffect::TagsChanged => {
+                metrics::counter!("serf.member.update", "network" => self.shared.network).increment(1);
+            }
             BroadcastEffect::FetchFacts { key, from } => self.fetch_facts_from(from, vec![key]),
             BroadcastEffect::RefuteFacts { version } => self.refute_facts(version),
             BroadcastEffect::DisputeFacts(facts) => self.dispute_facts(*facts),

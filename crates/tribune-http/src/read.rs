@@ -7,6 +7,7 @@ pub(crate) mod datacenter_read;
 pub(crate) mod fair_queue;
 pub(crate) mod federated;
 pub(crate) mod federated_wait;
+pub(crate) mod lookup_counters;
 pub(crate) mod options;
 pub(crate) mod plan;
 pub(crate) mod plan_cache;

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -51,6 +52,8 @@ pub(crate) struct StateMachine {
     pub(crate) history: Option<HistoryFeed>,
     offload: BlockingPool,
     metrics: ApplyMetrics,
+    /// Whether this server is the leader, which selects some metrics.
+    pub(crate) leads: Arc<AtomicBool>,
     /// The state before the last entry. Only retained while a fault is injected.
     before: State,
     /// Faults injected into this server by tests.
@@ -74,6 +77,7 @@ impl StateMachine {
             history: None,
             offload,
             metrics: ApplyMetrics::new(),
+            leads: Arc::default(),
             before: State::default(),
             lapse: Lapse::default(),
         }
@@ -233,7 +237,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.lapse.wait_delay().await;
         let mut effects = BatchEffects::default();
         let mut answers = Vec::new();
-        let mut entry_count = 0_u64;
+        let (begun, mut entry_count) = (Instant::now(), 0_u64);
         if Fault::AppliedOutOfOrder.is_planted() {
             return self.apply_out_of_order(entries).await;
         }
@@ -256,6 +260,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let applied = self.applied.map_or(0, |id| id.index);
         self.metrics.batch_entries.set(entry_count as f64);
         self.metrics.applied_index.set(applied as f64);
+        if !self.leads.load(Ordering::Relaxed) {
+            self.metrics.follower_batch.record(begun.elapsed().as_secs_f64() * 1e3);
+        }
         Ok(())
     }
 
@@ -294,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::AtomicU64;
     use std::time::Duration;
 
     use tribune_core::state::RestoreMark;

@@ -8,7 +8,10 @@ use std::ops::Range;
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-use tribune_integration::{ClusterSettings, DnsProbe, Program, Request, TestCluster, eventually};
+use tribune_integration::{
+    ClusterSettings, DnsProbe, NodeSettings, Program, Request, TestCluster, TestNode, eventually,
+    long_election_timeout, merge_json, skip,
+};
 
 use super::LIMIT;
 
@@ -118,6 +121,46 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
         Ok(missing_metrics(&after_failure, &none, &offered(&cluster, clients.clone())).is_empty())
     })
     .unwrap();
+}
+
+#[test]
+fn tokens_keys_lookups_and_a_lost_leader_are_measured() {
+    if Program::under_test().is_consul() {
+        return skip("1.8.7 lacks some of these");
+    }
+    let mut configuration = NodeSettings::with_access_control().configuration;
+    configuration["telemetry"] = json!({"prometheus_retention_time": "10m", "disable_hostname": true});
+    merge_json(&mut configuration, &long_election_timeout());
+    let settings = ClusterSettings { servers: 2, clients: 1, configuration, ..ClusterSettings::default() };
+    let mut cluster = TestCluster::start_with(settings).unwrap();
+    let ((leader, followers), client) = (cluster.roles().unwrap(), cluster.clients().start);
+    let wait_for = |node: &TestNode, lines: &[&str]| {
+        let mut text = String::new();
+        let found = eventually("the metrics are there", LIMIT, || {
+            text = node.get("/v1/agent/metrics?format=prometheus")?.text();
+            Ok(lines.iter().all(|line| text.contains(&format!("\n{line}"))))
+        });
+        assert!(found.is_ok(), "{lines:?} are not all in:\n{text}");
+    };
+    cluster.write("only", "key").unwrap();
+    cluster.node(leader).token("reader", "node_prefix \"\" { policy = \"read\" }").unwrap();
+    for service in ["none", "none", "consul"] {
+        cluster.node(leader).json(&format!("/v1/catalog/service/{service}")).unwrap();
+    }
+    let resolution = ["consul_acl_ResolveToken_count ", "consul_acl_token_cache_hit ", "consul_acl_token_cache_miss "];
+    wait_for(cluster.node(client), &resolution);
+    wait_for(cluster.node(client), &["consul_serf_member_update{"]);
+    wait_for(cluster.node(leader), &resolution);
+    let counts = [
+        "consul_acl_token_upsert_count ",
+        "consul_acl_policy_upsert_count ",
+        "consul_catalog_service_not_found{service=\"none\"} 2\n",
+        "consul_catalog_service_query{service=\"consul\"} 1\n",
+    ];
+    wait_for(cluster.node(leader), &counts);
+    cluster.node(followers[0]).json("/v1/kv/only?consistent").unwrap();
+    cluster.kill(leader).unwrap();
+    wait_for(cluster.node(followers[0]), &["consul_autopilot_healthy 0\n", "consul_state_kv_entries 1\n"]);
 }
 
 /// Sends all requests to one agent and queries its DNS server.

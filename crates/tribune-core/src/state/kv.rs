@@ -170,6 +170,13 @@ impl StateChange<'_> {
     }
 }
 
+impl super::State {
+    /// The number of keys.
+    pub fn key_count(&self) -> usize {
+        self.keys.entries.len()
+    }
+}
+
 impl<'a> View<'a> {
     /// The entry of a key.
     pub fn kv_entry(self, key: &KvKey) -> Option<&'a Versioned<KvEntry>> {

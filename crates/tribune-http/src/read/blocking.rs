@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::limits::RENDERED_BYTES_MAX;
 use crate::read::cacheable_query::CacheableQuery;
 use crate::read::content_index::IndexClock;
+use crate::read::lookup_counters::LookupLabels;
 use crate::read::options::{EffectiveReadOptions, WaitJitter};
 use crate::read::rendering_pool::{RenderingClient, RenderingPool};
 use crate::read::response_cache::{
@@ -101,6 +102,7 @@ pub(crate) struct DatacenterContext {
     pub(crate) summary_cache: SummaryCache,
     pub(crate) jitter: WaitJitter,
     pub(crate) index_clock: IndexClock,
+    pub(crate) lookup_labels: LookupLabels,
     reads: Counter,
     /// Number of waiting blocking queries.
     waiting: Gauge,
@@ -128,6 +130,7 @@ impl DatacenterContext {
             summary_cache: SummaryCache::default(),
             jitter,
             index_clock: IndexClock::default(),
+            lookup_labels: LookupLabels::default(),
             reads: metrics::counter!("rpc.query"),
             waiting: metrics::gauge!("rpc.queries_blocking"),
         }
@@ -220,6 +223,9 @@ impl DatacenterContext {
         let shared = self.find_or_render(entry, query, read_options, state, &mut caller, render).await?;
         if shared.is_cache_hit {
             query.note_cached_access(&caller);
+        }
+        if let Some(counters) = &query.counters {
+            counters.record(&shared.answer.json.plain);
         }
         let has_new_data = shared.answer.index > known && !shared.answer.was_current_at(known);
         if known == Index(0) || has_new_data || shared.rights_index > known {

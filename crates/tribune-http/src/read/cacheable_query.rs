@@ -3,11 +3,13 @@
 //! same index.
 
 use std::fmt::Write;
+use std::sync::Arc;
 
 use tribune_core::acl::{Access, Permission, PermissionDenied, Resource};
 use tribune_core::{Authority, FoldedName, State, Topic, WatchedTopics};
 
 use crate::limits::RENDERED_INLINE_BYTES_MAX;
+use crate::read::lookup_counters::LookupCounters;
 
 /// A query whose response can be cached.
 #[derive(Debug, Clone)]
@@ -20,6 +22,8 @@ pub(crate) struct CacheableQuery {
     pub(crate) needed: Option<Permission>,
     /// Whether rendering is slow regardless of the response size, and so always runs in the pool.
     pub(crate) is_slow: bool,
+    /// Set if the query lists the instances of a service.
+    pub(crate) counters: Option<Arc<LookupCounters>>,
 }
 
 impl CacheableQuery {
@@ -27,7 +31,14 @@ impl CacheableQuery {
     pub(crate) fn new(route: &str, subject: &str, topic: Topic) -> Self {
         let mut key = String::with_capacity(route.len() + subject.len() + 16);
         key.push_str(route);
-        let mut query = Self { key, topics: WatchedTopics::new(topic), covered_by: None, needed: None, is_slow: false };
+        let mut query = Self {
+            key,
+            topics: WatchedTopics::new(topic),
+            covered_by: None,
+            needed: None,
+            is_slow: false,
+            counters: None,
+        };
         query.add_parameter("", subject);
         query
     }

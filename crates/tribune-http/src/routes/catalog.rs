@@ -140,10 +140,11 @@ async fn list_instances(name: PathTail, read: DatacenterRead, in_mesh: bool) -> 
     let selection = ListSelection::new(&read).with_tags(&read).with_near(&read).with_mesh(in_mesh);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/catalog/connect/" } else { "/v1/catalog/service/" };
-    let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
     if !in_mesh && let Some(scope) = FederatedScope::of(&read)? {
         return list_federated_instances(&read, scope, InstanceForm::Catalog, name, selection, query).await;
     }
+    query.counters = (!in_mesh).then(|| read.dc.lookup_labels.catalog_counters(&name));
     let datacenter = read.dc.config.name.clone();
     read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<CatalogServiceJson<'_>>()?;

@@ -41,10 +41,11 @@ fn respond_with_health(
     let selection = selection.with_mesh(in_mesh);
     let addresses = read.query.addresses();
     let route = if in_mesh { "/v1/health/connect/" } else { "/v1/health/service/" };
-    let query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
+    let mut query = selection.to_query(route, name.as_str(), selection.topic_of(&name));
     if !in_mesh && let Some(scope) = FederatedScope::of(read)? {
         return Ok(list_federated_instances(read, scope, InstanceForm::Health, name, selection, query));
     }
+    query.counters = (!in_mesh).then(|| read.dc.lookup_labels.health_counters(&name));
     let datacenter = read.dc.config.name.clone();
     Ok(read.respond_with_plan(query, move |view, layout| {
         let filter = selection.compile_filter::<HealthEntryJson<'_>>()?;

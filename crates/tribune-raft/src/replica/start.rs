@@ -81,7 +81,7 @@ impl Replica {
         let mut machine = StateMachine::new(snapshots.clone(), hashes.clone(), offload);
         let history = HistoryConfig { directory: history, ..config.history.clone() };
         let history = HistoryFeed::open(history, machine.published.clone(), offload).await.map_err(consensus_error)?;
-        machine.history = Some(history.clone());
+        (machine.history, machine.leads) = (Some(history.clone()), log.leads());
         let (published, watches, lapse) = (machine.published.clone(), machine.watches.clone(), machine.lapse.clone());
         let (applied_term, applied) = (machine.applied_term.subscribe(), machine.applied_index.subscribe());
         let id = consensus_id(&config.server.id);

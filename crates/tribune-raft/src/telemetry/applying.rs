@@ -12,6 +12,8 @@ pub(crate) struct ApplyMetrics {
     pub(crate) applied_index: Gauge,
     /// Number of entries in the last applied batch.
     pub(crate) batch_entries: Gauge,
+    /// Time to apply a batch on a follower.
+    pub(crate) follower_batch: Histogram,
     command: Histogram,
     by_operation: BTreeMap<Operation, Histogram>,
 }
@@ -24,6 +26,7 @@ impl ApplyMetrics {
         Self {
             applied_index: gauge!("raft.applied_index"),
             batch_entries: gauge!("raft.commitNumLogs"),
+            follower_batch: histogram!("raft.rpc.appendEntries.processLogs"),
             command: histogram!("raft.fsm.apply"),
             by_operation: BTreeMap::new(),
         }

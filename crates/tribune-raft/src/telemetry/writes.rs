@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use metrics::{Counter, Histogram, counter, histogram};
 use tribune_core::Command;
+use tribune_core::acl::{AclChange, AclKey};
 
 use crate::types::LogProposal;
 
@@ -51,8 +52,8 @@ impl WriteMetrics {
             Command::Session(_) => &self.session,
             Command::Transaction(_) => &self.transaction,
             Command::PutQuery { .. } | Command::DeleteQuery(_) => &self.query,
-            Command::Acl(_)
-            | Command::SetAutopilot { .. }
+            Command::Acl(change) => &acl_write_time(change)?,
+            Command::SetAutopilot { .. }
             | Command::PutCoordinates(_)
             | Command::RaiseFeatureLevel(_)
             | Command::SetDatacenterLink { .. }
@@ -68,6 +69,28 @@ impl WriteMetrics {
         self.entries.increment(1);
         TimedWrite { begun: Instant::now(), time: self.commit_time.clone() }
     }
+}
+
+/// Returns the timer for a client's write or deletion of an ACL object. These are rare, so no handles are kept.
+fn acl_write_time(change: &AclChange) -> Option<Histogram> {
+    let (key, is_deletion) = match change {
+        AclChange::Put { object, .. } => (object.key(), false),
+        AclChange::Remove(keys) => (keys.first()?.clone(), true),
+        _ => return None,
+    };
+    Some(match (key, is_deletion) {
+        (AclKey::Token(_), false) => histogram!("acl.token.upsert"),
+        (AclKey::Token(_), true) => histogram!("acl.token.delete"),
+        (AclKey::Policy(_), false) => histogram!("acl.policy.upsert"),
+        (AclKey::Policy(_), true) => histogram!("acl.policy.delete"),
+        (AclKey::Role(_), false) => histogram!("acl.role.upsert"),
+        (AclKey::Role(_), true) => histogram!("acl.role.delete"),
+        (AclKey::AuthMethod(_), false) => histogram!("acl.authmethod.upsert"),
+        (AclKey::AuthMethod(_), true) => histogram!("acl.authmethod.delete"),
+        (AclKey::BindingRule(_), false) => histogram!("acl.bindingrule.upsert"),
+        (AclKey::BindingRule(_), true) => histogram!("acl.bindingrule.delete"),
+        (AclKey::Admission(_), _) => return None,
+    })
 }
 
 impl TimedWrite {

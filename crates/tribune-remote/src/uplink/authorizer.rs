@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use metrics::{Counter, Histogram};
 use moka::ops::compute::Op;
 use moka::sync::Cache;
 use parking_lot::Mutex;
@@ -87,6 +88,9 @@ pub(crate) struct UplinkAuthorizer {
     config: UplinkAuthorizerConfig,
     refreshes: Mutex<JoinSet<()>>,
     outage_log: Mutex<LogThrottle<Instant>>,
+    resolve_time: Histogram,
+    cache_hits: Counter,
+    cache_misses: Counter,
 }
 
 /// The cache of tokens resolved by servers.
@@ -169,6 +173,9 @@ impl UplinkAuthorizer {
             config,
             refreshes: Mutex::default(),
             outage_log: Mutex::new(LogThrottle::per_minute(OUTAGE_LINES_MAX)),
+            resolve_time: metrics::histogram!("acl.ResolveToken"),
+            cache_hits: metrics::counter!("acl.token.cache_hit"),
+            cache_misses: metrics::counter!("acl.token.cache_miss"),
         }
     }
 
@@ -247,6 +254,7 @@ impl Authorizer for UplinkAuthorizer {
     }
 
     fn cached(&self, secret: &TokenSecret) -> Option<Authority> {
+        let begun = Instant::now();
         let known = self.servers.known.get(secret).filter(KnownAuthority::is_valid)?;
         if known.asked.elapsed() >= self.config.token_ttl {
             if self.config.down_policy != DownPolicy::AsyncCache {
@@ -254,6 +262,8 @@ impl Authorizer for UplinkAuthorizer {
             }
             self.refresh(secret, &known);
         }
+        self.cache_hits.increment(1);
+        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
         Some(known.authority)
     }
 
@@ -275,7 +285,11 @@ impl Authorizer for UplinkAuthorizer {
         let extends_cache = matches!(self.config.down_policy, DownPolicy::ExtendCache | DownPolicy::AsyncCache);
         let has_fallback = extends_cache && self.servers.known.contains_key(secret);
         let hold = if has_fallback { HoldPolicy::Never } else { HoldPolicy::WhilePaused };
-        let why = match self.servers.resolve(secret, hold).await {
+        self.cache_misses.increment(1);
+        let begun = Instant::now();
+        let resolved = self.servers.resolve(secret, hold).await;
+        self.resolve_time.record(begun.elapsed().as_secs_f64() * 1e3);
+        let why = match resolved {
             Err(AuthorizeError::Call(error)) => error.reason().to_owned(),
             decided => return decided,
         };
