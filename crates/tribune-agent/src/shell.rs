@@ -1,4 +1,6 @@
-//! Builds the argument list of a program given on the command line or in the configuration.
+//! Programs given on the command line or in the configuration: their argument lists and their processes.
+
+pub use tribune_local::OwnedChild;
 
 /// With `with_shell`, joins the arguments into one command line for `$SHELL`.
 pub fn words(words: &[String], with_shell: bool) -> Vec<String> {

@@ -26,6 +26,7 @@ mod registry;
 
 mod store;
 
+mod owned_child;
 mod program;
 
 mod probe;
@@ -47,6 +48,7 @@ pub use agent_state::AgentStats;
 pub use alert::AlertConfig;
 pub use config::{CheckSettings, Config, FileDefinitions, ScriptPolicy, StoreLocation};
 pub use error::Error;
+pub use owned_child::OwnedChild;
 pub use probe::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 pub use program::run_program;
 pub use snapshot::{AgentSnapshot, RegisteredCheck, RegisteredService, RegistrationOrigin};

@@ -5,12 +5,12 @@ use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::process::{ChildStdin, Command};
 use tokio::time::timeout;
+
+use crate::owned_child::OwnedChild;
 
 /// Maximum time to read output after the process exits. An orphaned child may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,15 +24,13 @@ pub async fn run_program(
 ) -> io::Result<(ExitStatus, String)> {
     let (output, writer) = io::pipe()?;
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
-    command.stdin(stdin).stdout(writer.try_clone()?).stderr(writer).process_group(0).kill_on_drop(true);
-    let mut child = command.spawn()?;
-    // Close our write ends, or the pipe never reaches EOF.
-    drop(command);
+    command.stdin(stdin).stdout(writer.try_clone()?).stderr(writer);
+    // This consumes the command and with it our write ends, without which the pipe would never reach EOF.
+    let mut child = OwnedChild::spawn(command)?;
     let output = pipe::Receiver::from_owned_fd(output.into())?;
-    let mut group = ProcessGroup { leader: child.id().and_then(|id| i32::try_from(id).ok()) };
     let mut tail = OutputTail::new(output_bytes_max);
     let ended = {
-        let writing = write_input(child.stdin.take(), input);
+        let writing = write_input(child.take_stdin(), input);
         let mut exchange = std::pin::pin!(async { tokio::join!(writing, read_output(output, &mut tail)) });
         tokio::select! {
             ended = child.wait() => {
@@ -43,7 +41,7 @@ pub async fn run_program(
             _ = &mut exchange => child.wait().await,
         }
     };
-    group.leader = None;
+    child.release();
     Ok((ended?, tail.into_text()))
 }
 
@@ -51,20 +49,6 @@ pub async fn run_program(
 async fn write_input(stdin: Option<ChildStdin>, input: &[u8]) {
     if let Some(mut stdin) = stdin {
         let _ = stdin.write_all(input).await;
-    }
-}
-
-/// A guard that kills the whole process group if dropped before the leader exits.
-struct ProcessGroup {
-    leader: Option<i32>,
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(leader) = self.leader {
-            // Fails if the group has already exited, which is fine.
-            let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);
-        }
     }
 }
 

@@ -12,6 +12,7 @@ mod battery;
 mod blocking;
 mod certificates;
 mod chaos;
+mod children;
 mod clients;
 mod cluster;
 mod crash;

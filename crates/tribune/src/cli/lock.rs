@@ -2,6 +2,7 @@
 
 mod child;
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use nix::sys::signal::Signal;
 use tribune_client::agent;
 use tribune_client::lock::{DistributedLock, LockSettings};
 
-use self::child::ChildProcess;
+use self::child::{reads_terminal, start_child};
 use super::connection::{ScopeArguments, block_on};
 use super::output::CommandResult;
 use crate::signals::HandledSignals;
@@ -82,7 +83,7 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
         }
     }
     block_on(async {
-        let mut stop = HandledSignals::listen(&[Signal::SIGINT, Signal::SIGTERM])?;
+        let mut stop = HandledSignals::for_termination()?;
         arguments.print_verbose(&format!("Setting up lock at path: {prefix}/.lock"));
         let lock = DistributedLock::prepare(client, settings);
         let mut lock = lock.await.map_err(|error| anyhow!("Lock setup failed: {error}"))?;
@@ -91,6 +92,10 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
             // Anything that cannot be cleaned up now expires later.
             let _ = lock.stop_waiting().await;
             return Err(error);
+        }
+        if !reads_terminal(arguments.pass_stdin) {
+            // Ctrl-Z would suspend the renewal of the lock but not the program. The handler outlasts its listener.
+            HandledSignals::listen(&[Signal::SIGTSTP])?;
         }
         arguments.print_verbose(&format!("Starting handler '{}'", words.join(" ")));
         let failed = run_program(arguments, &mut lock, words, &mut stop).await;
@@ -103,9 +108,15 @@ pub(super) fn run(arguments: &LockArguments) -> CommandResult {
 impl LockArguments {
     fn print_verbose(&self, text: &str) {
         if self.verbose {
-            eprintln!("{text}");
+            report(text);
         }
     }
+}
+
+/// Prints to standard error. Unlike `eprintln!`, this does not panic once the terminal is closed, when the program must
+/// still be stopped and the lock released.
+fn report(text: &str) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Waits for the lock until the timeout or a signal.
@@ -135,33 +146,29 @@ async fn run_program(
     words: &[String],
     stop: &mut HandledSignals,
 ) -> bool {
-    let mut child = match ChildProcess::start(words, arguments.shell, arguments.pass_stdin) {
+    let mut child = match start_child(words, arguments.shell, arguments.pass_stdin) {
         Ok(child) => child,
         Err(error) => {
-            eprintln!("Error starting handler: {error}");
+            report(&format!("Error starting handler: {error}"));
             return true;
         }
     };
     let (why, is_lost) = tokio::select! {
         biased;
-        well = child.wait_for_success() => {
+        status = child.wait() => {
+            child.release();
             arguments.print_verbose("Child terminated, releasing lock");
-            return !well;
+            return !status.is_ok_and(|status| status.success());
         }
         why = lock.wait_until_lost() => (format!("Lock lost, killing child: {why}"), true),
         _ = stop.next() => ("Shutdown triggered, killing child".to_owned(), false),
     };
-    eprintln!("{why}");
-    stop_child(arguments, &mut child).await;
-    is_lost
-}
-
-async fn stop_child(arguments: &LockArguments, child: &mut ChildProcess) {
-    arguments.print_verbose(&format!("Terminating child pid {}", child.id()));
-    if !child.terminate().await {
+    report(&why);
+    arguments.print_verbose(&format!("Terminating child pid {}", child.id().unwrap_or_default()));
+    if !child.stop().await {
         arguments.print_verbose("Child did not exit after grace period, killing");
-        child.kill().await;
     }
+    is_lost
 }
 
 fn parse_timeout(text: Option<&str>) -> anyhow::Result<Option<Duration>> {

@@ -13,6 +13,7 @@ use tribune_core::parse_bool;
 use self::handler::ChildCommand;
 use super::connection::{ScopeArguments, block_on};
 use super::output::{CommandResult, indent_json, request_failed, succeed_with};
+use crate::signals::HandledSignals;
 
 /// Error prefix for a failed query.
 const QUERY_FAILED: &str = "Error querying Consul agent";
@@ -74,12 +75,7 @@ pub(super) fn run(arguments: &WatchArguments) -> CommandResult {
         return succeed_with(indent_json(&format.format_answer(answer.get())?));
     };
     let client = arguments.scope.connection.build_client()?;
-    block_on(async {
-        tokio::select! {
-            ended = run_on_changes(&client, arguments.scope.apply_to(question), format, &handler) => ended,
-            stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
-        }
-    })
+    block_on(run_on_changes(&client, arguments.scope.apply_to(question), format, &handler))
 }
 
 impl SubjectArguments {
@@ -103,24 +99,33 @@ impl SubjectArguments {
     }
 }
 
-/// Runs the program on every change. Fails if the first query fails, and retries later failures.
+/// Runs the program on every change, until a signal. Fails if the first query fails, and retries later failures.
 async fn run_on_changes(
     client: &Client,
     question: RawQuery,
     mut format: WatchFormat,
     handler: &ChildCommand,
 ) -> CommandResult {
+    let mut stop = HandledSignals::for_termination()?;
     let mut changes = client.watch(question);
     let mut is_first = true;
-    while let Some(change) = changes.next().await {
+    loop {
+        let change = tokio::select! {
+            change = changes.next() => change.ok_or_else(|| anyhow!("the watch stopped unexpectedly; restart it"))?,
+            _ = stop.next() => return Ok(ExitCode::SUCCESS),
+        };
         match change {
-            Ok(answer) => handler.run(answer.index, &format.format_answer(answer.value.get())?).await?,
+            Ok(answer) => {
+                let json = format.format_answer(answer.value.get())?;
+                if handler.run(answer.index, &json, stop.next()).await?.is_break() {
+                    return Ok(ExitCode::SUCCESS);
+                }
+            }
             Err(error) if is_first => return Err(request_failed(QUERY_FAILED, &error)),
             Err(error) => eprintln!("{:#}; retrying", request_failed(QUERY_FAILED, &error)),
         }
         is_first = false;
     }
-    Err(anyhow!("the watch stopped unexpectedly; restart it"))
 }
 
 #[cfg(test)]
