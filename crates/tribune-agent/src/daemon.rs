@@ -392,7 +392,7 @@ impl Daemon {
     fn join_pools(&mut self) {
         let cluster = &self.node.settings.load().cluster;
         let (pool, joining) = (self.node.parts.lan_pool.clone(), cluster.lan.clone());
-        let lan = PoolJoiner { pool, joining, port: self.node.gossip_port(false) };
+        let lan = PoolJoiner { pool, joining, own_address: self.node.parts.advertised.lan };
         self.join_tasks.spawn(lan.run(self.stop_serving.clone()));
         if let RunningRole::Server(_, Some(federation)) = &self.node.parts.role {
             let wan = WanJoiner::new(Federation::clone(federation), cluster.wan.clone(), self.node.gossip_port(true));

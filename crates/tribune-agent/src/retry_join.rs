@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
-use tokio::time::sleep;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tribune_gossip::{GossipPool, MemberStatus};
@@ -17,12 +18,14 @@ use crate::settings::JoinSettings;
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Interval between checks that the pool still has other members.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time given to the members known before a restart to respond, if `retry_join` names none of them.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct PoolJoiner {
     pub(crate) pool: GossipPool,
     pub(crate) joining: JoinSettings,
-    /// Default port for addresses without one.
-    pub(crate) port: u16,
+    /// This node's gossip address. Its port is the default for addresses without one.
+    pub(crate) own_address: SocketAddr,
 }
 
 impl PoolJoiner {
@@ -36,6 +39,7 @@ impl PoolJoiner {
         if !self.joining.start_join.is_empty() && !self.try_addresses(&self.joining.start_join).await {
             return "failed to join any start_join address (LAN); use retry_join to keep trying".to_owned();
         }
+        self.warn_of_former_cluster().await;
         loop {
             let has_names = !self.joining.retry_join.is_empty();
             if has_names
@@ -45,6 +49,32 @@ impl PoolJoiner {
                 return gave_up;
             }
             sleep(MEMBER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Warns if this node returns to its former members although `retry_join` points elsewhere. It waits for them
+    /// first, because joining both at once could connect two clusters.
+    async fn warn_of_former_cluster(&self) {
+        let former = self.pool.former_members();
+        if former.is_empty() {
+            return;
+        }
+        let lookups = self.joining.retry_join.iter().map(|name| resolve_address(name, self.own_address.port()));
+        let mut configured: Vec<_> = join_all(lookups).await.into_iter().flatten().flatten().collect();
+        configured.retain(|address| *address != self.own_address);
+        if configured.is_empty() || configured.iter().any(|address| former.contains(address)) {
+            return;
+        }
+        let mut changes = self.pool.changes();
+        let _elapsed =
+            timeout(REJOIN_TIMEOUT, async { while self.is_alone() && changes.changed().await.is_ok() {} }).await;
+        if !self.is_alone() && !self.pool.members().iter().any(|member| configured.contains(&member.address)) {
+            warn!(
+                retry_join = ?configured,
+                "rejoined the former cluster, which has no member at a retry_join address; to move this agent to \
+                 another cluster, run `tribune leave` and start it again without rejoin_after_leave, a server with an \
+                 empty data_dir"
+            );
         }
     }
 
@@ -75,7 +105,7 @@ impl PoolJoiner {
     async fn try_addresses(&self, names: &[String]) -> bool {
         let mut addresses = Vec::new();
         for name in names {
-            match resolve_address(name, self.port).await {
+            match resolve_address(name, self.own_address.port()).await {
                 Ok(found) => addresses.extend(found),
                 Err(error) => warn!(pool = "LAN", %error, "failed to resolve join address"),
             }

@@ -123,6 +123,7 @@ pub(crate) struct PoolShared {
     pub(crate) keyring_catch_up: tokio::sync::Mutex<()>,
     pub(crate) keyring_throttle: Mutex<LogThrottle<Instant>>,
     refusal_throttle: Mutex<LogThrottle<Instant>>,
+    former_members: Vec<SocketAddr>,
 }
 
 /// Starts the LAN pool on a UDP socket and a TCP listener bound to the same port.
@@ -198,7 +199,7 @@ async fn start_pool(
     let (commands, commands_in) = mpsc::channel(COMMANDS_MAX);
     let (packets, packets_in) = mpsc::channel(PACKETS_MAX);
     let (outgoing, outgoing_in) = mpsc::channel(OUTGOING_MAX);
-    let stop = CancellationToken::new();
+    let (stop, state) = (CancellationToken::new(), open_state_file(&config).await);
     let shared = Arc::new(PoolShared {
         commands,
         packets,
@@ -223,8 +224,8 @@ async fn start_pool(
         keyring_catch_up: tokio::sync::Mutex::new(()),
         keyring_throttle: Mutex::new(LogThrottle::per_minute(1)),
         refusal_throttle: Mutex::new(LogThrottle::per_minute(1)),
+        former_members: state.iter().flat_map(StateFile::seed_addresses).collect(),
     });
-    let state = open_state_file(&config).await;
     let channels = EngineChannels { commands: commands_in, packets: packets_in, outgoing };
     let engine = GossipEngine::new(&config, shared.clone(), channels, state);
     let mut tasks = JoinSet::new();
@@ -246,6 +247,11 @@ impl GossipPool {
     /// Returns all known members, including this node, sorted by name.
     pub fn members(&self) -> Arc<[GossipMember]> {
         Arc::clone(&self.shared.members.load())
+    }
+
+    /// Returns the addresses of the members known before the restart, which the pool rejoins on its own.
+    pub fn former_members(&self) -> &[SocketAddr] {
+        &self.shared.former_members
     }
 
     /// Returns the members of a datacenter that may respond to requests. Includes failed members, which may be

@@ -278,6 +278,34 @@ fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn an_agent_that_returns_to_its_former_cluster_says_how_to_move_it() {
+    if Program::under_test().is_consul() {
+        return skip("Consul joins both");
+    }
+    let start = |label: &str, clients| {
+        let settings = ClusterSettings { servers: 1, clients, label: label.to_owned(), ..ClusterSettings::default() };
+        TestCluster::start_with(settings).unwrap()
+    };
+    let (mut former, other) = (start("former", 1), start("other", 0));
+    let state_file = former.node(1).data_dir().join("serf/local.snapshot");
+    let has_saved = || Ok(std::fs::read_to_string(&state_file).is_ok_and(|text| text.contains("former-server-0")));
+    eventually("the agent has saved its members", LIMIT, has_saved).unwrap();
+    let agent = former.node_mut(1);
+    agent.kill().unwrap();
+    agent.configure(&json!({"retry_join": [lan(&other, 0)]})).unwrap();
+    agent.restart().unwrap();
+    let has_warned = eventually("it warns", LIMIT, || Ok(agent.log().contains("run `tribune leave`")));
+    assert!(has_warned.is_ok(), "{}", agent.log());
+    assert_eq!(other.alive_members(0).unwrap(), [other.name(0)]);
+
+    agent.put("/v1/agent/leave", &Value::Null).unwrap();
+    agent.wait_end().unwrap();
+    agent.restart().unwrap();
+    former.send_until_ok(1, &Request::new("PUT", "/v1/kv/moved").body("yes")).unwrap();
+    assert_eq!(other.get(0, "/v1/kv/moved?raw").unwrap().text(), "yes");
+}
+
+#[test]
 fn client_agents_go_on_with_a_server_that_was_recovered() {
     if Program::under_test().is_consul() {
         return skip("Consul is recovered by a file");
