@@ -168,7 +168,9 @@ fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> 
         found == expected,
         RejectedDataDir(format!(
             "data_dir {shown}: belongs to datacenter {found:?} according to {MARKER_FILE}, but this agent is in \
-             {expected:?}; set datacenter = {found:?}, or use a different data_dir"
+             {expected:?}; set datacenter = {found:?}, or use a different data_dir. To rename a datacenter, run \
+             `tribune snapshot save` under its old name, start the servers with empty data directories, and run \
+             `tribune snapshot restore`"
         ))
     );
     Ok(())

@@ -243,6 +243,25 @@ fn a_client_agent_refuses_the_data_of_another_datacenter() {
 }
 
 #[test]
+fn a_snapshot_carries_the_data_to_a_renamed_datacenter() {
+    if Program::under_test().is_consul() {
+        return skip("Consul does not look");
+    }
+    let mut server = TestNode::start().unwrap();
+    server.put("/v1/kv/kept", &json!(1)).unwrap();
+    let snapshot = server.get("/v1/snapshot").unwrap().body;
+    server.kill().unwrap();
+    server.configure(&json!({"datacenter": "renamed"})).unwrap();
+    let (_, said) = server.start_refused().unwrap();
+    assert!(said.contains("`tribune snapshot save`") && said.contains("`tribune snapshot restore`"), "{said}");
+    std::fs::remove_dir_all(server.data_dir()).unwrap();
+    server.restart().unwrap();
+    let restored = Request::new("PUT", "/v1/snapshot").body(snapshot).send(server.http()).unwrap();
+    assert_eq!(restored.status, 200, "{}", restored.text());
+    assert_eq!(server.get("/v1/kv/kept?raw&dc=renamed").unwrap().text(), "1");
+}
+
+#[test]
 fn a_server_with_the_data_of_another_cluster_is_refused_and_changes_nothing() {
     if Program::under_test().is_consul() {
         return skip("Consul mixes the catalogs");
