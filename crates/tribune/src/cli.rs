@@ -3,6 +3,7 @@
 //! Flags follow Consul's syntax: `go_flags` normalizes them for clap, and `help` prints them with a single dash.
 
 mod connection;
+mod entrypoint;
 mod flag;
 mod go_flags;
 mod help;
@@ -167,7 +168,8 @@ impl TribuneCommand {
 /// Runs the command in `argv`, whose first element is the binary name, and returns its exit code.
 pub fn run(argv: impl IntoIterator<Item = OsString>) -> ExitCode {
     let tree = build_command_tree();
-    let words: Vec<OsString> = argv.into_iter().skip(1).collect();
+    let mut argv = argv.into_iter();
+    let words = entrypoint::apply_entrypoint(&argv.next().unwrap_or_default(), argv.collect());
     let misused = misuse_code(&words);
     let words = match go_flags::read(&tree, words) {
         Ok(Invocation::Run(words)) => words,

@@ -15,6 +15,7 @@ mod chaos;
 mod children;
 mod clients;
 mod cluster;
+mod container;
 mod crash;
 mod damage;
 mod dead_instances;
