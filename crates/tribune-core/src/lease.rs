@@ -47,6 +47,8 @@ pub struct LeaseTimers {
     known: imbl::OrdMap<Lease, LeaseSpan>,
     /// The log position of that state.
     known_at: Index,
+    /// The index of that state's last restore.
+    restored_at: Index,
     running: BTreeMap<Lease, Duration>,
     deadlines: BTreeSet<(Duration, Lease)>,
     /// Leases that have expired and are still in the state.
@@ -82,7 +84,8 @@ pub enum SessionRenewal {
 
 impl LeaseTimers {
     /// Starts timers for new leases and drops those of removed ones. The cost is proportional to the difference from
-    /// the previous state. Older states are ignored.
+    /// the previous state. Older states are ignored. A restore restarts all leases, because their holders may have been
+    /// renewing them elsewhere.
     pub fn follow_state(&mut self, state: &State, now: Duration) {
         if state.index() < self.known_at {
             return;
@@ -99,6 +102,9 @@ impl LeaseTimers {
                 }
                 imbl::ordmap::DiffItem::Remove(lease, _) => self.forget_lease(lease),
             }
+        }
+        if std::mem::replace(&mut self.restored_at, state.restored().at) != state.restored().at {
+            self.restart_all(now);
         }
     }
 
@@ -257,6 +263,16 @@ mod tests {
             let next = Index(self.0.index().0 + 1);
             self.0.apply(next, &Command::Session(Box::new(change)));
         }
+    }
+
+    #[test]
+    fn a_restore_restarts_the_leases_that_it_keeps() {
+        let (Datacenter(old), mut timers) = (Datacenter::new(&[session(1, 10)]), LeaseTimers::default());
+        timers.follow_state(&old, Duration::ZERO);
+        let mut restored = State::from_records(old.records().map(|record| record.rebased_to(Index(9)))).unwrap();
+        restored.take_over_from(&old, Index(9), Some(crate::state::RestoreMark { at: Index(9), ..Default::default() }));
+        timers.follow_state(&restored, SECOND * 15);
+        assert_eq!(timers.next_deadline(), Some(SECOND * 35));
     }
 
     #[test]
