@@ -270,6 +270,59 @@ paths:
               schema: {$ref: "#/components/schemas/Servers"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/tribune/takeover:
+    get:
+      tags: [Operations]
+      operationId: readTakeoverRoute
+      summary: Show where this agent sends its requests during a migration from Consul
+      description: Needs no token. An agent without `takeover.http` responds with 404 here and below this path.
+      responses:
+        "200":
+          description: The registry in charge, and whether requests are being held.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  Registry: {type: string, enum: [Consul, Tribune]}
+                  Paused: {type: boolean}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/takeover/{action}:
+    put:
+      tags: [Operations]
+      operationId: startTakeoverJob
+      summary: Start a check, a switch to Tribune, or a switch back
+      description: |
+        Needs a management token. Returns before the job has ended. Responds with 409 if another job is running, or if
+        the target is already in charge.
+      parameters:
+        - {name: action, in: path, required: true, schema: {type: string, enum: [check, run, undo]}}
+        - {name: force, in: query, description: Proceed despite warnings., schema: {type: boolean}}
+      responses:
+        "200":
+          description: The new job.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TakeoverJob"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/tribune/takeover/jobs/{id}:
+    get:
+      tags: [Operations]
+      operationId: readTakeoverJob
+      summary: Read the progress and result of a job
+      description: The leader keeps its last eight jobs in memory. Responds with 404 after a leader change.
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The job.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/TakeoverJob"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/tribune/history:
     get:
       tags: [History]
@@ -611,6 +664,33 @@ components:
       content: {text/plain: {schema: {type: string}}}
 
   schemas:
+    TakeoverJob:
+      type: object
+      properties:
+        ID: {type: string}
+        Steps: {type: array, items: {type: string}, description: The steps that have been started.}
+        Conversion:
+          type: array
+          nullable: true
+          items:
+            type: object
+            properties:
+              Kind: {type: string}
+              Outcome: {type: string, enum: [Converted, Skipped, Rejected]}
+              Count: {type: integer}
+              Reason: {type: string}
+              Examples: {type: array, items: {type: string}}
+        Findings:
+          type: array
+          items:
+            type: object
+            properties:
+              Severity: {type: string, enum: [Note, Warning, Error]}
+              Text: {type: string}
+        PauseMillis: {type: integer, nullable: true}
+        Done: {type: boolean}
+        Error: {type: string, nullable: true}
+
     Status: {type: string, enum: [passing, warning, critical]}
     SummaryStatus: {type: string, enum: [passing, warning, critical, maintenance]}
     Resource:

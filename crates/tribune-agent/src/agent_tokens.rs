@@ -211,6 +211,13 @@ impl AgentTokenStore {
         Ok(())
     }
 
+    /// Sets the tokens that a Consul agent has persisted in `data_dir`. Blocks on disk I/O.
+    pub(crate) fn adopt(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let mut changed = read_file(&data_dir.join(FILE_NAME))?;
+        changed.retain(|kind, secret| self.file.is_some() && self.load().get(*kind) != secret.as_ref());
+        changed.into_iter().try_for_each(|(kind, secret)| self.set(kind, secret))
+    }
+
     /// Applies the tokens of a reloaded configuration. A changed token overrides one set through the API, unless
     /// persistence is enabled.
     pub(crate) fn reconfigure(&self, configured: AgentTokenSet) {

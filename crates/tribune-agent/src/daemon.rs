@@ -25,7 +25,7 @@ use tribune_dns::{DnsServer, DnsSockets, DnsSources, LiveDnsConfig};
 use tribune_gossip::GossipTasks;
 use tribune_http::UserEvents as _;
 use tribune_net::{Acceptor, ConnectionLimiter, Listener};
-use tribune_remote::{PreparedQueryExecutor, RpcService};
+use tribune_remote::RpcService;
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config;
@@ -36,8 +36,8 @@ use crate::logging::LogHandle;
 use crate::membership;
 use crate::node::{
     BoundSockets, CLIENT_SIXTEENTHS, Federation, HttpFrontend, NacosFrontend, NodeListenerContext, NodeSecurity,
-    RunningNode, RunningParts, RunningRole, StartContext, TokenAuthorities, UnixSocketFile, WanJoiner, bind_all,
-    serve_dns_over_https, serve_dns_over_tls, share_open_files, start_lan_pool,
+    RunningNode, RunningParts, RunningRole, StartContext, TakeoverParts, TokenAuthorities, UnixSocketFile, WanJoiner,
+    bind_all, serve_dns_over_https, serve_dns_over_tls, share_open_files, start_lan_pool,
 };
 use crate::retry_join::PoolJoiner;
 use crate::settings::Settings;
@@ -129,6 +129,7 @@ impl Daemon {
             dns_config: initial_dns_config(&settings),
             frontend: HttpFrontend::new(tokens.clone()),
             nacos: None,
+            takeover: TakeoverParts::default(),
             watches: ConfiguredWatches::new(settings.watches.clone()),
             security,
             authorizer: authorities.authorizer.clone(),
@@ -139,6 +140,7 @@ impl Daemon {
         let stop_serving = CancellationToken::new();
         parts.nacos =
             (!bound.nacos.is_empty()).then(|| NacosFrontend::new(record.name.as_str(), &parts, &stop_serving));
+        parts.takeover = TakeoverParts::new(&settings, &node_id, &parts)?;
         let served = parts.served.clone();
         let mut daemon = Self {
             node: RunningNode::new(settings, record, parts),
@@ -177,6 +179,7 @@ impl Daemon {
         self.start_coordinate_updates();
         self.start_watches();
         self.follow_access_control();
+        self.follow_takeover();
         Ok(())
     }
 
@@ -314,14 +317,14 @@ impl Daemon {
                 "the leader's ACL task"
             });
         }
-        let mut rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
+        let rpc_service = RpcService::new(authorizer, settings.datacenter.clone(), catalog, forwarder)
             .with_discovery(Arc::new(server.replica.discovery()))
+            .with_query_executor(self.node.query_executor(federation.as_deref()))
             .with_primary(settings.primary_datacenter.clone())
             .with_client_observer(server.client_observer())
             .with_admission_writer(Arc::new(ReplicaAdmissionWriter(server.replica.clone())));
         if let Some(federation) = &federation {
             federation.spawn_tasks(server.replica.clone(), &mut self.tasks, &self.stop_leading);
-            rpc_service = rpc_service.with_query_executor(federation.query_executor.clone());
             if rpc_service.has_access_control() {
                 let (replica, tokens) = (server.replica.clone(), self.node.parts.tokens.clone());
                 let token = Arc::new(move || tokens.load().get(AgentTokenPurpose::Replication).cloned());
@@ -331,7 +334,13 @@ impl Daemon {
         }
         let (frontend, stop) = (self.node.parts.frontend.clone(), self.stop_serving.clone());
         let nacos = self.node.parts.nacos.as_ref().map(|nacos| nacos.server.clone());
-        let context = NodeListenerContext { settings, frontend, rpc_service, nacos };
+        let context = NodeListenerContext {
+            settings,
+            frontend,
+            rpc_service,
+            nacos,
+            takeover: self.node.parts.takeover.coordinator.clone(),
+        };
         if let Some(listener) = rpc {
             let issuer = crate::node::CertificateIssuer::of(&self.node);
             server.serve_rpc(listener, security, context.clone(), issuer, &mut self.tasks, stop.clone())?;
@@ -352,10 +361,7 @@ impl Daemon {
     ) -> anyhow::Result<()> {
         let role = &self.node.parts.role;
         let remote: Arc<dyn RemoteLookup> = match role {
-            RunningRole::Server(_, Some(federation)) => Arc::new(federation.query_executor.clone()),
-            RunningRole::Server(_, None) => {
-                Arc::new(PreparedQueryExecutor::new(self.node.settings.load().datacenter.clone(), role.catalog()))
-            }
+            RunningRole::Server(_, federation) => Arc::new(self.node.query_executor(federation.as_deref())),
             RunningRole::Client(uplink) => uplink.remote_lookup(),
         };
         let has_whole_catalog = matches!(role, RunningRole::Server(..));
@@ -450,6 +456,16 @@ impl Daemon {
             stop.cancelled().await;
             "the ACL task"
         });
+    }
+
+    fn follow_takeover(&mut self) {
+        let (takeover, stop) = (self.node.parts.takeover.clone(), self.stop_leading.clone());
+        let following = async move {
+            stop.run_until_cancelled(takeover.run()).await;
+            stop.cancelled().await;
+            "the takeover task"
+        };
+        self.tasks.spawn_on(following, &self.request_runtime);
     }
 
     fn follow_events(&mut self) {
@@ -548,7 +564,9 @@ impl Daemon {
 /// Opens the data directory, if there is one, and returns it with the node's ID.
 fn open_data_dir(settings: &Settings) -> anyhow::Result<(Option<DataDir>, String)> {
     let drawn_id = uuid::Uuid::new_v4().to_string();
-    let open = |path| DataDir::open(path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
+    let consul = settings.consul_data_dir.as_deref();
+    let open =
+        |path| DataDir::open_replacing(consul, path, &settings.datacenter, settings.identity.id.as_deref(), &drawn_id);
     let data_dir = settings.data_dir.as_deref().map(open).transpose()?;
     let stored_id = data_dir.as_ref().map(|it| it.node_id().to_owned());
     Ok((data_dir, stored_id.or_else(|| settings.identity.id.clone()).unwrap_or(drawn_id)))

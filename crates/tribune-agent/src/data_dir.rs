@@ -8,6 +8,10 @@
 //!   local/         the agent's own services    (tribune-local)
 //!   federation/    cached services of other datacenters
 //! ```
+//!
+//! In a data directory of Consul, all of this is in the subdirectory `tribune`, and nothing else is written.
+
+mod consul;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -18,6 +22,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tribune_core::DatacenterName;
+
+pub(crate) use consul::{import_consul_registrations, locate, needs_consul_import};
 
 /// Mode of newly created files, before the umask.
 const OPEN_MODE: u32 = 0o666;
@@ -36,9 +42,6 @@ const NODE_ID_FILE: &str = "node-id";
 
 /// Paths that exist only in a Tribune data directory.
 const TRIBUNE_FILES: [&str; 3] = ["raft/identity", "raft/log.redb", "local"];
-
-/// Paths that exist in a Consul data directory.
-const CONSUL_FILES: [&str; 3] = ["raft/raft.db", "serf", "checkpoint-signature"];
 
 /// An error for a data directory that is not this agent's, or whose marker or node ID is damaged. Unlike an I/O error or
 /// a held lock, it recurs on every start until an operator intervenes.
@@ -77,15 +80,28 @@ impl DataDir {
         wanted_id: Option<&str>,
         drawn_id: &str,
     ) -> anyhow::Result<Self> {
+        Self::open_replacing(None, path, datacenter, wanted_id, drawn_id)
+    }
+
+    /// Like [`Self::open`]. A new directory starts with the node ID, gossip keys and tokens in `consul`, the data
+    /// directory of a Consul agent.
+    pub(crate) fn open_replacing(
+        consul: Option<&Path>,
+        path: &Path,
+        datacenter: &DatacenterName,
+        wanted_id: Option<&str>,
+        drawn_id: &str,
+    ) -> anyhow::Result<Self> {
         create_directory(path)?;
         let lock = lock_directory(path)?;
-        check_marker(path, datacenter)?;
+        check_marker(path, datacenter, consul)?;
         let node_id = load_node_id(path, wanted_id, drawn_id)?;
         Ok(Self { path: path.to_owned(), node_id, _lock: lock })
     }
 
     /// Opens a directory that an agent has used before, and returns its datacenter with it.
     pub fn open_existing(path: &Path) -> anyhow::Result<(Self, String)> {
+        let path = &locate(Some(path.to_owned()), None).0.unwrap_or_default();
         let readable = "specify the data_dir of a server that has run before, as a user with read access";
         let marker = read_marker(path, EXAMPLE_DATACENTER, readable)?;
         let marker =
@@ -143,17 +159,11 @@ fn lock_directory(path: &Path) -> anyhow::Result<Flock<File>> {
     })
 }
 
-/// Rejects a directory that belongs to Consul, another format or another datacenter. Writes the marker if it is unused.
-fn check_marker(path: &Path, datacenter: &DatacenterName) -> anyhow::Result<()> {
+/// Rejects a directory that has another format or belongs to another datacenter. Initializes it if it is unused.
+fn check_marker(path: &Path, datacenter: &DatacenterName, consul: Option<&Path>) -> anyhow::Result<()> {
     let shown = path.display();
     let Some(marker) = read_marker(path, datacenter.as_str(), "check that the user has read access")? else {
-        ensure!(
-            !CONSUL_FILES.iter().any(|name| path.join(name).exists()),
-            RejectedDataDir(format!(
-                "data_dir {shown}: contains Consul data, which Tribune cannot read; leave it unchanged, use a \
-                 different data_dir and register the services again"
-            ))
-        );
+        consul.map(|consul| consul::copy_identity(consul, path)).transpose()?;
         return write_atomically(&path.join(MARKER_FILE), DataDirMarker::json_for(datacenter.as_str()), OPEN_MODE);
     };
     let (format, found, expected) = (marker.format, marker.datacenter, datacenter.as_str());
@@ -315,7 +325,6 @@ mod tests {
         check("tribune.json", "{\"format\":1,\"datacenter\":\"dc2\"}", "belongs to datacenter \"dc2\"");
         check("tribune.json", "{\"format\":9,\"datacenter\":\"dc1\"}", "has format 9");
         check("tribune.json", "{\"form", "is damaged");
-        check("raft/raft.db", "bolt", "contains Consul data");
         check("node-id", "not an id", "is not a UUID");
     }
 

@@ -42,6 +42,9 @@ pub(crate) const ACCESS_CONTROL_TAG: &str = "acls";
 /// The tag of an agent that adopts maintenance requests from the catalog. Earlier versions revert them.
 pub(crate) const MAINTENANCE_TAG: &str = "maint";
 
+/// The tag of an agent that stands in front of a Consul agent.
+pub(crate) const TAKEOVER_TAG: &str = "takeover";
+
 /// The tags with a member's Tribune version and feature level.
 const RELEASE: &str = "tribune";
 const FEATURE_LEVEL: &str = "feature_level";
@@ -91,6 +94,9 @@ pub(crate) fn gossip_tags(
     put("id", id.to_owned());
     put(MAINTENANCE_TAG, "1".to_owned());
     put("segment", String::new());
+    if settings.takeover.agent.is_some() {
+        put(TAKEOVER_TAG, "1".to_owned());
+    }
     put("vsn", "2".to_owned());
     put("vsn_max", "3".to_owned());
     put("vsn_min", "2".to_owned());

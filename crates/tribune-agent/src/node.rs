@@ -38,6 +38,7 @@ mod server_agent;
 mod sockets;
 mod start;
 mod sync_requests;
+mod takeover;
 mod token_authority;
 mod unix_socket;
 mod verified_servers;
@@ -68,7 +69,7 @@ use tribune_http::{
     ReceivedEvents, ServerOperations as _,
 };
 use tribune_local::LocalAgent;
-use tribune_remote::DcLayer;
+use tribune_remote::{DcLayer, PreparedQueryExecutor};
 
 use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
 use crate::config::ConfigSources;
@@ -92,6 +93,7 @@ pub(crate) use role::RunningRole;
 pub(crate) use security::NodeSecurity;
 pub(crate) use sockets::{BoundSockets, ServedAddresses, bind_all};
 pub(crate) use start::StartContext;
+pub(crate) use takeover::{TAKEOVER_FILE, TakeoverParts};
 pub(crate) use token_authority::TokenAuthorities;
 pub(crate) use unix_socket::UnixSocketFile;
 
@@ -114,6 +116,7 @@ pub(crate) struct RunningParts {
     pub(crate) frontend: HttpFrontend,
     /// The Nacos server, if its ports are enabled.
     pub(crate) nacos: Option<NacosFrontend>,
+    pub(crate) takeover: TakeoverParts,
     pub(crate) watches: ConfiguredWatches,
     pub(crate) security: NodeSecurity,
     /// Resolves the tokens of requests.
@@ -208,6 +211,16 @@ impl RunningNode {
         advertised.wan.filter(|_| wan).unwrap_or(advertised.lan).port()
     }
 
+    /// Returns a server's executor for prepared queries and DNS lookups in other datacenters.
+    pub(crate) fn query_executor(&self, federation: Option<&Federation>) -> PreparedQueryExecutor {
+        let alone = || PreparedQueryExecutor::new(self.settings.load().datacenter.clone(), self.parts.role.catalog());
+        let executor = federation.map_or_else(alone, |federation| federation.query_executor.clone());
+        match self.parts.takeover.datacenters.clone() {
+            Some(on_consul) => executor.with_foreign(on_consul),
+            None => executor,
+        }
+    }
+
     /// Returns the federation, or the reason this node has none.
     fn require_federation(&self) -> Result<&Federation, OperationError> {
         match &self.parts.role {
@@ -224,7 +237,14 @@ impl RunningNode {
         let seed = rand::random();
         let primary_datacenter = settings.primary_datacenter.clone();
         let acl_resolved_by = settings.identity.name.to_string();
-        let config = DatacenterApiConfig { seed, primary_datacenter, acl_resolved_by, ..settings.api.clone() };
+        let consul_datacenters = settings.takeover.datacenters.keys().cloned().collect();
+        let config = DatacenterApiConfig {
+            seed,
+            primary_datacenter,
+            acl_resolved_by,
+            consul_datacenters,
+            ..settings.api.clone()
+        };
         let node = AgentApiConfig { name: settings.identity.name.clone(), waits: config.waits, seed };
         let authorizer = &self.parts.authorizer;
         let (tokens, name) = (self.parts.tokens.clone(), &settings.identity.name);
@@ -250,7 +270,8 @@ impl RunningNode {
                 let forwarder = federation.as_ref().map(|it| it.forwarder.clone());
                 let layer = DcLayer::new(settings.datacenter.clone(), forwarder, authorizer.clone())
                     .with_use_cache(settings.origin().settings.use_cache);
-                Backend::Server(layer, http_service(router.merge(of_datacenter)))
+                let on_consul = self.parts.takeover.datacenters.clone().map(|it| (settings.datacenter.clone(), it));
+                Backend::Server(layer, http_service(router.merge(of_datacenter)), on_consul)
             }
             RunningRole::Client(uplink) => {
                 Backend::Client(uplink.clone(), http_service(router), ForwardedRequestMetrics::default())
@@ -263,7 +284,7 @@ impl RunningNode {
         };
         let (api, sessions) = (self.parts.frontend.clone().into_page_api(), self.ui_sessions.clone());
         let ui = settings.ui_path.clone().map(|path| WebInterface::new(api, sessions, &settings, path));
-        self.parts.frontend.set_backend(rules, backend, ui);
+        self.parts.frontend.set_backend(rules, backend, ui, self.parts.takeover.participant.clone());
     }
 
     /// Updates the gauges, which are read from the state rather than counted.
@@ -280,6 +301,7 @@ impl RunningNode {
         if let Some(nacos) = &self.parts.nacos {
             nacos.record_gauges();
         }
+        self.parts.takeover.record_gauges();
         let RunningRole::Server(server, federation) = &self.parts.role else { return };
         if let Some(federation) = federation {
             federation.record_gauges();

@@ -18,6 +18,7 @@ pub mod naming;
 mod network;
 mod raft;
 mod reload;
+mod takeover;
 mod tls;
 mod ui;
 mod unix_sockets;
@@ -46,6 +47,7 @@ pub use federation::WanSettings;
 pub use http::HttpSettings;
 pub use identity::IdentitySettings;
 pub use network::NetworkSettings;
+pub use takeover::{ConsulAgentSettings, ConsulApiSettings, TakeoverSettings};
 pub(crate) use tls::CERTIFICATE_NAMES_MAX;
 pub use tls::TlsSettings;
 pub use unix_sockets::UnixSocketSettings;
@@ -65,6 +67,10 @@ pub struct Settings {
     pub acl: AclSettings,
     /// Directory for persistent state. `None` keeps all state in memory.
     pub data_dir: Option<PathBuf>,
+    /// The data directory of the Consul agent that this one replaces, if there is one.
+    pub consul_data_dir: Option<PathBuf>,
+    /// The migration from a running Consul.
+    pub takeover: TakeoverSettings,
     /// The node's role and membership in its datacenter and the federation.
     pub cluster: ClusterSettings,
     /// A server's relations with other datacenters.
@@ -186,9 +192,13 @@ impl Settings {
             network.https_sockets.clear();
             network::refuse_secured_dns(config, &network);
         }
+        let takeover = takeover::resolve_takeover(config, &datacenter, &network, is_server);
+        let (data_dir, consul_data_dir) = crate::data_dir::locate(resolve_data_dir(config), takeover.agent.as_ref());
         Self {
             is_dev: config.is_dev,
-            data_dir: resolve_data_dir(config),
+            data_dir,
+            consul_data_dir,
+            takeover,
             ui_path: ui::resolve_ui(config),
             ui_session_ttl: ui::resolve_session_ttl(config),
             leaving: resolve_leaving(config, is_server || !network.nacos.is_empty()),
@@ -260,7 +270,7 @@ mod tests {
     use crate::config::ConfigSource;
     use crate::telemetry::{MetricsSink, SinkProtocol};
 
-    fn resolve(text: &str, is_dev: bool) -> Result<(Settings, Vec<Diagnostic>), ConfigError> {
+    pub(super) fn resolve(text: &str, is_dev: bool) -> Result<(Settings, Vec<Diagnostic>), ConfigError> {
         let files = vec![ConfigSource::Fragment(text.to_owned())];
         Settings::read(&ConfigSources { files, is_dev, refuses_faults: true, ..ConfigSources::default() })
     }

@@ -52,6 +52,7 @@ pub mod servers;
 pub mod session;
 pub mod snapshot;
 pub mod summary;
+pub mod takeover;
 pub mod txn;
 
 pub mod address_translation;

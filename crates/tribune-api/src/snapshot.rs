@@ -6,16 +6,17 @@
 //!   SHA256SUMS   the checksums of the other two
 //! ```
 //!
-//! The format of `state.bin` is specific to each implementation, so a Consul archive is detected and rejected. No data
-//! is returned until the whole archive has been read and its checksums verified. Every read is bounded, so that a
-//! decompression bomb cannot expand beyond [`STATE_BYTES_MAX`].
+//! The format of `state.bin` is specific to each implementation. [`consul`] converts Consul's. No data is returned
+//! until the whole archive has been read and its checksums verified. Every read is bounded, so that a decompression
+//! bomb cannot expand beyond [`STATE_BYTES_MAX`].
 
+pub mod consul;
 mod read;
 mod write;
 
 use serde::{Deserialize, Serialize};
 
-pub use read::{ArchiveInspection, RecordKindSize, inspect_archive, read_archive};
+pub use read::{ArchiveContents, ArchiveInspection, RecordKindSize, inspect_archive, read_archive};
 pub use write::write_archive;
 
 /// Maximum size of a state that is read or written, in bytes. A state with a million instances is smaller.

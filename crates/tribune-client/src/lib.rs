@@ -63,6 +63,7 @@ pub mod operator;
 pub mod prepared_query;
 pub mod session;
 pub mod status;
+pub mod takeover;
 
 pub use agent_address::AgentAddress;
 pub use api_query::ApiQuery;

@@ -23,9 +23,11 @@ impl Client {
         self.open_stream(&request.with_optional("stale", stale.then_some(""))).await
     }
 
-    /// Replaces the current state with the contents of an archive.
-    pub async fn restore_snapshot(&self, archive: Bytes, datacenter: Option<&str>) -> Result<(), Error> {
-        let mut request = ApiRequest::put(&["snapshot"]).in_datacenter(datacenter).with_body(archive);
+    /// Replaces the current state with the contents of an archive of Tribune or Consul. Without `force`, one of Consul
+    /// is rejected if some of its data would be dropped or lose the protection of ACLs.
+    pub async fn restore_snapshot(&self, archive: Bytes, datacenter: Option<&str>, force: bool) -> Result<(), Error> {
+        let request = ApiRequest::put(&["snapshot"]).in_datacenter(datacenter).with_body(archive);
+        let mut request = request.with_optional("force", force.then_some(""));
         request.extra_timeout = RESTORE_EXTRA_TIMEOUT;
         self.send_change(&request).await
     }

@@ -19,6 +19,15 @@ pub(crate) fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Er
         .map_err(|error| Error::InvalidConfig(format!("failed to set up TLS: {error}")))
 }
 
+impl ClientTls {
+    /// Builds the rustls configuration, without application protocols. It does not include `server_name`.
+    pub fn to_rustls(&self) -> Result<ClientConfig, Error> {
+        let mut config = client_config(self)?;
+        config.alpn_protocols.clear();
+        Ok(config)
+    }
+}
+
 /// Builds the configuration for TLS connections.
 pub(crate) fn client_config(tls: &ClientTls) -> Result<ClientConfig, Error> {
     let verifier: Arc<dyn ServerCertVerifier> = if tls.skip_verify {

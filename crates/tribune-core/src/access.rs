@@ -218,6 +218,21 @@ pub trait RemoteLookup: Send + Sync + 'static {
     async fn search(&self, search: &ServiceSearch, authority: &Authority) -> Result<FederatedRecords, CallError>;
 }
 
+/// The catalogs of datacenters outside the federation, such as those that still run Consul.
+#[async_trait]
+pub trait ForeignCatalogs: Send + Sync + 'static {
+    /// Returns whether `datacenter` is one of them.
+    fn contains(&self, datacenter: &DatacenterName) -> bool;
+
+    /// Reads one service or node with the caller's token.
+    async fn read(
+        &self,
+        datacenter: &DatacenterName,
+        topic: &Topic,
+        caller: &Authority,
+    ) -> Result<FoundRecords, CallError>;
+}
+
 /// Records of one datacenter.
 #[derive(Debug, Clone)]
 pub struct FoundRecords {

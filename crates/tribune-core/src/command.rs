@@ -16,6 +16,7 @@ use crate::kv::{KvChange, KvKey, KvRefusal};
 use crate::model::{Check, Node, ServiceInstance};
 use crate::prepared_query::{PreparedQueryDefinition, QueryRefusal};
 use crate::session::{SessionChange, SessionRefusal};
+use crate::takeover::TakeoverState;
 use crate::txn::{Transaction, TxnError, TxnResult};
 
 /// A change to the state of a datacenter.
@@ -68,6 +69,8 @@ pub enum Command {
     Config(Box<ConfigChange>),
     /// Advances the index to this one, past the indexes of a provisional catalog. Does nothing if it has been reached.
     ShiftIndex(Index),
+    /// Replaces the state of a migration from Consul. Does nothing unless it is the direct successor of the current one.
+    SetTakeover(TakeoverState),
 }
 
 impl Command {

@@ -52,8 +52,11 @@ impl FeatureLevel {
     /// Adds [`Command::ShiftIndex`].
     pub const INDEX_SHIFT: Self = Self(8);
 
+    /// Adds [`Command::SetTakeover`].
+    pub const TAKEOVER: Self = Self(9);
+
     /// The level of this build. Level 2 adds [`Command::RaiseFeatureLevel`]; the constants above describe the others.
-    pub const CURRENT: Self = Self(8);
+    pub const CURRENT: Self = Self(9);
 
     /// Parses the level that a server advertises, capped at [`FeatureLevel::CURRENT`]. A server that advertises none
     /// predates feature levels.
@@ -126,6 +129,7 @@ impl Command {
             | Self::DeleteQuery(_) => FeatureLevel::FIRST,
             Self::Federation(_) | Self::Config(_) => FeatureLevel::FEDERATION,
             Self::ShiftIndex(_) => FeatureLevel::INDEX_SHIFT,
+            Self::SetTakeover(_) => FeatureLevel::TAKEOVER,
             Self::Degrade(_) => FeatureLevel::DEGRADATIONS,
             Self::Acl(change) => change.feature_level(),
             Self::SetDatacenterLink { .. } => FeatureLevel::DATACENTER_LINKS,

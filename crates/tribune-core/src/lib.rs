@@ -58,13 +58,16 @@ pub mod prepared_query;
 pub mod config_entry;
 pub mod federation;
 
+pub mod takeover;
+
 pub mod dns;
 
 mod access;
 mod watch;
 
 pub use access::{
-    AuthorizeError, Authorizer, Catalog, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup, SyncTarget,
+    AuthorizeError, Authorizer, Catalog, ForeignCatalogs, FoundRecords, NoAccessControl, ReadConsistency, RemoteLookup,
+    SyncTarget,
 };
 pub use agent_command::{AgentCommand, AgentDeregistrationTarget};
 pub use authority::{AccessObserver, Authority, TokenAuthority, TokenSource};

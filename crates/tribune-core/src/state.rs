@@ -16,6 +16,7 @@ mod coordinate;
 mod degradation;
 mod departed_nodes;
 mod federation;
+mod import;
 mod index_shift;
 mod kv;
 mod prepared_query;
@@ -39,6 +40,7 @@ use crate::command::{Command, CommandOutcome};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DatacenterName, FoldedName, Index};
 use crate::model::Versioned;
+use crate::takeover::TakeoverState;
 
 pub use acl::{
     AccessExplanation, AccessScope, AclTable, ChangedAccess, GrantSource, GrantedRules, RightsChange, RuleRemedy,
@@ -83,6 +85,7 @@ pub struct State {
     cut_links: imbl::OrdSet<DatacenterName>,
     federation: FederationTable,
     config: config_entries::ConfigTable,
+    takeover: TakeoverState,
     /// Set in the state of a [`ProvisionalCatalog`], which is never stored or replicated.
     provisional: Option<provisional::ProvisionalOrigin>,
 }
@@ -142,6 +145,7 @@ impl State {
             Command::Config(config) => change.change_config(config).err().map(crate::command::CommandRefusal::Config),
             Command::RaiseFeatureLevel(level) => return self.raise_feature_level(*level),
             Command::ShiftIndex(target) => return self.shift_index(*target),
+            Command::SetTakeover(next) => return self.set_takeover(*next),
             Command::SetDatacenterLink { datacenter, is_cut } => return self.set_datacenter_link(datacenter, *is_cut),
         };
         let (touched, changes) = change.finish();
@@ -158,6 +162,20 @@ impl State {
         let outcome = if level > self.feature_level { CommandOutcome::Applied } else { CommandOutcome::Unchanged };
         self.feature_level = self.feature_level.max(level);
         CommandEffect { outcome, touched: Vec::new(), changes: Vec::new() }
+    }
+
+    /// Advances the migration from Consul. Agents learn of it from the leader, so no topic is touched.
+    fn set_takeover(&mut self, next: TakeoverState) -> CommandEffect {
+        let mut outcome = CommandOutcome::Unchanged;
+        if next.version.checked_sub(1) == Some(self.takeover.version) {
+            (self.takeover, outcome) = (next, CommandOutcome::Applied);
+        }
+        CommandEffect { outcome, touched: Vec::new(), changes: Vec::new() }
+    }
+
+    /// Returns the state of the migration from Consul.
+    pub fn takeover(&self) -> TakeoverState {
+        self.takeover
     }
 
     /// Records a link change. It appears only in the history, so no topic is touched.

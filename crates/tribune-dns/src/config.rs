@@ -18,6 +18,8 @@ pub struct Config {
     pub authority: Authority,
     /// Whether the authority has been resolved. Until then, queries that depend on the catalog fail.
     pub is_authorized: bool,
+    /// The server that answers all queries instead of this one, during a migration.
+    pub proxy_target: Option<SocketAddr>,
     /// The upstream servers for names outside the zone, in order (`recursors`; default none, which answers such queries
     /// with REFUSED). The server's own addresses are ignored.
     pub recursors: Vec<SocketAddr>,
@@ -83,6 +85,7 @@ impl Config {
             zone,
             authority,
             is_authorized: true,
+            proxy_target: None,
             recursors: Vec::new(),
             recursor_strategy: RecursorStrategy::default(),
             recursor_timeout: Duration::from_secs(2),
@@ -139,6 +142,7 @@ impl LiveDnsConfig {
         self.0.rcu(|old| Config {
             authority: old.authority.clone(),
             is_authorized: old.is_authorized,
+            proxy_target: old.proxy_target,
             ..config.clone()
         });
     }
@@ -159,6 +163,11 @@ impl LiveDnsConfig {
             is_authorized: authority.is_some(),
             ..Config::clone(old)
         });
+    }
+
+    /// Passes subsequent queries to `target`, or with `None` answers them here.
+    pub fn set_proxy_target(&self, target: Option<SocketAddr>) {
+        self.0.rcu(|old| Config { proxy_target: target, ..Config::clone(old) });
     }
 
     /// Invalidates all cached answers, so that subsequent queries are authorized again.

@@ -94,6 +94,8 @@ pub(crate) struct DeferredQuery {
 enum DeferredLookup {
     /// Forward the packet as it is to a recursor.
     Forward,
+    /// Pass the packet to the server that is being migrated from.
+    Proxy(SocketAddr),
     /// Query the local datacenter's servers.
     AskServers { question: DnsQuestion, topic: Topic },
     /// Query other datacenters, or execute a prepared query.
@@ -184,7 +186,10 @@ impl DnsHandler {
         peer: SocketAddr,
         out: &mut Vec<u8>,
     ) -> DnsPacketOutcome {
-        let DnsReply { context, query, transport, .. } = *reply;
+        let DnsReply { context, query, .. } = *reply;
+        if let Some(target) = context.config.proxy_target {
+            return self.defer(reply, packet, peer, DeferredLookup::Proxy(target));
+        }
         cache.use_config(&context.config);
         let key = DnsCacheKey::new(query.wire_name(), query.kind);
         if let Some(state) = &context.state
@@ -203,19 +208,19 @@ impl DnsHandler {
             Some(state) => self.answer_from_state(reply, slot, question, state, out),
             None => self.answer_without_catalog(reply, slot, question, out),
         };
-        let lookup = match lookup {
-            Ok(next) => return next,
-            Err(lookup) => lookup,
-        };
+        lookup.unwrap_or_else(|lookup| self.defer(reply, packet, peer, *lookup))
+    }
+
+    fn defer(&self, reply: &DnsReply<'_>, packet: &[u8], peer: SocketAddr, lookup: DeferredLookup) -> DnsPacketOutcome {
         let permits = if lookup.needs_recursion() { &self.recursions } else { &self.lookups };
         DnsPacketOutcome::Deferred(Box::new(DeferredQuery {
             packet: packet.to_vec(),
             peer,
-            transport,
-            config: context.config.clone(),
+            transport: reply.transport,
+            config: reply.context.config.clone(),
             recurses: reply.recurses(),
             source: reply.source(),
-            lookup: *lookup,
+            lookup,
             permit: permits.acquire(peer.ip()),
         }))
     }
@@ -355,6 +360,10 @@ impl DnsHandler {
     async fn run_lookup(&self, deferred: &DeferredQuery) -> DeferredOutcome {
         match &deferred.lookup {
             DeferredLookup::Forward => self.forward_packet(deferred).await,
+            DeferredLookup::Proxy(target) => {
+                let answer = crate::proxy::exchange(*target, &deferred.packet, deferred.transport).await;
+                answer.map_or(DeferredOutcome::Failed, DeferredOutcome::Packet)
+            }
             DeferredLookup::AskServers { question, topic } => self.ask_servers(deferred, question, topic).await,
             DeferredLookup::AskRemote(asked) => {
                 finish_or_resolve(deferred, self.ask_remote(deferred, asked).await, asked.question.record_type)
@@ -454,7 +463,7 @@ impl DeferredLookup {
                 EncodedDraft::from(&draft)
             }
             Self::ResolveNames { .. } | Self::AskRemote(_) => EncodedDraft::from(&AnswerDraft::unreachable()),
-            Self::Forward | Self::AskServers { .. } => EncodedDraft::from_code(ResponseCode::ServFail),
+            Self::Forward | Self::Proxy(_) | Self::AskServers { .. } => EncodedDraft::from_code(ResponseCode::ServFail),
         }
     }
 }

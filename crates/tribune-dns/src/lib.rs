@@ -34,6 +34,8 @@ mod permits;
 
 mod recursors;
 
+mod proxy;
+
 mod batch;
 mod query_metrics;
 mod udp;

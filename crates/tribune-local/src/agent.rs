@@ -18,6 +18,7 @@ use crate::agent_state::{AgentState, AgentStats};
 use crate::alert::{AlertQueue, AlertSender};
 use crate::config::{Config, FileDefinitions};
 use crate::error::Error;
+use crate::import::FIRST_RESULT_WAIT;
 use crate::probe::Prober;
 use crate::registry::{ExistingChecks, PutResult, RegistryKey};
 use crate::snapshot::{AgentSnapshot, RegisteredService, Registrar, RegistrationOrigin};
@@ -29,7 +30,7 @@ use crate::{check_runner, sync};
 /// A handle to this node's agent. Cheap to clone; all clones share the same state.
 #[derive(Clone)]
 pub struct LocalAgent {
-    state: Arc<AgentState>,
+    pub(crate) state: Arc<AgentState>,
     /// The origin and token of registrations made through this handle.
     registrar: Registrar,
 }
@@ -340,6 +341,17 @@ impl LocalAgentTasks {
             tasks.spawn(alert_sender.run(stop.clone()));
         }
         Self { state, tasks, stop, writer: Some(writer) }
+    }
+
+    /// Resumes a suspended sync once every check has a result, or after the default timeout of a probe.
+    pub fn resume_sync_after_first_results(&mut self) {
+        let (agent, stop) =
+            (LocalAgent { state: self.state.clone(), registrar: Registrar::client(None) }, self.stop.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(agent.wait_for_first_results(FIRST_RESULT_WAIT)).await;
+            agent.set_sync_suspended(false);
+            stop.cancelled().await;
+        });
     }
 
     /// Completes when one of the agent's tasks exits on its own, which always indicates a fault.

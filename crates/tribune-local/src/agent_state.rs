@@ -56,6 +56,8 @@ pub(crate) struct AgentState {
     pub(crate) round_begun: AtomicU64,
     pub(crate) round_ended: watch::Sender<u64>,
     pub(crate) pause_count: AtomicUsize,
+    /// Set while the registrations may be incomplete, or another registry is in charge.
+    pub(crate) is_suspended: AtomicBool,
     /// Set when a catalog write fails, so that the sync schedules a retry.
     pub(crate) sync_failed: AtomicBool,
     pub(crate) syncs: AtomicU64,
@@ -111,6 +113,7 @@ impl AgentState {
         Self {
             clock: MonotonicClock::start(),
             node: ArcSwap::from_pointee(config.node.clone()),
+            is_suspended: AtomicBool::new(config.starts_suspended),
             config,
             catalog,
             authorizer,
@@ -143,7 +146,7 @@ impl AgentState {
     }
 
     pub(crate) fn is_paused(&self) -> bool {
-        self.pause_count.load(Ordering::Acquire) > 0
+        self.pause_count.load(Ordering::Acquire) > 0 || self.is_suspended.load(Ordering::Acquire)
     }
 
     /// Applies one change under the lock, then performs its side effects.

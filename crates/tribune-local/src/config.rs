@@ -26,6 +26,9 @@ pub struct Config {
     pub alerts: AlertConfig,
     /// Trusted CAs and the client certificate for probes.
     pub probe_credentials: ProbeCredentials,
+    /// Whether the sync waits for [`LocalAgent::set_sync_suspended`](crate::LocalAgent::set_sync_suspended). Off by
+    /// default.
+    pub starts_suspended: bool,
 }
 
 impl Config {
@@ -37,6 +40,7 @@ impl Config {
             checks: CheckSettings::default(),
             alerts: AlertConfig::default(),
             probe_credentials: ProbeCredentials::default(),
+            starts_suspended: false,
         }
     }
 }

@@ -43,11 +43,14 @@ mod check_runner;
 
 mod agent;
 
+mod import;
+
 pub use agent::{LocalAgent, LocalAgentTasks, SyncPause};
 pub use agent_state::AgentStats;
 pub use alert::AlertConfig;
 pub use config::{CheckSettings, Config, FileDefinitions, ScriptPolicy, StoreLocation};
 pub use error::Error;
+pub use import::{FIRST_RESULT_WAIT, ImportedRegistrations, ImportedTtlResult};
 pub use owned_child::OwnedChild;
 pub use probe::{ProbeCertificate, ProbeCredentials, TrustedAuthorities};
 pub use program::run_program;

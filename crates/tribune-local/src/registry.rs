@@ -7,6 +7,7 @@
 mod aliases;
 mod checks;
 mod ephemeral;
+mod import;
 mod sidecars;
 mod timers;
 

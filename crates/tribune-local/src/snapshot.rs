@@ -109,7 +109,7 @@ impl AgentSnapshot {
     }
 
     /// Returns the token for writing a check. An adopted check uses that of its service, or else the agent's.
-    pub(crate) fn check_token(&self, check: &RegisteredCheck) -> SyncToken {
+    pub fn check_token(&self, check: &RegisteredCheck) -> SyncToken {
         if !check.spec.is_adopted {
             return check.registrar.sync_token();
         }
@@ -163,6 +163,11 @@ impl RegisteredService {
 }
 
 impl RegisteredCheck {
+    /// Returns where the check was registered from.
+    pub fn origin(&self) -> RegistrationOrigin {
+        self.registrar.origin
+    }
+
     /// Returns whether the check is written with the same token as its service.
     pub(crate) fn has_token_of(&self, service: &RegisteredService) -> bool {
         self.spec.is_adopted || self.registrar == service.registrar

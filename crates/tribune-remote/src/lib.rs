@@ -39,7 +39,7 @@ pub use rpc::{
 pub use uplink::Uplink;
 pub use uplink::authorizer::{DownPolicy, UplinkAuthorizerConfig};
 pub use wan::acl_digests::{AclDigests, RedactedTokens};
-pub use wan::dc_layer::DcLayer;
+pub use wan::dc_layer::{DcLayer, remote_datacenter};
 pub use wan::forwarder::Forwarder;
 pub use wan::gateway::Gateway;
 pub use wan::links::{

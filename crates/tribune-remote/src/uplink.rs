@@ -40,7 +40,8 @@ pub struct Uplink {
     transport: Arc<ServerTransport>,
     fetcher: Arc<ResponseFetcher>,
     catalogs: CatalogCache,
-    authorizer: Arc<dyn Authorizer>,
+    /// `None` without ACLs.
+    authorizer: Option<Arc<UplinkAuthorizer>>,
     tally: Arc<ClientTally>,
 }
 
@@ -55,7 +56,7 @@ impl Uplink {
         config: ForwardingConfig,
     ) -> Self {
         let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
-        Self::build(node, servers.clone(), servers, Arc::new(NoAccessControl), config)
+        Self::build(node, servers.clone(), servers, None, config)
     }
 
     /// Like `new`, for a datacenter with ACLs.
@@ -70,14 +71,20 @@ impl Uplink {
         let servers = Arc::new(ServerTransport::new(own, transport, discovery, &config));
         let authorizer = Arc::new(UplinkAuthorizer::new(servers.clone(), acl));
         let transport = Arc::new(TokenAwareTransport { servers: servers.clone(), authorizer: authorizer.clone() });
-        Self::build(node, servers, transport, authorizer, ForwardingConfig { token_ttl: Some(acl.token_ttl), ..config })
+        Self::build(
+            node,
+            servers,
+            transport,
+            Some(authorizer),
+            ForwardingConfig { token_ttl: Some(acl.token_ttl), ..config },
+        )
     }
 
     fn build(
         node: NodeName,
         servers: Arc<ServerTransport>,
         transport: Arc<dyn DatacenterTransport>,
-        authorizer: Arc<dyn Authorizer>,
+        authorizer: Option<Arc<UplinkAuthorizer>>,
         config: ForwardingConfig,
     ) -> Self {
         let config = ForwardingConfig { keeps_catalog_answers: true, ..config };
@@ -143,7 +150,15 @@ impl Uplink {
 
     /// Returns the authorizer for this agent's clients, which queries the servers.
     pub fn authorizer(&self) -> Arc<dyn Authorizer> {
-        self.authorizer.clone()
+        match &self.authorizer {
+            Some(authorizer) => authorizer.clone(),
+            None => Arc::new(NoAccessControl),
+        }
+    }
+
+    /// Discards the cached permissions of all tokens, after the ACLs have been replaced.
+    pub fn forget_tokens(&self) {
+        self.authorizer.iter().for_each(|authorizer| authorizer.forget_tokens());
     }
 
     /// Returns the time of the last contact with a server, or `None` if there was none.

@@ -3,6 +3,7 @@
 //! Flags follow Consul's syntax: `go_flags` normalizes them for clap, and `help` prints them with a single dash.
 
 mod connection;
+mod conversion;
 mod entrypoint;
 mod flag;
 mod go_flags;
@@ -43,6 +44,7 @@ mod services;
 mod session;
 mod snapshot;
 mod status;
+mod takeover;
 mod tls;
 mod validate;
 mod version;
@@ -115,6 +117,8 @@ enum TribuneCommand {
     Snapshot(snapshot::SnapshotCommand),
     Status(status::StatusArguments),
     #[command(subcommand)]
+    Takeover(takeover::TakeoverCommand),
+    #[command(subcommand)]
     Tls(tls::TlsCommand),
     Validate(validate::ValidateArguments),
     Version(version::VersionArguments),
@@ -157,6 +161,7 @@ impl TribuneCommand {
             Self::Session(command) => session::run(&command),
             Self::Snapshot(command) => snapshot::run(&command),
             Self::Status(arguments) => status::run(&arguments),
+            Self::Takeover(command) => takeover::run(&command),
             Self::Tls(command) => tls::run(&command),
             Self::Validate(arguments) => validate::run(&arguments),
             Self::Version(arguments) => version::run(&arguments),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tribune_integration::Scenario;
 
 /// The workspace crates that each crate may depend on. Unlisted crates may depend on none.
-const EDGES: [(&str, &[&str]); 15] = [
+const EDGES: [(&str, &[&str]); 16] = [
     ("api", &["core"]),
     ("net", &["core", "trust"]),
     ("auth", &["core", "trust"]),
@@ -21,9 +21,13 @@ const EDGES: [(&str, &[&str]); 15] = [
     ("remote", &["core", "api", "net"]),
     ("client", &["core", "api", "trust"]),
     ("ui", &["api"]),
+    ("takeover", &["core", "api", "net", "raft", "local", "client"]),
     (
         "agent",
-        &["core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "nacos", "remote", "client", "ui"],
+        &[
+            "core", "api", "net", "auth", "raft", "gossip", "local", "http", "dns", "nacos", "remote", "client", "ui",
+            "takeover",
+        ],
     ),
     ("tribune", &["core", "api", "net", "raft", "gossip", "client", "agent"]),
 ];

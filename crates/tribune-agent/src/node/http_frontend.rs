@@ -14,6 +14,7 @@ use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::USER_AGENT;
 use http::{HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
@@ -22,9 +23,12 @@ use tracing::debug;
 use tribune_api::headers;
 use tribune_api::query_parameters::routed_path;
 use tribune_client::InProcessAgent;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{DatacenterName, ForeignCatalogs as _};
 use tribune_http::{BehindResponse, ForwardedRequestMetrics, HttpService, LeaderlessResponse};
 use tribune_net::{ClientAddress, RequestBody, mark_behind, mark_leaderless};
-use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path};
+use tribune_remote::{DcLayer, Uplink, accept_origin, is_api_path, remote_datacenter};
+use tribune_takeover::{ConsulDatacenters, TakeoverParticipant};
 use tribune_ui::ReaderAddress;
 
 use super::cross_site::CrossSiteGuard;
@@ -80,6 +84,8 @@ enum ListenerKind {
     UnixSocket,
     /// Other nodes, which may not use the agent endpoints.
     Nodes,
+    /// The servers of other datacenters, which are treated like nodes.
+    Datacenters,
 }
 
 /// The access rules and the handlers for requests that pass them.
@@ -87,12 +93,15 @@ struct ActiveBackend {
     rules: HttpAccessRules,
     backend: Backend,
     ui: Option<WebInterface>,
+    /// Routes requests during a migration from Consul.
+    takeover: Option<Arc<TakeoverParticipant>>,
 }
 
 /// The handler for a node's requests.
 pub(crate) enum Backend {
     /// A server handles its own datacenter and forwards requests for others.
-    Server(DcLayer, Arc<HttpService>),
+    /// The last field is its own datacenter with those that still run Consul.
+    Server(DcLayer, Arc<HttpService>, Option<(DatacenterName, Arc<ConsulDatacenters>)>),
     /// A client agent handles its own endpoints and forwards everything else to the servers.
     Client(Uplink, Arc<HttpService>, ForwardedRequestMetrics),
 }
@@ -118,6 +127,15 @@ impl HttpFrontend {
         Self { listener: ListenerKind::Nodes, ..self }
     }
 
+    /// Adapts the front end for requests from other datacenters.
+    pub(crate) fn for_datacenters(self) -> Self {
+        Self { listener: ListenerKind::Datacenters, ..self }
+    }
+
+    fn is_for_nodes(&self) -> bool {
+        matches!(self.listener, ListenerKind::Nodes | ListenerKind::Datacenters)
+    }
+
     /// Converts the front end into a tower service for a listener.
     pub(crate) fn into_service(
         self,
@@ -135,7 +153,14 @@ impl HttpFrontend {
     pub(crate) fn into_agent(self) -> InProcessAgent {
         InProcessAgent::new(move |mut request| {
             request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
-            Box::pin(self.clone().answer_in_process(request))
+            let (frontend, takeover) = (self.clone(), self.active.load().as_ref().and_then(|it| it.takeover.clone()));
+            Box::pin(async move {
+                // Until then, Consul's agent runs the same watches.
+                if let Some(takeover) = takeover {
+                    takeover.wait_for_tribune().await;
+                }
+                frontend.answer_in_process(request).await
+            })
         })
     }
 
@@ -169,7 +194,7 @@ impl HttpFrontend {
 
     fn refusal_reason(&self, rules: &HttpAccessRules, request: &Request) -> Option<Cow<'static, str>> {
         let path = request.uri().path();
-        if matches!(self.listener, ListenerKind::Nodes) {
+        if self.is_for_nodes() {
             return routed_path(path).starts_with(AGENT_PREFIX).then_some(NOT_FOR_NODES.into());
         }
         let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
@@ -192,8 +217,14 @@ impl HttpFrontend {
     }
 
     /// Replaces the rules, the backend and the web UI.
-    pub(crate) fn set_backend(&self, rules: HttpAccessRules, backend: Backend, ui: Option<WebInterface>) {
-        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui })));
+    pub(crate) fn set_backend(
+        &self,
+        rules: HttpAccessRules,
+        backend: Backend,
+        ui: Option<WebInterface>,
+        takeover: Option<Arc<TakeoverParticipant>>,
+    ) {
+        self.active.store(Some(Arc::new(ActiveBackend { rules, backend, ui, takeover })));
     }
 
     /// The request is passed down by reference. Each future that owned it would reserve space for it twice, for the
@@ -207,7 +238,34 @@ impl HttpFrontend {
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
         record_client_address(request);
-        if matches!(self.listener, ListenerKind::Nodes) {
+        match &active.takeover {
+            // A node has passed its own gate.
+            Some(takeover) if !matches!(self.listener, ListenerKind::Nodes) => {
+                self.answer_in_takeover(takeover, &active, take(request)).await
+            }
+            _ => self.serve(&active, request).await,
+        }
+    }
+
+    /// Boxed to keep the future of all other requests small.
+    fn answer_in_takeover<'a>(
+        &'a self,
+        takeover: &'a TakeoverParticipant,
+        active: &'a ActiveBackend,
+        request: Request,
+    ) -> BoxFuture<'a, Response> {
+        let serve = move |mut request| async move { self.serve(active, &mut request).await };
+        let is_page = active.ui.as_ref().is_some_and(|ui| request.uri().path().starts_with(&ui.path));
+        match self.listener {
+            ListenerKind::Datacenters => Box::pin(takeover.answer_datacenter(request, serve)),
+            // The web UI's own requests pass the gate, and would wait for a pause that waits for the page.
+            _ if is_page && takeover.route().registry == ActiveRegistry::Tribune => Box::pin(serve(request)),
+            _ => Box::pin(takeover.answer_client(request, serve)),
+        }
+    }
+
+    async fn serve(&self, active: &ActiveBackend, request: &mut Request) -> Response {
+        if self.is_for_nodes() {
             // Nodes forward their clients' tokens.
             accept_origin(request);
             let mut response = active.backend.answer(request).await;
@@ -245,8 +303,15 @@ impl Backend {
             }
         }
         // Forwarding is boxed to keep the future of a local request small.
+        if let Self::Server(_, service, Some((own, on_consul))) = self
+            && let Some(name) = remote_datacenter(own, request.uri())
+            && let Some(name) = DatacenterName::new(name.to_lowercase()).ok().filter(|name| on_consul.contains(name))
+        {
+            let forward = async |request| on_consul.forward(&name, request).await;
+            return Box::pin(service.answer_by_forwarding(take(request), forward)).await;
+        }
         match self {
-            Self::Server(datacenters, service) if datacenters.is_remote(request) => {
+            Self::Server(datacenters, service, _) if datacenters.is_remote(request) => {
                 let forward = async |request| datacenters.answer(request).await;
                 Box::pin(service.answer_by_forwarding(take(request), forward)).await
             }
@@ -259,7 +324,7 @@ impl Backend {
                 metrics.record_response(&method, uri.path(), response.status(), begun.elapsed());
                 response
             }
-            Self::Server(_, service) | Self::Client(_, service, _) => service.answer(request).await,
+            Self::Server(_, service, _) | Self::Client(_, service, _) => service.answer(request).await,
         }
     }
 }

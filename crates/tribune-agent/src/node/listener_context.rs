@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tribune_nacos::NacosServer;
 use tribune_remote::RpcService;
+use tribune_takeover::TakeoverCoordinator;
 
 use super::http_frontend::HttpFrontend;
 use crate::settings::Settings;
@@ -17,4 +18,6 @@ pub(crate) struct NodeListenerContext<'a> {
     pub(crate) rpc_service: RpcService,
     /// Applies the Nacos requests that this datacenter's servers forward.
     pub(crate) nacos: Option<Arc<NacosServer>>,
+    /// Coordinates a migration from Consul.
+    pub(crate) takeover: Option<Arc<TakeoverCoordinator>>,
 }

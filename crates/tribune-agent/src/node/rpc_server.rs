@@ -16,6 +16,7 @@
 //! | `/rpc/query` | servers and client agents | executes a prepared query, optionally blocking |
 //! | `/rpc/authorize` | servers and client agents | resolves a token's permissions |
 //! | `/rpc/clients` | servers and client agents | reports the service lookups that an agent answered from its caches |
+//! | `/rpc/takeover` | servers and client agents | follows or starts a migration from Consul |
 //! | `/v1/…` | servers and client agents | the HTTP API, for forwarded client requests |
 //!
 //! Applications and web pages are never served on this port.
@@ -43,6 +44,7 @@ use tribune_nacos::{FORWARDED_BYTES_MAX, ForwardOutcome, ForwardedChange, NacosS
 use tribune_net::{ClearText, PeerIdentity, PeerRole, collect_body};
 use tribune_raft::{BODY_BYTES_MAX, RaftMethod, Replica};
 use tribune_remote::{RpcService, is_api_path};
+use tribune_takeover::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverCoordinator};
 
 use super::agent_ca_store::AGENT_CA_PATH;
 use super::certificate_issuer::{CertificateIssuer, ISSUER_PATHS};
@@ -77,6 +79,8 @@ pub(crate) struct RpcServer {
     pub(crate) issuer: Option<CertificateIssuer>,
     /// The Nacos server, if its ports are enabled.
     pub(crate) nacos: Option<Arc<NacosServer>>,
+    /// Coordinates a migration from Consul, if one is configured.
+    pub(crate) takeover: Option<Arc<TakeoverCoordinator>>,
     /// Confirms keyring operations.
     pub(crate) pool: GossipPool,
     /// The runtime that serves everything except consensus calls.
@@ -146,6 +150,12 @@ impl RpcServer {
         }
         if request.uri().path() == KEYRING_PATH {
             return Ok(self.answer_keyring_request(request).await?.into_response());
+        }
+        if request.uri().path() == TAKEOVER_PATH {
+            let missing = || (StatusCode::NOT_FOUND, "this server has no takeover.http".to_owned());
+            let coordinator = self.takeover.as_ref().ok_or_else(missing)?;
+            let call = read_message(request, TAKEOVER_REQUEST_BYTES_MAX).await?;
+            return Ok(encode_message(&Box::pin(coordinator.answer(call)).await)?.into_response());
         }
         Ok(self.rpc_service.answer_call(request).await.into_response())
     }

@@ -165,7 +165,7 @@ impl ServerAgent {
         tasks: &mut JoinSet<&'static str>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let NodeListenerContext { settings, frontend, rpc_service, nacos } = context;
+        let NodeListenerContext { settings, frontend, rpc_service, nacos, takeover } = context;
         let limits = share_open_files(&settings.node_limits, NODE_SIXTEENTHS);
         let acceptor = Acceptor::new(listener, limits).with_counter(metrics::counter!("rpc.accept_conn"));
         let acceptor = security.rpc_acceptor(acceptor)?;
@@ -180,6 +180,7 @@ impl ServerAgent {
             requires_certificate: settings.tls.verify_incoming_rpc,
             issuer,
             nacos,
+            takeover,
             pool: self.pool.clone(),
             request_runtime: self.request_runtime.clone(),
             requests: metrics::counter!("rpc.request"),

@@ -8,7 +8,7 @@ use tribune_local::{LocalAgent, ProbeCredentials, StoreLocation};
 
 use super::role::RunningRole;
 use super::token_authority::TokenAuthorities;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, import_consul_registrations, needs_consul_import};
 use crate::membership::AdvertisedAddresses;
 use crate::runtimes::run_on;
 use crate::settings::Settings;
@@ -43,15 +43,21 @@ impl StartContext<'_> {
             Some(data_dir) => StoreLocation::Directory(data_dir.create_folder(LOCAL_AGENT_FOLDER)?),
             None => StoreLocation::Memory,
         };
-        let settings = self.settings;
+        let (settings, imports) = (self.settings, needs_consul_import(self.settings));
         let config = tribune_local::Config {
             checks: settings.checks,
             alerts: settings.alerts.clone(),
             probe_credentials: self.probe_credentials.clone(),
+            starts_suspended: imports || settings.takeover.agent.is_some(),
             ..tribune_local::Config::new(record, store)
         };
         let definitions = settings.definitions.clone();
         let started = LocalAgent::start_with_authorizer(config, catalog, authorities, node_count, definitions);
-        Ok(run_on(self.request_runtime, started).await?)
+        let (agent, mut tasks) = run_on(self.request_runtime, started).await?;
+        if imports {
+            import_consul_registrations(settings, &agent).await?;
+            tasks.resume_sync_after_first_results();
+        }
+        Ok((agent, tasks))
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn wan_router(frontend: HttpFrontend, rpc_service: RpcService, federa
     let (own, forwarder) = (federation.own_datacenter.clone(), federation.forwarder.clone());
     let service = WanService {
         gossip: federation.gossip.clone(),
-        gateway: Gateway::router(own, frontend.for_nodes().into_router(), rpc_service, forwarder),
+        gateway: Gateway::router(own, frontend.for_datacenters().into_router(), rpc_service, forwarder),
         request_runtime: federation.request_runtime.clone(),
     };
     Router::new()

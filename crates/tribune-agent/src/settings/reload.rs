@@ -56,6 +56,7 @@ impl Settings {
             ("TLS settings, except certificate files", !self.tls.changes_files_only(&new.tls)),
             ("config_entries", self.config_entries != new.config_entries),
             ("federation settings, except restricted", self.federation.needs_restart_for(&new.federation)),
+            ("takeover", self.takeover != new.takeover),
             ("autopilot", self.autopilot != new.autopilot),
             ("primary_datacenter", self.primary_datacenter != new.primary_datacenter),
             ("ACL settings, except acl.tokens", !self.acl.differs_in_tokens_only(&new.acl)),

@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 use tribune_core::{Command, Index, InstanceId, Node, NodeName, Registration, ServiceInstance, ServiceName, State};
 
 use super::tests::{archive, packed, summed, unpacked};
-use super::{STATE_FILE, STATE_MAGIC, read_archive, write_archive};
+use super::{ArchiveContents, STATE_FILE, STATE_MAGIC, read_archive, write_archive};
 use crate::fuzzer::fuzz_target;
 
 #[test]
@@ -36,9 +36,11 @@ fn fuzz_snapshot_record() {
     fuzz_target!(seeds, "", |record| {
         let content = [STATE_MAGIC, (record.len() as u32).to_le_bytes().as_slice(), record].concat();
         let files = [files.clone(), vec![(STATE_FILE.to_owned(), content)]].concat();
-        let Ok((meta, records)) = read_archive(packed(&summed(files)).as_slice()) else { return false };
+        let Ok(ArchiveContents { meta, records, .. }) = read_archive(packed(&summed(files)).as_slice()) else {
+            return false;
+        };
         let rewritten = write_archive(meta, 0, records.clone()).unwrap();
-        assert_eq!(read_archive(rewritten.as_slice()).unwrap().1, records);
+        assert_eq!(read_archive(rewritten.as_slice()).unwrap().records, records);
         let _ = State::from_records(state.records().chain(records));
         true
     });

@@ -7,6 +7,7 @@ use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
 use tribune_core::state::SnapshotRecord;
 
+use super::consul::{self, ConsulOrigin, ConversionReport};
 use super::write::to_hex;
 use super::{
     ARCHIVE_VERSION, ArchiveError, ArchiveMeta, META_FILE, RECORD_BYTES_MAX, STATE_BYTES_MAX, STATE_FILE, STATE_MAGIC,
@@ -19,6 +20,12 @@ const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum decompressed size of an archive in bytes, including tar overhead.
 const UNPACKED_BYTES_MAX: u64 = STATE_BYTES_MAX + 4 * TEXT_BYTES_MAX;
 
+/// Consul's error for a file that is not compressed with gzip.
+const INVALID_HEADER: &str = "failed to decompress snapshot: gzip: invalid header";
+
+/// A function that decodes `state.bin`.
+pub(super) type StateReader<'a> = dyn FnMut(&mut dyn Read) -> Result<(), ArchiveError> + 'a;
+
 /// A summary of an archive's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveInspection {
@@ -26,6 +33,19 @@ pub struct ArchiveInspection {
     pub meta: ArchiveMeta,
     /// Record counts and sizes by kind.
     pub kinds: BTreeMap<String, RecordKindSize>,
+    /// For an archive of Consul, what a restore would import and skip. `kinds` is then empty.
+    pub conversion: Option<ConversionReport>,
+}
+
+/// The verified contents of an archive.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ArchiveContents {
+    /// The archive's metadata.
+    pub meta: ArchiveMeta,
+    /// The state, converted if necessary.
+    pub records: Vec<SnapshotRecord>,
+    /// Set if Consul wrote the archive.
+    pub consul: Option<ConsulOrigin>,
 }
 
 /// The number and total size of the records of one kind.
@@ -37,22 +57,47 @@ pub struct RecordKindSize {
     pub bytes: u64,
 }
 
-/// Returns the records of an archive after verifying all checksums.
-pub fn read_archive(archive: impl Read) -> Result<(ArchiveMeta, Vec<SnapshotRecord>), ArchiveError> {
+/// Returns the records of an archive of Tribune or Consul after verifying all checksums.
+pub fn read_archive(archive: impl Read) -> Result<ArchiveContents, ArchiveError> {
     let mut records = Vec::new();
-    let meta = read_files(archive, &mut |record, _| records.push(record))?;
-    Ok((meta, records))
+    let (meta, imported) = read_either_format(archive, &mut |record, _| records.push(record))?;
+    Ok(match imported {
+        Some(import) => {
+            let (records, origin) = import.finish(meta.index)?;
+            ArchiveContents { meta, records, consul: Some(origin) }
+        }
+        None => ArchiveContents { meta, records, consul: None },
+    })
 }
 
-/// Summarizes an archive after verifying all checksums.
+/// Summarizes an archive of Tribune or Consul after verifying all checksums.
 pub fn inspect_archive(archive: impl Read) -> Result<ArchiveInspection, ArchiveError> {
     let mut kinds: BTreeMap<String, RecordKindSize> = BTreeMap::new();
-    let meta = read_files(archive, &mut |record, bytes| {
+    let (meta, imported) = read_either_format(archive, &mut |record, bytes| {
         let kind = kinds.entry(record_kind(&record).to_owned()).or_default();
         kind.count += 1;
         kind.bytes += bytes as u64;
     })?;
-    Ok(ArchiveInspection { meta, kinds })
+    let conversion = imported.map(|import| import.finish(meta.index)).transpose()?.map(|(_, origin)| origin.report);
+    Ok(ArchiveInspection { meta, kinds, conversion })
+}
+
+/// Passes the records of a Tribune state to `take`, or returns the import of a Consul state.
+fn read_either_format(
+    archive: impl Read,
+    take: &mut dyn FnMut(SnapshotRecord, usize),
+) -> Result<(ArchiveMeta, Option<consul::ConsulImport>), ArchiveError> {
+    let mut imported = None;
+    let meta = read_files(archive, &mut |file| {
+        let mark = read_up_to(file, consul::STATE_PREFIX.len() as u64)?;
+        let mut file = mark.as_slice().chain(file);
+        if mark != consul::STATE_PREFIX {
+            return read_records(&mut file, take);
+        }
+        imported = Some(consul::ConsulImport::read(&mut file)?);
+        Ok(())
+    })?;
+    Ok((meta, imported))
 }
 
 /// Returns the name of a record's kind in the snapshot format.
@@ -76,6 +121,7 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
         SnapshotRecord::AclBootstrapped(_) => "AclBootstrapped",
         SnapshotRecord::AclSecretsHashed(_) => "AclSecretsHashed",
         SnapshotRecord::CutLink(_) => "CutLink",
+        SnapshotRecord::Takeover(_) => "Takeover",
         SnapshotRecord::Identity(_)
         | SnapshotRecord::Datacenter(_)
         | SnapshotRecord::Promotion(_)
@@ -85,7 +131,17 @@ fn record_kind(record: &SnapshotRecord) -> &'static str {
     }
 }
 
-fn read_files(archive: impl Read, take: &mut dyn FnMut(SnapshotRecord, usize)) -> Result<ArchiveMeta, ArchiveError> {
+/// Reads and verifies an archive, and passes `state.bin` to `read_state`, which must read it to its end.
+pub(super) fn read_files(archive: impl Read, read_state: &mut StateReader<'_>) -> Result<ArchiveMeta, ArchiveError> {
+    let mut archive = archive.take(u64::MAX);
+    let files = unpack_files(&mut archive, read_state).map_err(|ArchiveError(text)| match text.as_str() {
+        INVALID_HEADER => ArchiveError(text),
+        _ => ArchiveError(format!("{text}, after reading {} bytes of the archive", u64::MAX - archive.limit())),
+    })?;
+    files.verify_checksums()
+}
+
+fn unpack_files(archive: impl Read, read_state: &mut StateReader<'_>) -> Result<ArchiveFiles, ArchiveError> {
     let mut files = ArchiveFiles::default();
     let unfolded = GzDecoder::new(archive).take(UNPACKED_BYTES_MAX);
     let mut tar = tar::Archive::new(unfolded);
@@ -95,11 +151,11 @@ fn read_files(archive: impl Read, take: &mut dyn FnMut(SnapshotRecord, usize)) -
         if entry.size() > STATE_BYTES_MAX {
             return Err(invalid_archive(format!("{name:?} is larger than {STATE_BYTES_MAX} bytes")));
         }
-        files.read_file(&name, &mut entry, take)?;
+        files.read_file(&name, &mut entry, read_state)?;
     }
     // Read to the end, where gzip's own checksum is.
     io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(convert_read_error)?;
-    files.verify_checksums()
+    Ok(files)
 }
 
 /// The files read from an archive so far.
@@ -115,7 +171,7 @@ impl ArchiveFiles {
         &mut self,
         name: &str,
         file: &mut dyn Read,
-        take: &mut dyn FnMut(SnapshotRecord, usize),
+        read_state: &mut StateReader<'_>,
     ) -> Result<(), ArchiveError> {
         let known = [META_FILE, STATE_FILE, SUMS_FILE].into_iter().find(|known| *known == name);
         let Some(known) = known else {
@@ -126,7 +182,7 @@ impl ArchiveFiles {
         }
         let mut file = HashingReader { file, hasher: Sha256::new() };
         match known {
-            STATE_FILE => read_records(&mut file, take)?,
+            STATE_FILE => read_state(&mut file)?,
             META_FILE => {
                 self.meta = Some(
                     serde_json::from_slice(&read_up_to(&mut file, TEXT_BYTES_MAX)?)
@@ -181,9 +237,7 @@ fn read_records(file: &mut dyn Read, take: &mut dyn FnMut(SnapshotRecord, usize)
             Some(other) if other != version => {
                 "the state was written by another version of Tribune: use that version to restore it".to_owned()
             }
-            _ => "this is a snapshot of Consul or another program, which Tribune cannot read; migrate the services \
-                 by registering them with Tribune"
-                .to_owned(),
+            _ => "the state was written by neither Tribune nor Consul".to_owned(),
         }));
     }
     while let Some(length) = read_record_length(file)? {
@@ -224,13 +278,13 @@ impl Read for HashingReader<'_> {
     }
 }
 
-fn invalid_archive(what: String) -> ArchiveError {
+pub(super) fn invalid_archive(what: String) -> ArchiveError {
     ArchiveError(format!("failed to read snapshot file: {what}"))
 }
 
 fn convert_read_error(error: io::Error) -> ArchiveError {
     match error.kind() {
-        ErrorKind::InvalidInput => ArchiveError("failed to decompress snapshot: gzip: invalid header".to_owned()),
+        ErrorKind::InvalidInput if error.to_string().contains("header") => ArchiveError(INVALID_HEADER.to_owned()),
         ErrorKind::UnexpectedEof => invalid_archive("unexpected EOF".to_owned()),
         _ => invalid_archive(error.to_string()),
     }

@@ -69,7 +69,7 @@ fn refused(archive: &[u8]) -> String {
 
 #[test]
 fn what_is_written_can_be_read() {
-    let (meta, records) = read_archive(archive().as_slice()).unwrap();
+    let ArchiveContents { meta, records, .. } = read_archive(archive().as_slice()).unwrap();
     assert_eq!((meta.index, meta.term, meta.id.as_str()), (3, 4, "4-3-1795619892590"));
     let again = State::from_records(records).unwrap();
     assert_eq!(again, state());
@@ -94,10 +94,9 @@ fn a_changed_archive_is_refused() {
     let text = with(&|files| *files[1].1.last_mut().unwrap() ^= 1);
     assert!(text.starts_with("failed to read snapshot file:"), "{text}");
     assert_eq!(with(&|files| files[0].1.push(b' ')), format!("{unsound} hash check failed for \"meta.json\""));
-    assert_eq!(
-        with(&|files| files.push(("foo".into(), vec![]))),
-        "failed to read snapshot file: unexpected file \"foo\" in snapshot"
-    );
+    let text = with(&|files| files.push(("foo".into(), vec![])));
+    let expected = "failed to read snapshot file: unexpected file \"foo\" in snapshot, after reading ";
+    assert!(text.starts_with(expected), "{text}");
     assert_eq!(with(&|files| drop(files.remove(1))), format!("{unsound} file missing for \"state.bin\""));
     assert_eq!(with(&|files| drop(files.remove(2))), format!("{unsound} SHA256SUMS is missing"));
     assert_eq!(with(&|files| files[2].1.clear()), format!("{unsound} list missing hash for \"meta.json\""));
@@ -121,8 +120,7 @@ fn what_another_program_wrote_is_told_apart() {
         files[1].1 = bytes.to_vec();
         refused(&packed(&summed(files)))
     };
-    assert!(with_state(b"\x81\xa9LastIndex\x56\x00\x8d\xa7Address").contains("snapshot of Consul"));
-    assert!(with_state(b"").contains("snapshot of Consul"));
+    assert!(with_state(b"").contains("neither Tribune nor Consul"));
     assert!(with_state(b"tribune state\x02").contains("another version of Tribune"));
     assert!(with_state(b"tribune state\x01\x03\x00\x00\x00abc").contains("a record is corrupt"));
     assert!(with_state(b"tribune state\x01\xff\xff\xff\xff").contains("is larger than"));
@@ -130,7 +128,7 @@ fn what_another_program_wrote_is_told_apart() {
     let mut files = unpacked(&archive());
     files[0].1 = br#"{"Version":2,"Index":1}"#.to_vec();
     assert!(refused(&packed(&summed(files))).contains("has version 2"));
-    assert_eq!(read_archive(packed(&summed(unpacked(&archive()))).as_slice()).unwrap().0.index, 3);
+    assert_eq!(read_archive(packed(&summed(unpacked(&archive()))).as_slice()).unwrap().meta.index, 3);
 }
 
 #[test]
@@ -157,5 +155,5 @@ fn a_small_archive_cannot_unfold_without_end() {
 #[test]
 fn records_are_as_they_were() {
     let before: Vec<SnapshotRecord> = state().records().collect();
-    assert_eq!(read_archive(archive().as_slice()).unwrap().1, before);
+    assert_eq!(read_archive(archive().as_slice()).unwrap().records, before);
 }

@@ -13,16 +13,25 @@ use super::{
 
 /// Encodes a state as an archive. `seconds` is the modification time of its files.
 pub fn write_archive(
-    mut meta: ArchiveMeta,
+    meta: ArchiveMeta,
     seconds: u64,
     records: impl IntoIterator<Item = SnapshotRecord>,
 ) -> Result<Vec<u8>, ArchiveError> {
-    let state = encode_state(records)?;
+    pack_state(meta, seconds, encode_state(records)?, Compression::default())
+}
+
+/// Puts an encoded state into an archive.
+pub(super) fn pack_state(
+    mut meta: ArchiveMeta,
+    seconds: u64,
+    state: Vec<u8>,
+    compression: Compression,
+) -> Result<Vec<u8>, ArchiveError> {
     meta.size = state.len() as u64;
     let mut text = serde_json::to_vec(&meta).map_err(write_failure)?;
     text.push(b'\n');
     let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", sha256_hex(&text), sha256_hex(&state));
-    let gzip = GzEncoder::new(Vec::with_capacity(state.len() / 8), Compression::default());
+    let gzip = GzEncoder::new(Vec::with_capacity(state.len() / 8), compression);
     let mut tar = tar::Builder::new(gzip);
     for (name, bytes) in [(META_FILE, text.as_slice()), (STATE_FILE, &state), (SUMS_FILE, sums.as_bytes())] {
         append_file(&mut tar, name, bytes, seconds).map_err(write_failure)?;

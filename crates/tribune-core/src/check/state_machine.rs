@@ -156,6 +156,16 @@ impl CheckMachine {
         true
     }
 
+    /// Returns whether the check gets its results from probes.
+    pub fn is_probed(&self) -> bool {
+        matches!(self.schedule, CheckSchedule::Interval(_))
+    }
+
+    /// Makes the next result set the status regardless of the thresholds. For a check whose history is unknown.
+    pub fn waive_thresholds_once(&mut self) {
+        (self.successes, self.failures) = (u32::MAX, u32::MAX);
+    }
+
     /// Returns the next event due at `now`. Call it until it returns `None`.
     pub fn tick(&mut self, now: Timestamp) -> Option<CheckEvent> {
         if self.next_due.is_some_and(|next| next <= now) {

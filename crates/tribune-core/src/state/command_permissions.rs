@@ -41,6 +41,7 @@ impl Command {
             | Self::Federation(_)
             | Self::Config(_)
             | Self::ShiftIndex(_)
+            | Self::SetTakeover(_)
             | Self::Acl(_) => false,
         }
     }
@@ -79,7 +80,7 @@ impl State {
             | Command::Federation(_)
             | Command::ShiftIndex(_)
             | Command::Config(_) => judge.write(Resource::Operator, ""),
-            Command::Acl(_) => judge.write(Resource::Acl, ""),
+            Command::Acl(_) | Command::SetTakeover(_) => judge.write(Resource::Acl, ""),
         }
     }
 

@@ -23,6 +23,7 @@ use crate::lease::{Lease, LeaseSpan};
 use crate::model::{Check, Node, ServiceInstance, Versioned};
 use crate::prepared_query::PreparedQueryDefinition;
 use crate::session::{Session, SessionId};
+use crate::takeover::TakeoverState;
 
 /// One record of a snapshot. Large payloads are boxed because a record is moved many times during decoding.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -91,6 +92,8 @@ pub enum SnapshotRecord {
     AclOrigin(ClusterId),
     /// A configuration entry.
     ConfigEntry(Box<Versioned<ConfigEntry>>),
+    /// The state of a migration from Consul. Omitted if there was none.
+    Takeover(TakeoverState),
 }
 
 /// The record of a restore, which lets clients and agents of the restored datacenter resynchronize.
@@ -147,6 +150,7 @@ impl SnapshotRecord {
             Self::FeatureLevel(_)
             | Self::Restored(_)
             | Self::CutLink(_)
+            | Self::Takeover(_)
             | Self::Identity(_)
             | Self::Datacenter(_)
             | Self::Promotion(_)
@@ -179,6 +183,9 @@ impl State {
         self.feature_level = self.feature_level.max(old.feature_level);
         self.restored = mark.unwrap_or(old.restored);
         self.cut_links = old.cut_links.clone();
+        if old.takeover.version > 0 {
+            self.takeover = old.takeover;
+        }
         self.federation.take_over_from(&old.federation, index);
         if self.config.index.max(old.config.index) > Index(0) {
             self.config.index = index;
@@ -208,6 +215,7 @@ impl State {
         std::iter::once(self.header_record())
             .chain(level)
             .chain(restored)
+            .chain((self.takeover.version > 0).then_some(SnapshotRecord::Takeover(self.takeover)))
             .chain(nodes)
             .chain(self.settings_records())
             .chain(
@@ -339,6 +347,7 @@ impl State {
                 SnapshotRecord::Header { .. } => return Err(SnapshotError::Header),
                 SnapshotRecord::FeatureLevel(level) => state.feature_level = level,
                 SnapshotRecord::Restored(mark) => state.restored = mark,
+                SnapshotRecord::Takeover(takeover) => state.takeover = takeover,
                 SnapshotRecord::Node(node) => {
                     state.insert_node(current.replace(NodeRow::new(*node)));
                 }

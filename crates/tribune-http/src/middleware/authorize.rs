@@ -48,8 +48,12 @@ pub(crate) fn authorize_request<'a>(
     let authorizer = service.authorizer_for(request.uri().path());
     let token = request_token(request.uri(), request.headers());
     Either::Right(async move {
-        let authorized = authorizer.authorize(&token?).await;
+        let token = token?;
+        let authorized = authorizer.authorize(&token).await;
         if authorized == Err(AuthorizeError::UnknownToken) && !authorizer.has_tokens() {
+            if access == RouteAccess::AclWriteOrFirst {
+                return Ok(Authority::Bearer(token));
+            }
             return Err(ApiError::new(403, NOT_BOOTSTRAPPED).into());
         }
         let authority = authorized?;

@@ -21,11 +21,13 @@ pub(crate) enum RouteAccess {
     Needs(Resource, Access),
     /// This access to the resource named after this node.
     OwnNode(Resource, Access),
+    /// `acl:write`. While there are no tokens, an unknown one reaches the handler as [`Authority::Bearer`].
+    AclWriteOrFirst,
 }
 
 use Access::{Read, Write};
 use Resource::{Acl, Agent, Keyring, Node, Operator};
-use RouteAccess::{ByName, Needs, Open, OwnNode};
+use RouteAccess::{AclWriteOrFirst, ByName, Needs, Open, OwnNode};
 
 const ACL_READ: RouteAccess = Needs(Acl, Read);
 const ACL_WRITE: RouteAccess = Needs(Acl, Write);
@@ -134,7 +136,12 @@ const ROUTES: &[(&str, &str, RouteAccess)] = &[
     ("*", "/v1/tribune/datacenters/{name}", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/admit", OPERATOR_WRITE),
     ("*", "/v1/tribune/datacenters/{name}/primary", OPERATOR_WRITE),
+    // The leader checks the token with the registry in charge.
+    ("*", "/v1/tribune/takeover", Open),
+    ("*", "/v1/tribune/takeover/{action}", Open),
+    ("*", "/v1/tribune/takeover/jobs/{id}", Open),
     // A snapshot contains all secrets.
+    ("PUT", "/v1/snapshot", AclWriteOrFirst),
     ("*", "/v1/snapshot", Needs(Acl, Write)),
     // Configuration entries.
     ("*", "/v1/config", OPERATOR_WRITE),
@@ -203,13 +210,14 @@ impl RouteAccess {
 
     /// Returns whether the route requires a permission that its handler does not check.
     pub(crate) fn needs_permission(self) -> bool {
-        matches!(self, Needs(..) | OwnNode(..))
+        matches!(self, Needs(..) | OwnNode(..) | AclWriteOrFirst)
     }
 
     /// Rejects a caller that lacks the permission. `node` is the name of this agent.
     pub(crate) fn check(self, authority: &Authority, node: &str) -> Result<(), Error> {
         match self {
             Open | ByName => Ok(()),
+            AclWriteOrFirst => ACL_WRITE.check(authority, node),
             Needs(resource, access) => Ok(authority.require(resource, "", access)?),
             OwnNode(resource, access) => Ok(authority.require(resource, node, access)?),
         }

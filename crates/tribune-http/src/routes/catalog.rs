@@ -69,7 +69,8 @@ async fn list_datacenters(context: Authorized<ServerContext>, query: Query) -> R
     if others.is_empty() && context.server.remote_catalogs().is_some() && context.dc.replica.stale_state().is_none() {
         return Err(ApiError::server_error(NO_CLUSTER_LEADER).into());
     }
-    let names = std::iter::once(context.dc.name()).chain(others.iter().map(|datacenter| datacenter.as_str()));
+    let on_consul = context.dc.config.consul_datacenters.iter().filter(|name| !others.contains(name));
+    let names = std::iter::once(context.dc.name()).chain(others.iter().chain(on_consul).map(|name| name.as_str()));
     let cache = (query.has_flag("cached") && context.origin.settings.use_cache).then_some([(CACHE, CACHE_MISS)]);
     Ok((cache, JsonBody::from(json::list_to_vec(names, query.layout)?)).into_response())
 }

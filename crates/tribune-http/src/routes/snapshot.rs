@@ -1,4 +1,5 @@
-//! Handlers for `/v1/snapshot`: saves the datacenter's whole state as an archive, and restores it.
+//! Handlers for `/v1/snapshot`: saves the datacenter's whole state as an archive, and restores one of Tribune or
+//! Consul.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,10 +9,12 @@ use axum::routing::get;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use tribune_api::ApiError;
-use tribune_api::snapshot::{self, ArchiveError, ArchiveMeta, ArchiveServer};
-use tribune_core::acl::{Access, Resource};
+use tribune_api::acl::{NewTokenIds, management_token};
+use tribune_api::snapshot::consul::ConsulOrigin;
+use tribune_api::snapshot::{self, ArchiveContents, ArchiveError, ArchiveMeta, ArchiveServer};
+use tribune_core::acl::{Access, AclChange, Resource, TokenSecret};
 use tribune_core::state::SnapshotRecord;
-use tribune_core::{DatacenterName, FeatureLevel, ReadConsistency, State};
+use tribune_core::{Authority, Command, CommandOutcome, DatacenterName, FeatureLevel, ReadConsistency, State};
 use tribune_raft::StateBackup;
 
 use crate::error::Error;
@@ -66,16 +69,63 @@ async fn restore_snapshot(context: Authorized<ServerContext>, query: Query, body
     let _permit = context.dc.restore_permit.acquire().await;
     // Decoding a large archive takes seconds and would block a runtime thread.
     let read = tokio::task::spawn_blocking(move || snapshot::read_archive(body.as_ref())).await;
-    let (_, mut records) =
+    let ArchiveContents { mut records, consul, .. } =
         read.map_err(|_| ApiError::server_error("restore aborted: the server is shutting down"))??;
+    if let Some(origin) = consul.as_ref().filter(|_| !query.has_flag("force")) {
+        refuse_lossy_import(origin, &records, context.dc.authorizer.default_policy().is_some())?;
+    }
     // Reauthorize: the request may have waited for other restores, and the leader does not check a restore's token.
     let state = context.dc.replica.confirmed_state().await?;
-    context.dc.current_authority(&state, &context.authority).await?.require(Resource::Acl, "", Access::Write)?;
+    match &context.authority {
+        Authority::Bearer(secret) => bootstrap_from_archive(&context, secret, &records).await?,
+        caller => context.dc.current_authority(&state, caller).await?.require(Resource::Acl, "", Access::Write)?,
+    }
+    if consul.is_some() {
+        state.complete_import(&mut records);
+    }
     if *primary_after_restore(&records, &state, &context.dc.config.primary_datacenter) != context.dc.config.name {
         hash_global_secrets(&mut records, state.feature_level());
     }
     context.dc.replica.admin().restore_state_by(Some(context.author()), records).await?;
     Ok(())
+}
+
+/// Rejects an archive of Consul whose restore would drop data or expose it.
+fn refuse_lossy_import(origin: &ConsulOrigin, records: &[SnapshotRecord], has_acls: bool) -> Result<(), ApiError> {
+    let mut reasons: Vec<_> =
+        origin.report.rejected().map(|row| format!("{} would be lost, as {}", row.kind, row.explanation())).collect();
+    if !has_acls && State::with_acl_of(records).acl().has_tokens() {
+        reasons.push("ACLs protect this data in Consul, but acl.enabled is not set here".to_owned());
+    }
+    match reasons.is_empty() {
+        true => Ok(()),
+        false => Err(ApiError::bad_request(format!(
+            "nothing was restored: {}; use -force to restore anyway",
+            reasons.join("; ")
+        ))),
+    }
+}
+
+/// Lets a management token of the archive restore it into a datacenter without tokens, on the terms of
+/// `/v1/acl/bootstrap`. The token is created by a bootstrap, of which the log accepts only the first.
+async fn bootstrap_from_archive(
+    context: &Authorized<ServerContext>,
+    secret: &TokenSecret,
+    records: &[SnapshotRecord],
+) -> Result<(), Error> {
+    let denied = |why: &str| ApiError::new(403, format!("Permission denied: ACLs are not bootstrapped, and {why}"));
+    let primary = context.primary_datacenter();
+    if !context.is_primary() && !context.dc.config.consul_datacenters.contains(&primary) {
+        return Err(denied("a secondary datacenter gets its first tokens from the primary").into());
+    }
+    let (archived, now) = (State::with_acl_of(records), SystemTime::now().into());
+    let accessor = archived.acl().management_accessor(secret, now).cloned();
+    let accessor = accessor.ok_or_else(|| denied("the token is not a management token of the archive"))?;
+    let token = management_token(NewTokenIds { accessor, secret: secret.clone() }, "Token of the first restore", now);
+    match context.propose_unrestricted(Command::Acl(Box::new(AclChange::Bootstrap { token, reset: None }))).await? {
+        CommandOutcome::Refused(refusal) => Err(ApiError::from(refusal).into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the primary datacenter according to the later of the archived and the running promotion.

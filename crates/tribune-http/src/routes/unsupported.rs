@@ -13,6 +13,8 @@ enum UnsupportedReason {
     NotImplemented(&'static str),
     /// Consul's error for a disabled service mesh.
     ConnectDisabled,
+    /// 404. An agent that migrates from Consul serves the endpoint before the request gets here.
+    NoTakeover,
 }
 
 const READ: MethodFilter = MethodFilter::GET;
@@ -30,7 +32,7 @@ pub(crate) fn agent_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
 
 /// Returns the unsupported datacenter routes.
 pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    use UnsupportedReason::{ConnectDisabled, NotImplemented};
+    use UnsupportedReason::{ConnectDisabled, NoTakeover, NotImplemented};
     routes(&[
         ("/v1/operator/{*rest}", ALL, NotImplemented("this operator endpoint")),
         ("/v1/discovery-chain/{*rest}", READ.or(POST), ConnectDisabled),
@@ -39,6 +41,9 @@ pub(crate) fn datacenter_routes<S: Clone + Send + Sync + 'static>() -> Router<S>
         ("/v1/connect/ca/configuration", READ.or(WRITE), ConnectDisabled),
         ("/v1/connect/intentions", POST, NotImplemented("intentions")),
         ("/v1/connect/intentions/{*rest}", WRITE.or(MethodFilter::DELETE), NotImplemented("intentions")),
+        ("/v1/tribune/takeover", READ, NoTakeover),
+        ("/v1/tribune/takeover/{action}", WRITE, NoTakeover),
+        ("/v1/tribune/takeover/jobs/{id}", READ, NoTakeover),
     ])
 }
 
@@ -55,6 +60,7 @@ impl UnsupportedReason {
             Self::NotImplemented(what) => {
                 ApiError::new(501, format!("{what}: not supported by this version of Tribune"))
             }
+            Self::NoTakeover => ApiError::new(404, "this agent has no takeover.http in its configuration"),
             Self::ConnectDisabled => ApiError::server_error("Connect must be enabled in order to use this endpoint"),
         }
     }

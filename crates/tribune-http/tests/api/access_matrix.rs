@@ -130,6 +130,9 @@ const CATALOG: &[Row] = &[
     ("GET /v1/tribune/history?key=a/1", "", "key:a/1 r", Hidden("written")),
     ("GET /v1/tribune/history?kind=session", "", "session:n1 r", Hidden("began")),
     ("GET /v1/tribune/since", "", "node:ill r", Hidden("ill-check")),
+    ("GET /v1/tribune/takeover", "", "", Open),
+    ("PUT /v1/tribune/takeover/run", "", "", Open),
+    ("GET /v1/tribune/takeover/jobs/1", "", "", Open),
     ("GET /v1/status/leader", "", "", Open),
     ("GET /v1/status/peers", "", "", Open),
     (

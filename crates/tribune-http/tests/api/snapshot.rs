@@ -21,7 +21,8 @@ async fn a_state_is_saved_and_comes_back() {
     let saved = node.ask(Request::get("/v1/snapshot").header("accept-encoding", "gzip"), "").await;
     assert_eq!((saved.status, &saved.headers["content-type"]), (200, &"application/x-gzip".parse().unwrap()));
     assert!(!saved.headers.contains_key("content-encoding"));
-    let (meta, records) = tribune_api::snapshot::read_archive(saved.body.as_ref()).unwrap();
+    let tribune_api::snapshot::ArchiveContents { meta, records, .. } =
+        tribune_api::snapshot::read_archive(saved.body.as_ref()).unwrap();
     assert_eq!(meta.index, saved.index());
     assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:8300");
     assert!(!records.is_empty());
@@ -57,7 +58,9 @@ async fn what_is_no_snapshot_changes_nothing() {
     assert_eq!(stale.said(), (500, "stale not allowed for restore"));
     let mut cut = node.get("/v1/snapshot").await.body.to_vec();
     cut.truncate(cut.len() - 4);
-    assert_eq!(put(cut).await.said(), (500, "failed to read snapshot file: unexpected EOF"));
+    let expected =
+        format!("failed to read snapshot file: unexpected EOF, after reading {} bytes of the archive", cut.len());
+    assert_eq!(put(cut).await.said(), (500, expected.as_str()));
     // Larger than any other body may be, and still only no archive.
     assert_eq!(put(vec![b'x'; 3 << 20]).await.status, 500);
     assert_eq!(node.get("/v1/catalog/service/web").await.index(), before);

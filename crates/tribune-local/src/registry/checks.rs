@@ -195,7 +195,7 @@ impl LocalRegistry {
         }
     }
 
-    fn restore_ttl_state(&mut self, key: &FoldedName, saved: SavedTtlState, now: Timestamp) {
+    pub(super) fn restore_ttl_state(&mut self, key: &FoldedName, saved: SavedTtlState, now: Timestamp) {
         let Some(machine) = self.machines.get_mut(key) else { return };
         machine.saved_until = saved.expires;
         let before = machine.machine.status();

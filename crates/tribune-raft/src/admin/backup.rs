@@ -57,6 +57,25 @@ impl ClusterAdmin {
         author: Option<ChangeAuthor>,
         records: Vec<SnapshotRecord>,
     ) -> Result<(), ClusterAdminError> {
+        self.restore(None, author, records).await
+    }
+
+    /// Like [`Self::restore_state`], for a restore that this server decided as the leader of `term`. It takes effect in
+    /// that term or never.
+    pub async fn restore_state_as_leader(
+        &self,
+        term: u64,
+        records: Vec<SnapshotRecord>,
+    ) -> Result<(), ClusterAdminError> {
+        self.restore(Some(term), None, records).await
+    }
+
+    async fn restore(
+        &self,
+        term: Option<u64>,
+        author: Option<ChangeAuthor>,
+        records: Vec<SnapshotRecord>,
+    ) -> Result<(), ClusterAdminError> {
         self.raise_feature_level(&records).await?;
         let mark = self.prepare_mark(&records).await?;
         let (offload, index) = (self.0.0.offload, self.0.state().index());
@@ -68,14 +87,14 @@ impl ClusterAdmin {
                 "the state has {length} bytes, at most {RESTORE_BYTES_MAX} can be restored"
             )));
         }
-        self.propose_step(RestoreStep::Begin { id: id.clone() }, None).await?;
+        self.propose_step(term, RestoreStep::Begin { id: id.clone() }, None).await?;
         let mut offset = 0;
         for bytes in pieces {
             let next = offset + bytes.len() as u64;
-            self.propose_step(RestoreStep::Piece { id: id.clone(), offset, bytes }, None).await?;
+            self.propose_step(term, RestoreStep::Piece { id: id.clone(), offset, bytes }, None).await?;
             offset = next;
         }
-        self.propose_step(RestoreStep::End { id, length, mark }, author.map(Arc::new)).await
+        self.propose_step(term, RestoreStep::End { id, length, mark }, author.map(Arc::new)).await
     }
 
     /// Raises the feature level to that of the saved state, because all servers must support its features before
@@ -116,10 +135,15 @@ impl ClusterAdmin {
         }
     }
 
-    async fn propose_step(&self, step: RestoreStep, author: ProposalAuthor) -> Result<(), ClusterAdminError> {
+    async fn propose_step(
+        &self,
+        term: Option<u64>,
+        step: RestoreStep,
+        author: ProposalAuthor,
+    ) -> Result<(), ClusterAdminError> {
         let is_end = matches!(step, RestoreStep::End { .. });
         let (_, reply) =
-            self.0.write_entry(None, None, LogProposal::Restore(Arc::new(step), author)).await.map_err(|error| {
+            self.0.write_entry(None, term, LogProposal::Restore(Arc::new(step), author)).await.map_err(|error| {
                 match error {
                     // Earlier steps have no effect until the final step is proposed.
                     Error::Unknown(reason) if !is_end => ClusterAdminError::Invalid(format!(

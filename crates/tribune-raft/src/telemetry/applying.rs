@@ -66,6 +66,7 @@ fn operation(command: &Command) -> Option<Operation> {
         | Command::SetDatacenterLink { .. }
         | Command::Federation(_)
         | Command::ShiftIndex(_)
+        | Command::SetTakeover(_)
         | Command::Config(_) => return None,
     })
 }

@@ -59,6 +59,7 @@ impl WriteMetrics {
             | Command::SetDatacenterLink { .. }
             | Command::Federation(_)
             | Command::ShiftIndex(_)
+            | Command::SetTakeover(_)
             | Command::Config(_) => return None,
         };
         Some(TimedWrite { begun: Instant::now(), time: time.clone() })

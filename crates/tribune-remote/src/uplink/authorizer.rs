@@ -165,6 +165,11 @@ impl ServerTokens {
 }
 
 impl UplinkAuthorizer {
+    /// Empties the cache of tokens.
+    pub(crate) fn forget_tokens(&self) {
+        self.servers.known.invalidate_all();
+    }
+
     pub(crate) fn new(transport: Arc<ServerTransport>, config: UplinkAuthorizerConfig) -> Self {
         let (known, next_version) = (Cache::new(TOKENS_MAX), AtomicU64::new(1));
         let servers = Arc::new(ServerTokens { transport, known, leaderless_since: Mutex::default(), next_version });

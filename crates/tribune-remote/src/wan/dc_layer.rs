@@ -85,7 +85,7 @@ impl DcLayer {
 }
 
 /// Returns the remote datacenter that an API request targets, which may be `_all`.
-pub(crate) fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
+pub fn remote_datacenter(own: &DatacenterName, uri: &http::Uri) -> Option<String> {
     remote_query(own, uri)?.datacenter().map(str::to_owned)
 }
 

@@ -20,8 +20,8 @@ use tribune_core::prepared_query::{
 };
 use tribune_core::state::SnapshotRecord;
 use tribune_core::{
-    Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, FoundRecords, Index,
-    ReadConsistency, RemoteLookup, State, Topic, Watch, WatchedTopics, reauthorize_after,
+    Authority, AuthorizeError, Authorizer, CallError, Catalog, DatacenterName, FoldedName, ForeignCatalogs,
+    FoundRecords, Index, ReadConsistency, RemoteLookup, State, Topic, Watch, WatchedTopics, reauthorize_after,
 };
 
 use crate::forward::error::ForwardError;
@@ -53,10 +53,12 @@ impl From<CallError> for QueryFailure {
     }
 }
 
+#[derive(Clone)]
 struct QueryExecutorInner {
     own: DatacenterName,
     catalog: Arc<dyn Catalog>,
     mirror: Option<CatalogMirror>,
+    foreign: Option<Arc<dyn ForeignCatalogs>>,
 }
 
 /// A search for the first datacenter that has a matching instance.
@@ -108,12 +110,22 @@ impl FailoverPlan {
 impl PreparedQueryExecutor {
     /// Creates an executor without failover, for datacenter `own`.
     pub fn new(own: DatacenterName, catalog: Arc<dyn Catalog>) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: None, foreign: None }))
     }
 
     /// Creates an executor that fails over to other datacenters.
     pub fn with_failover(own: DatacenterName, catalog: Arc<dyn Catalog>, mirror: CatalogMirror) -> Self {
-        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror) }))
+        Self(Arc::new(QueryExecutorInner { own, catalog, mirror: Some(mirror), foreign: None }))
+    }
+
+    /// Returns an executor that looks up the services and nodes of `foreign` datacenters there.
+    #[must_use]
+    pub fn with_foreign(&self, foreign: Arc<dyn ForeignCatalogs>) -> Self {
+        Self(Arc::new(QueryExecutorInner { foreign: Some(foreign), ..QueryExecutorInner::clone(&self.0) }))
+    }
+
+    fn foreign_catalog(&self, datacenter: &DatacenterName) -> Option<&dyn ForeignCatalogs> {
+        self.0.foreign.as_deref().filter(|foreign| foreign.contains(datacenter))
     }
 
     pub(crate) fn mirror(&self) -> Option<&CatalogMirror> {
@@ -127,6 +139,9 @@ impl PreparedQueryExecutor {
         topic: &Topic,
         caller: &Authority,
     ) -> Result<FoundRecords, CallError> {
+        if let Some(foreign) = self.foreign_catalog(datacenter) {
+            return foreign.read(datacenter, topic, caller).await;
+        }
         let mirror = self.mirror().ok_or(ForwardError::UnknownDatacenter)?;
         if !matches!(topic, Topic::Service(_) | Topic::Node(_)) {
             return Err(CallError::NotSent("only services and nodes can be looked up".to_owned()));
@@ -244,6 +259,7 @@ impl RemoteLookup for PreparedQueryExecutor {
     ) -> Option<FoundRecords> {
         match self.own_query(datacenter, subject) {
             Some(name) => self.peek(name, authority),
+            None if self.foreign_catalog(datacenter).is_some() => None,
             None => match subject.topic() {
                 Some(topic) => self.mirror()?.peek(datacenter, &topic, authority)?.ok(),
                 None => self.mirror()?.per_token().cached(datacenter, subject, origin, authority),

@@ -51,6 +51,7 @@ fn render_row(methods: &str, route: &str, description: &str) -> String {
     accesses.dedup();
     let permission = match accesses[..] {
         [RouteAccess::Open] => "none".to_owned(),
+        [RouteAccess::AclWriteOrFirst] => "`acl:write`".to_owned(),
         [RouteAccess::ByName] => "by name".to_owned(),
         [RouteAccess::Needs(resource, access)] => format!("`{resource}:{}`", access.as_str()),
         [RouteAccess::OwnNode(resource, access)] => format!("`{resource}:{}` on the agent", access.as_str()),

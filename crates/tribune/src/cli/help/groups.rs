@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Service commands", &["catalog", "services", "maint", "query", "config"]),
     ("Key/value and coordination commands", &["kv", "lock", "session", "watch", "event"]),
     ("Agent commands", &["agent", "demo", "validate", "reload", "join", "leave", "force-leave"]),
-    ("Cluster commands", &["operator", "federation", "snapshot"]),
+    ("Cluster commands", &["operator", "federation", "snapshot", "takeover"]),
     ("Security commands", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Other commands", &["version", "completion", "man"]),
 ];

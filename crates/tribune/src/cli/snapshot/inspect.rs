@@ -9,9 +9,10 @@ use serde_json::json;
 use tribune_api::snapshot::{self, ArchiveInspection};
 
 use super::single_file;
+use crate::cli::conversion::format_conversion;
 use crate::cli::output::{CommandResult, OutputFormat, align_columns, indent_json, row, succeed_with};
 
-/// Verifies a snapshot file and summarizes its contents.
+/// Verifies a snapshot file and summarizes its contents. For one of Consul, shows what a restore would import and skip.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotInspectArguments {
     #[command(flatten)]
@@ -38,6 +39,9 @@ fn format_text(inspection: &ArchiveInspection) -> String {
         ("Version", meta.version.to_string()),
     ];
     let facts: String = facts.iter().map(|(name, value)| format!("{name:<13}{value}\n")).collect();
+    if let Some(report) = &inspection.conversion {
+        return format!("{facts}{:<13}Consul\n\n{}", "Format", format_conversion(report, "imported"));
+    }
     let mut rows = vec![row(["Type", "Count", "Size"])];
     rows.extend(
         inspection.kinds.iter().map(|(name, kind)| row([name, &kind.count.to_string(), &kind.bytes.to_string()])),
@@ -48,6 +52,9 @@ fn format_text(inspection: &ArchiveInspection) -> String {
 }
 
 fn format_json(inspection: &ArchiveInspection) -> String {
+    if let Some(report) = &inspection.conversion {
+        return indent_json(&json!({"Meta": inspection.meta, "Conversion": report}).to_string());
+    }
     let kinds = inspection.kinds.iter();
     let stats: Vec<_> =
         kinds.map(|(name, kind)| json!({"Name": name, "Count": kind.count, "Sum": kind.bytes})).collect();
@@ -76,6 +83,6 @@ Type   Count  Size
 Node   2      300
 Total         300
 ";
-        assert_eq!(format_text(&ArchiveInspection { meta, kinds }), expected);
+        assert_eq!(format_text(&ArchiveInspection { meta, kinds, conversion: None }), expected);
     }
 }

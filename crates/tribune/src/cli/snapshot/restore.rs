@@ -5,17 +5,22 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use tribune_api::snapshot::inspect_archive;
 
 use super::single_file;
 use crate::cli::connection::ScopeArguments;
+use crate::cli::conversion::format_conversion;
 use crate::cli::output::{CommandResult, succeed_with};
 
-/// Replaces the current state with a snapshot. All writes since the snapshot are lost.
+/// Replaces the current state with a snapshot of Tribune or Consul. All writes since the snapshot are lost.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct SnapshotRestoreArguments {
     /// The file to restore from; - for standard input.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// Restores a snapshot of Consul even if some records are rejected, or if it has tokens and ACLs are disabled.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     scope: ScopeArguments,
 }
@@ -26,11 +31,14 @@ pub(in crate::cli) fn run(arguments: &SnapshotRestoreArguments) -> CommandResult
         true => read_input()?,
         false => fs::read(file).map_err(|error| super::open_failed(file, &error))?,
     };
+    // The server decides on a file that this version cannot read.
+    let conversion = inspect_archive(archive.as_slice()).ok().and_then(|inspection| inspection.conversion);
     let scope = &arguments.scope;
     scope.connection.send("Error restoring snapshot", async |client| {
-        client.restore_snapshot(archive.into(), scope.datacenter()).await
+        client.restore_snapshot(archive.into(), scope.datacenter(), arguments.force).await
     })?;
-    succeed_with("Restored snapshot\n")
+    let table = conversion.map(|report| format_conversion(&report, "imported") + "\n").unwrap_or_default();
+    succeed_with(table + "Restored snapshot\n")
 }
 
 fn read_input() -> anyhow::Result<Vec<u8>> {

@@ -5,13 +5,18 @@ use std::io::{self, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::Context;
 use futures::StreamExt;
+use tribune_api::snapshot::consul::{ForeignRecords, export_archive};
 use tribune_api::snapshot::{self, ArchiveMeta};
+use tribune_client::agent;
+use tribune_core::State;
 
 use super::single_file;
 use crate::cli::connection::{ScopeArguments, block_on};
+use crate::cli::conversion::format_conversion;
 use crate::cli::output::{CommandResult, request_failed, succeed_with};
 
 /// Saves a verified snapshot of a datacenter's state to a file, standard output, a device or a pipe. A file is renamed
@@ -21,6 +26,9 @@ pub(in crate::cli) struct SnapshotSaveArguments {
     /// The file to write; - for standard output.
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// The product that can restore the file.
+    #[arg(long, default_value = "tribune", value_parser = ["tribune", "consul"])]
+    format: String,
     #[command(flatten)]
     scope: ScopeArguments,
 }
@@ -83,8 +91,30 @@ fn download_snapshot(arguments: &SnapshotSaveArguments, unverified: &Path) -> an
         while let Some(piece) = pieces.next().await {
             file.write_all(&piece.map_err(failed)?).context("Error writing unverified snapshot file")?;
         }
+        if arguments.format == "consul" {
+            let datacenter = match scope.datacenter().filter(|name| !name.is_empty()) {
+                Some(name) => name.to_lowercase(),
+                None => client.query(&agent::info()).await.map_err(failed)?.value.config.datacenter,
+            };
+            convert_for_consul(unverified, &datacenter).context("Error converting snapshot")?;
+        }
         file.sync_all().context("Error writing unverified snapshot file")
     })
+}
+
+/// Rewrites a downloaded archive in Consul's format, unless it came from Consul through a proxy.
+fn convert_for_consul(file: &Path, datacenter: &str) -> anyhow::Result<()> {
+    let contents = snapshot::read_archive(BufReader::new(File::open(file)?))?;
+    if contents.consul.is_none() {
+        let state = State::from_records(contents.records)?;
+        let export = export_archive(&state, datacenter, &ForeignRecords::default(), SystemTime::now().into())?;
+        fs::write(file, export.archive)?;
+        eprintln!("{}", format_conversion(&export.report, "exported"));
+        if state.acl().has_tokens() {
+            eprintln!("The file contains the secrets of all tokens. Protect it like a management token.");
+        }
+    }
+    Ok(())
 }
 
 fn verify_snapshot(unverified: &Path) -> anyhow::Result<ArchiveMeta> {

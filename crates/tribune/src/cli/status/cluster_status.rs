@@ -16,8 +16,10 @@ use tribune_client::agent::{self, MemberBody};
 use tribune_client::federation::DatacenterBody;
 use tribune_client::health::{self, HealthCheck};
 use tribune_client::operator::{self, AclReplicationBody, AutopilotServer, AutopilotState};
+use tribune_client::takeover::{self, TakeoverRoute};
 use tribune_client::{ApiQuery, Client, Error, status};
 use tribune_core::membership::KEPT_OUTPUT;
+use tribune_core::takeover::ActiveRegistry;
 use tribune_gossip::MemberStatus;
 
 use crate::cli::connection::in_datacenter;
@@ -61,6 +63,9 @@ pub(super) struct ClusterStatus {
     pub(super) left_out: BTreeMap<String, String>,
     /// This agent's Nacos server, or `None` if it is disabled.
     pub(super) nacos: Option<NacosStatus>,
+    /// Where the agent sends requests during a migration from Consul. While that is Consul, nothing else is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) takeover: Option<TakeoverRoute>,
     /// Queries that failed, with the reasons.
     pub(super) unanswered: Vec<String>,
 }
@@ -151,6 +156,11 @@ impl ClusterStatus {
     /// Queries the agent about `datacenter`, or about its own. Fails only if the agent or that datacenter does not
     /// respond. Later failures are recorded in the status.
     pub(super) async fn query(client: &Client, datacenter: Option<&str>) -> anyhow::Result<Self> {
+        let takeover = ask(client, takeover::route(), None).await.ok();
+        let route_only = Self { takeover, ..Self::default() };
+        if route_only.is_proxied() {
+            return Ok(route_only);
+        }
         let mut own = match client.query(&agent::info()).await {
             Ok(own) => own.value,
             Err(error) => return Err(explain_failure(client, &error).await),
@@ -175,10 +185,16 @@ impl ClusterStatus {
             blocked_by_acls: own.stats.remove("blocked_by_acls").unwrap_or_default(),
             left_out: own.stats.remove("left_out").unwrap_or_default(),
             nacos,
+            takeover,
             datacenter: own.config.datacenter,
             node: own.config.node_name,
             ..Self::query_servers(client, None, has_leader).await
         })
+    }
+
+    /// Returns whether the agent passes requests to Consul, or holds them.
+    pub(super) fn is_proxied(&self) -> bool {
+        self.takeover.is_some_and(|route| route.paused || route.registry == ActiveRegistry::Consul)
     }
 
     /// Collects what the servers of the `remote` datacenter, or of the local one, report.

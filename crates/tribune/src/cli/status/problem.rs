@@ -28,6 +28,11 @@ fn problem(what: String, next: String) -> Problem {
 
 /// Returns all problems, or an empty list if the cluster is healthy.
 pub(super) fn find(status: &ClusterStatus, now: Timestamp) -> Vec<Problem> {
+    if let Some(route) = status.takeover.filter(|_| status.is_proxied()) {
+        let next = "If this lasts, restore the quorum of Tribune's servers and this agent's connection to them.";
+        let held = route.paused.then(|| problem("This agent holds all requests for a takeover.".into(), next.into()));
+        return held.into_iter().collect();
+    }
     let mut problems: Vec<Problem> = lost_leader(status).into_iter().collect();
     problems.extend(status.servers.iter().filter_map(|server| provisional(server, now)));
     problems.extend(mass_failure(status));

@@ -54,6 +54,13 @@ const MARK: &str = "! ";
 
 /// Renders the full report.
 pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp, style: ReportStyle) -> String {
+    if status.is_proxied() {
+        return match problems.first() {
+            Some(Problem { what, next }) => format!("{}\n", paragraph(MARK, &format!("{what} {next}"), style)),
+            None => "Takeover: Consul is in charge, and this agent proxies to it.\nNext: tribune takeover check\n"
+                .to_owned(),
+        };
+    }
     let clock = now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string();
     let verdict = match problems.len() {
         0 => style.coloured(GREEN, &format!("{}: healthy", status.datacenter)),
@@ -86,6 +93,9 @@ pub(super) fn text(status: &ClusterStatus, problems: &[Problem], now: Timestamp,
         Some(datacenters) => text.push_str(&style.table(&datacenter_rows(datacenters, now, style.columns))),
     }
     text.extend(status.acl_copy.as_ref().map(|copy| acl_copy_line(copy, now, style)));
+    if status.takeover.is_some() {
+        text.push_str("\n  Takeover: Tribune is in charge. To go back: tribune takeover undo\n");
+    }
     if let Some(NacosStatus { port, connections, ephemeral_instances }) = status.nacos {
         let line =
             format!("  Nacos on port {port}: gRPC clients {connections}, ephemeral instances {ephemeral_instances}");
@@ -281,6 +291,7 @@ mod tests {
             left_out: Default::default(),
             acl_copy: None,
             nacos: None,
+            takeover: None,
             unanswered: Vec::new(),
         }
     }

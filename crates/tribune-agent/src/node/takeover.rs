@@ -1,0 +1,214 @@
+//! Assembles the migration from a running Consul, and connects it to the rest of the agent.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Context as _, anyhow};
+use async_trait::async_trait;
+use futures::future::OptionFuture;
+use tribune_api::takeover::TakeoverRoute;
+use tribune_client::ClientTls;
+use tribune_core::acl::{DefaultPolicy, TokenSecret};
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{Authority, DatacenterName};
+use tribune_dns::LiveDnsConfig;
+use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_local::SyncToken;
+use tribune_net::NodeEndpoint;
+use tribune_takeover::{
+    ConsulApi, ConsulDatacenters, ConsulEndpoint, CoordinatorConfig, ParticipantConfig, TakeoverCoordinator,
+    TakeoverHost, TakeoverMember, TakeoverParticipant,
+};
+
+use super::{RunningParts, RunningRole};
+use crate::agent_tokens::{AgentTokenPurpose, AgentTokenStore};
+use crate::data_dir::write_atomically;
+use crate::membership::TAKEOVER_TAG;
+use crate::settings::{ConsulAgentSettings, ConsulApiSettings, Settings};
+
+/// The file in the data directory with the route that the agent last followed.
+pub(crate) const TAKEOVER_FILE: &str = "takeover.json";
+
+/// The parts of a migration that this node has. All are `None` without a `takeover` block.
+#[derive(Clone, Default)]
+pub(crate) struct TakeoverParts {
+    pub(crate) participant: Option<Arc<TakeoverParticipant>>,
+    /// Only on servers.
+    pub(crate) coordinator: Option<Arc<TakeoverCoordinator>>,
+    /// Only on servers.
+    pub(crate) datacenters: Option<Arc<ConsulDatacenters>>,
+}
+
+impl TakeoverParts {
+    pub(crate) fn new(settings: &Settings, node_id: &str, parts: &RunningParts) -> anyhow::Result<Self> {
+        let mut takeover = Self::default();
+        if settings.cluster.is_server() && !settings.takeover.datacenters.is_empty() {
+            let connect = |(name, api): (&DatacenterName, _)| {
+                Ok((
+                    name.clone(),
+                    create_clients(api).with_context(|| format!("takeover.datacenter {:?}", name.as_str()))?,
+                ))
+            };
+            let datacenters: anyhow::Result<Vec<_>> = settings.takeover.datacenters.iter().map(connect).collect();
+            takeover.datacenters = Some(Arc::new(ConsulDatacenters::new(datacenters?)));
+        }
+        let Some(agent) = &settings.takeover.agent else { return Ok(takeover) };
+        let consul = create_clients(&agent.api).context("takeover")?.pop().context("takeover.http is not set")?;
+        let host = AgentTakeoverHost {
+            consul: agent.clone(),
+            file: settings.data_dir.as_ref().map(|folder| folder.join(TAKEOVER_FILE)),
+            role: parts.role.clone(),
+            tokens: parts.tokens.clone(),
+            dns_config: parts.dns_config.clone(),
+        };
+        takeover.participant = Some(Arc::new(TakeoverParticipant::new(ParticipantConfig {
+            node: settings.identity.name.to_string(),
+            node_id: node_id.to_owned(),
+            consul: consul.clone(),
+            consul_data_dir: agent.data_dir.clone(),
+            saved_route: host.file.as_deref().map(read_route).transpose()?.unwrap_or_default(),
+            local_agent: parts.local_agent.clone(),
+            rpc_client: parts.security.lan_client(),
+            host: Arc::new(host),
+        })));
+        if let RunningRole::Server(server, _) = &parts.role {
+            let pool = parts.lan_pool.clone();
+            takeover.coordinator = Some(Arc::new(TakeoverCoordinator::new(CoordinatorConfig {
+                datacenter: settings.datacenter.clone(),
+                primary: settings.primary_datacenter.clone(),
+                consul_datacenters: settings.takeover.datacenters.keys().cloned().collect(),
+                replica: server.replica.clone(),
+                authorizer: parts.authorizer.clone(),
+                consul,
+                members: Box::new(move || list_members(&pool)),
+            })));
+        }
+        Ok(takeover)
+    }
+
+    /// Follows the leader and, on a server, coordinates.
+    pub(crate) async fn run(&self) {
+        let following = OptionFuture::from(self.participant.as_deref().map(TakeoverParticipant::run));
+        let leading = OptionFuture::from(self.coordinator.as_deref().map(TakeoverCoordinator::run));
+        tokio::join!(Box::pin(following), Box::pin(leading));
+    }
+
+    pub(super) fn record_gauges(&self) {
+        if let Some(TakeoverRoute { registry, paused }) = self.participant.as_ref().map(|it| it.route()) {
+            metrics::gauge!("tribune.takeover.proxying").set(f64::from(u8::from(registry == ActiveRegistry::Consul)));
+            metrics::gauge!("tribune.takeover.paused").set(f64::from(u8::from(paused)));
+        }
+    }
+}
+
+fn create_clients(api: &ConsulApiSettings) -> anyhow::Result<Vec<ConsulApi>> {
+    let read = |path: &String| {
+        (!path.is_empty()).then(|| fs::read(path).with_context(|| format!("cannot read {path}"))).transpose()
+    };
+    let tls = ClientTls {
+        authorities: read(&api.ca_file)?.into_iter().collect(),
+        certificate: read(&api.cert_file)?,
+        key: read(&api.key_file)?,
+        server_name: Some(api.server_name.clone()).filter(|name| !name.is_empty()),
+        skip_verify: false,
+    };
+    let create = |url: &http::Uri| {
+        // Plain HTTP must work on a host without a trust store.
+        let tls = ClientTls { skip_verify: url.scheme_str() == Some("http"), ..tls.clone() };
+        ConsulApi::new(&ConsulEndpoint { url: url.clone(), tls }).map_err(|why| anyhow!(why))
+    };
+    api.urls.iter().map(create).collect()
+}
+
+fn read_route(file: &Path) -> anyhow::Result<TakeoverRoute> {
+    match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(TakeoverRoute::default()),
+        read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)).with_context(|| {
+            format!(
+                "cannot read {}; if Tribune is in charge, remove the takeover block, and else the file",
+                file.display()
+            )
+        }),
+    }
+}
+
+fn list_members(pool: &GossipPool) -> Vec<TakeoverMember> {
+    let convert = |member: &GossipMember| TakeoverMember {
+        name: member.name.clone(),
+        is_alive: member.status != MemberStatus::Failed,
+        is_proxy: member.tags.contains_key(TAKEOVER_TAG),
+    };
+    pool.members().iter().filter(|member| member.status != MemberStatus::Left).map(convert).collect()
+}
+
+struct AgentTakeoverHost {
+    consul: ConsulAgentSettings,
+    /// `None` without a data directory.
+    file: Option<PathBuf>,
+    role: RunningRole,
+    tokens: Arc<AgentTokenStore>,
+    dns_config: LiveDnsConfig,
+}
+
+#[async_trait]
+impl TakeoverHost for AgentTakeoverHost {
+    fn servers(&self) -> Vec<NodeEndpoint> {
+        match &self.role {
+            RunningRole::Client(uplink) => uplink.servers().into_iter().map(|server| server.endpoint).collect(),
+            RunningRole::Server(server, _) => {
+                server.replica.cluster().leader.iter().map(|it| server.current_endpoint(it)).collect()
+            }
+        }
+    }
+
+    fn route_dns(&self, registry: ActiveRegistry) {
+        self.dns_config.set_proxy_target(self.consul.dns.filter(|_| registry == ActiveRegistry::Consul));
+    }
+
+    async fn save_route(&self, route: TakeoverRoute) -> Result<(), String> {
+        let Some(file) = self.file.clone() else { return Ok(()) };
+        run_blocking(move || write_atomically(&file, serde_json::to_vec(&route)?, 0o644)).await
+    }
+
+    async fn adopt_tokens(&self) -> Result<Option<String>, String> {
+        let (tokens, directory) = (self.tokens.clone(), self.consul.data_dir.clone());
+        run_blocking(move || tokens.adopt(&directory)).await?;
+        let is_denied = self.role.authorizer().default_policy() == Some(DefaultPolicy::Deny)
+            && self.tokens.load().for_use(AgentTokenPurpose::Agent) == TokenSecret::ANONYMOUS;
+        let warning = "it has no agent token. Set acl.tokens.agent, or acl.enable_token_persistence on both agents.";
+        Ok(is_denied.then(|| warning.to_owned()))
+    }
+
+    async fn refresh_permissions(&self) -> bool {
+        let (authorizer, secret) = (self.role.authorizer(), self.tokens.load().for_use(AgentTokenPurpose::Dns));
+        if authorizer.default_policy().is_none() {
+            return true;
+        }
+        let authority = match &self.role {
+            RunningRole::Server(server, _) => {
+                // This server may not have applied the restore yet.
+                let Ok(_) = server.replica.confirmed_state().await else { return false };
+                authorizer.authorize(&secret).await
+            }
+            RunningRole::Client(uplink) => {
+                uplink.forget_tokens();
+                authorizer.authorize(&secret).await.map(|_| Authority::Bearer(secret))
+            }
+        };
+        authority.map(|authority| self.dns_config.authorize(Some(&authority))).is_ok()
+    }
+
+    fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret> {
+        match token {
+            SyncToken::Client(secret) => secret.clone(),
+            SyncToken::File => self.tokens.load().get(AgentTokenPurpose::ConfigFileServiceRegistration).cloned(),
+            SyncToken::Agent => self.tokens.load().get(AgentTokenPurpose::Agent).cloned(),
+        }
+    }
+}
+
+async fn run_blocking(work: impl FnOnce() -> anyhow::Result<()> + Send + 'static) -> Result<(), String> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+    result.map_err(|error| format!("{error:#}"))
+}

@@ -1,0 +1,227 @@
+//! Converts a state to an archive that Consul 1.5 and later can restore.
+//!
+//! Consul verifies only the checksums before it restores, and a record type that it does not know stops its server.
+//! Only types that it has had since 1.5 are written, and those that the same Consul wrote itself.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use flate2::Compression;
+use tribune_core::acl::{AclId, AclObject, AclToken, TokenSecret};
+use tribune_core::state::{AclTable, SnapshotRecord};
+use tribune_core::{Authority, Index, State, Timestamp, Topic, Versioned};
+
+use super::ConversionOutcome::{Converted, Skipped};
+use super::import::acl_kind;
+use super::stream::{ConsulRecord, read_records};
+use super::value::{ConsulValue, record};
+use super::{BOOTSTRAP_INDEX, ConversionReport, RecordError, acl, catalog, keys, msgpack, record_type, settings};
+use crate::snapshot::read::read_files;
+use crate::snapshot::write::pack_state;
+use crate::snapshot::{ArchiveError, ArchiveMeta};
+
+/// Margin by which an archive's index exceeds that of its state. Tribune keeps running after the export, and Consul
+/// blocks a query with an index that it has not reached. Covers two days at 100 writes per second.
+const INDEX_MARGIN: u64 = 1 << 24;
+
+/// Consul's tables that an export replaces.
+const TABLES: [&str; 13] = [
+    "nodes",
+    "services",
+    "checks",
+    "service_last_extinction",
+    "kvs",
+    "sessions",
+    "coordinates",
+    "prepared-queries",
+    "acl-tokens",
+    "acl-policies",
+    "acl-roles",
+    "acl-binding-rules",
+    "acl-auth-methods",
+];
+
+/// An archive in Consul's format.
+#[derive(Debug, Clone)]
+pub struct ConsulExport {
+    /// The archive. It contains the secrets of all tokens.
+    pub archive: Vec<u8>,
+    /// The index of the archive and of each table in it.
+    pub index: u64,
+    /// What was exported and what was skipped.
+    pub report: ConversionReport,
+}
+
+/// The parts of a Consul state that Tribune does not hold, such as intentions. An export that replaces that state must
+/// include them.
+#[derive(Debug, Clone, Default)]
+pub struct ForeignRecords {
+    encoded: Vec<u8>,
+    /// The secrets of tokens, of which a secondary datacenter has only hashes.
+    secrets: BTreeMap<AclId, TokenSecret>,
+}
+
+impl ForeignRecords {
+    /// Collects the records of a Consul archive that are missing from `imported`, the result of importing it.
+    pub fn read(archive: impl Read, imported: &State) -> Result<Self, ArchiveError> {
+        let mut encoded = Vec::new();
+        read_files(archive, &mut |state| {
+            read_records(state, &mut |record| {
+                if is_foreign(&record, imported.acl())? {
+                    encoded.extend_from_slice(record.encoded);
+                }
+                Ok(())
+            })
+        })?;
+        let secrets = imported.acl().objects().filter_map(|object| match &object.value {
+            AclObject::Token(token) => Some((token.accessor.clone(), token.secret.plaintext()?.clone())),
+            _ => None,
+        });
+        Ok(Self { encoded, secrets: secrets.collect() })
+    }
+
+    fn secret_of<'a>(&'a self, token: &'a AclToken) -> Option<&'a TokenSecret> {
+        token.secret.plaintext().or_else(|| self.secrets.get(&token.accessor).filter(|it| token.secret.matches(it)))
+    }
+}
+
+fn is_foreign(record: &ConsulRecord<'_>, imported: &AclTable) -> Result<bool, RecordError> {
+    use record_type::*;
+    let fields = || record.value.fields("the record");
+    Ok(match record.record_type {
+        REGISTRATION => !fields()?.text("PeerName")?.is_empty(),
+        KEY => keys::read_key(fields()?).is_err(),
+        QUERY => settings::read_query(fields()?).is_err(),
+        TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD => !acl::read_object(record.record_type, fields()?)
+            .is_ok_and(|object| imported.object(&object.key()).is_some()),
+        // Without an index of its own, a service has that of the table.
+        INDEX => !fields()?.text("Key")?.starts_with("service"),
+        SESSION | TOMBSTONE | COORDINATES | AUTOPILOT => false,
+        _ => true,
+    })
+}
+
+/// Encodes the state of `datacenter` together with `foreign`. `now` is the time of the archive.
+pub fn export_archive(
+    state: &State,
+    datacenter: &str,
+    foreign: &ForeignRecords,
+    now: Timestamp,
+) -> Result<ConsulExport, ArchiveError> {
+    let index = state.index().0.saturating_add(INDEX_MARGIN);
+    let mut writer = StateWriter::default();
+    msgpack::encode(&record! {"LastIndex": index}, &mut writer.encoded);
+    writer.write_catalog(state, datacenter);
+    state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
+    writer.encoded.extend_from_slice(&foreign.encoded);
+    // These come last, because Consul sets indexes while it restores the other records.
+    let everything = Authority::unrestricted();
+    let services = state.view(&everything).services().map(|service| format!("service.{}", service.name()));
+    for name in TABLES.into_iter().map(str::to_owned).chain(services) {
+        writer.put(record_type::INDEX, &record! {"Key": &name, "Value": index});
+    }
+    if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now) {
+        writer.put(record_type::INDEX, &record! {"Key": BOOTSTRAP_INDEX, "Value": bootstrapped});
+    }
+    let meta = ArchiveMeta::new(1, index, now.0, Vec::new());
+    let archive = pack_state(meta, now.0 / 1000, writer.encoded, Compression::fast())?;
+    Ok(ConsulExport { archive, index, report: writer.report })
+}
+
+#[derive(Default)]
+struct StateWriter {
+    encoded: Vec<u8>,
+    report: ConversionReport,
+}
+
+impl StateWriter {
+    fn put(&mut self, record_type: u8, value: &ConsulValue<'_>) {
+        self.encoded.push(record_type);
+        msgpack::encode(value, &mut self.encoded);
+    }
+
+    fn put_counted<T>(&mut self, kind: &str, record_type: u8, value: ConsulValue<'_>, stored: &Versioned<T>) {
+        self.report.count(kind, 1);
+        self.put(record_type, &value.with_indexes(stored));
+    }
+
+    fn write_catalog(&mut self, state: &State, datacenter: &str) {
+        let everything = Authority::unrestricted();
+        for view in state.view(&everything).nodes() {
+            let stored = view.node();
+            let mut put = |kind, part| {
+                let registration = catalog::write_node(datacenter, &stored.value).with(part);
+                self.put_counted(kind, record_type::REGISTRATION, registration, stored);
+            };
+            put("Nodes", ConsulValue::Nil);
+            for instance in view.instances().map(|it| it.service) {
+                put(
+                    "Service instances",
+                    record! {"Service": catalog::write_instance(&instance.value).with_indexes(instance)},
+                );
+            }
+            for check in view.checks().map(|it| it.check) {
+                put("Checks", record! {"Check": catalog::write_check(&stored.value, &check.value).with_indexes(check)});
+            }
+        }
+    }
+
+    fn write_record(&mut self, record: &SnapshotRecord, acl: &AclTable, foreign: &ForeignRecords) {
+        match record {
+            SnapshotRecord::Kv(entry) => {
+                self.put_counted("Keys", record_type::KEY, keys::write_key(&entry.value), entry)
+            }
+            SnapshotRecord::Session(session) => {
+                self.put_counted("Sessions", record_type::SESSION, keys::write_session(&session.value), session);
+            }
+            SnapshotRecord::Query(query) => {
+                if query.value.service.uses_sameness_fields() {
+                    let caveat = "older versions of Consul ignore their failover targets and sameness groups";
+                    self.report.note("Prepared queries", Converted, caveat, &query.value.name);
+                } else {
+                    self.report.count("Prepared queries", 1);
+                }
+                self.put(record_type::QUERY, &settings::write_query(&query.value).with_indexes(query));
+            }
+            SnapshotRecord::Autopilot(config) => {
+                let value = settings::write_autopilot(&config.value);
+                self.put_counted("Autopilot settings", record_type::AUTOPILOT, value, config);
+            }
+            SnapshotRecord::Coordinate(placed) => {
+                self.report.count("Coordinates", 1);
+                self.put(record_type::COORDINATES, &settings::write_coordinate(placed));
+            }
+            // Blocking queries on a prefix see a deletion only through its tombstone.
+            SnapshotRecord::Topic(Topic::Key(key), deleted) => {
+                self.put(record_type::TOMBSTONE, &record! {"Key": key.as_str(), "ModifyIndex": deleted.0});
+            }
+            SnapshotRecord::Acl(object) => self.write_acl_object(object, acl, foreign),
+            SnapshotRecord::ConfigEntry(entry) => {
+                self.report.note("Configuration entries", Skipped, "Consul reads them differently", &entry.value.name);
+            }
+            SnapshotRecord::LockDelay(key, _) => {
+                self.report.note("Lock delays", Skipped, "Consul's archives have none", key.as_str());
+            }
+            _ => {}
+        }
+    }
+
+    fn write_acl_object(&mut self, object: &Versioned<AclObject>, table: &AclTable, foreign: &ForeignRecords) {
+        let kind = acl_kind(&object.value);
+        let (record_type, value) = match &object.value {
+            AclObject::Token(token) => match foreign.secret_of(token) {
+                Some(secret) => (record_type::TOKEN, acl::write_token(token, secret, table)),
+                None => {
+                    let reason = "only the primary datacenter has their secrets";
+                    return self.report.note(kind, Skipped, reason, token.accessor.as_str());
+                }
+            },
+            AclObject::Policy(policy) => (record_type::POLICY, acl::write_policy(policy)),
+            AclObject::Role(role) => (record_type::ROLE, acl::write_role(role, table)),
+            AclObject::AuthMethod(method) => (record_type::AUTH_METHOD, acl::write_auth_method(method)),
+            AclObject::BindingRule(rule) => (record_type::BINDING_RULE, acl::write_binding_rule(rule)),
+            AclObject::Admission(_) => return,
+        };
+        self.put_counted(kind, record_type, value, object);
+    }
+}

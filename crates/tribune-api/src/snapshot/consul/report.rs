@@ -1,0 +1,91 @@
+//! The account of a conversion between the two formats: what was converted, what was skipped, and why.
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of records that a row names.
+const EXAMPLES_MAX: usize = 10;
+
+/// Maximum length of an example, in characters.
+const EXAMPLE_CHARS_MAX: usize = 200;
+
+/// Record counts by kind and outcome.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ConversionReport {
+    /// The rows, with converted records first.
+    pub rows: Vec<ConversionRow>,
+}
+
+/// The records of one kind that had the same outcome for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ConversionRow {
+    /// The kind of record, in the plural.
+    pub kind: String,
+    /// What happened to the records.
+    pub outcome: ConversionOutcome,
+    /// The number of records.
+    pub count: u64,
+    /// Why they were skipped, or a caveat. Usually empty for converted records.
+    pub reason: String,
+    /// The names of the first ten, if there is a reason. They contain no secrets.
+    pub examples: Vec<String>,
+}
+
+/// What happened to a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ConversionOutcome {
+    /// It is part of the result.
+    Converted,
+    /// The target has no use for it.
+    Skipped,
+    /// The target should have it but does not accept it, so a restore must be forced.
+    Rejected,
+}
+
+impl ConversionReport {
+    /// Returns the rows that make a restore require `force`.
+    pub fn rejected(&self) -> impl Iterator<Item = &ConversionRow> {
+        self.rows.iter().filter(|row| row.outcome == ConversionOutcome::Rejected)
+    }
+
+    /// Counts converted records.
+    pub(super) fn count(&mut self, kind: &str, count: usize) {
+        if count > 0 {
+            self.row(kind, ConversionOutcome::Converted, "").count += count as u64;
+        }
+    }
+
+    /// Counts one record, and names it unless `example` is empty. `kind` and `reason` must be constants, so that the
+    /// number of rows is bounded.
+    pub(super) fn note(&mut self, kind: &'static str, outcome: ConversionOutcome, reason: &'static str, example: &str) {
+        let row = self.row(kind, outcome, reason);
+        row.count += 1;
+        if !example.is_empty() && row.examples.len() < EXAMPLES_MAX {
+            row.examples.push(example.chars().take(EXAMPLE_CHARS_MAX).collect());
+        }
+    }
+
+    fn row(&mut self, kind: &str, outcome: ConversionOutcome, reason: &str) -> &mut ConversionRow {
+        let found = self.rows.iter().position(|row| row.kind == kind && row.outcome == outcome && row.reason == reason);
+        let at = found.unwrap_or_else(|| {
+            let at =
+                self.rows.partition_point(|row| (row.outcome, !row.reason.is_empty()) <= (outcome, !reason.is_empty()));
+            let (kind, reason) = (kind.to_owned(), reason.to_owned());
+            self.rows.insert(at, ConversionRow { kind, outcome, count: 0, reason, examples: Vec::new() });
+            at
+        });
+        &mut self.rows[at]
+    }
+}
+
+impl ConversionRow {
+    /// Returns the reason with the examples, as one line.
+    pub fn explanation(&self) -> String {
+        let more = if self.count > self.examples.len() as u64 { ", …" } else { "" };
+        match self.examples.is_empty() {
+            true => self.reason.clone(),
+            false => format!("{}: {}{more}", self.reason, self.examples.join(", ")),
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Tests with an archive of Consul 1.8.7, and with handwritten records.
+//!
+//! The archive holds the result of the requests in `integration/tests/consul/every_type.json` and a key that is not
+//! UTF-8. Its tokens and its CA were never used elsewhere.
+
+use serde_json::{Value, json};
+use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
+use tribune_core::state::AccessScope;
+use tribune_core::{
+    Authority, Command, DatacenterName, Index, KvChange, KvEntry, KvKey, Session, SessionChange, SessionId, State,
+    Timestamp,
+};
+
+use super::value::{ConsulValue, record};
+use super::*;
+use crate::snapshot::tests::{packed, summed, unpacked};
+use crate::snapshot::{ArchiveError, read_archive};
+
+pub(super) const ARCHIVE: &[u8] = include_bytes!("../../../testdata/consul-1.8.7.snap");
+
+/// Returns an archive with this `state.bin`.
+pub(super) fn with_state(state: &[u8]) -> Vec<u8> {
+    let meta = ("meta.json".to_owned(), br#"{"Version":1,"Index":1000}"#.to_vec());
+    packed(&summed(vec![meta, ("state.bin".to_owned(), state.to_vec())]))
+}
+
+fn encode<'a>(records: impl IntoIterator<Item = (u8, ConsulValue<'a>)>) -> Vec<u8> {
+    let mut state = [STATE_PREFIX, &[1]].concat();
+    for (record_type, value) in records {
+        state.push(record_type);
+        msgpack::encode(&value, &mut state);
+    }
+    state
+}
+
+fn from_json(records: &[(u8, Value)]) -> Vec<u8> {
+    with_state(&encode(records.iter().map(|(record_type, json)| (*record_type, json.clone().into()))))
+}
+
+pub(super) fn import(archive: &[u8]) -> Result<(State, ConversionReport), ArchiveError> {
+    let contents = read_archive(archive)?;
+    let report = contents.consul.map(|origin| origin.report).unwrap_or_default();
+    Ok((State::from_records(contents.records).unwrap(), report))
+}
+
+fn summary(report: &ConversionReport) -> Vec<String> {
+    report.rows.iter().map(|row| format!("{} {} {:?}", row.count, row.kind, row.outcome)).collect()
+}
+
+fn entry(state: &State, key: &str) -> KvEntry {
+    state.view(&Authority::unrestricted()).kv_entry(&KvKey::new(key).unwrap()).unwrap().value.clone()
+}
+
+#[test]
+fn every_record_of_consul_is_imported_or_reported() {
+    let (state, report) = import(ARCHIVE).unwrap();
+    let expected = "2 Nodes Converted, 2 Service instances Converted, 2 Checks Converted, 4 Keys Converted, \
+        2 Sessions Converted, 1 Locks Converted, 2 Prepared queries Converted, 1 Coordinates Converted, \
+        1 Autopilot settings Converted, 3 ACL policies Converted, 1 ACL roles Converted, 4 ACL tokens Converted, \
+        1 Auth methods Converted, 1 Binding rules Converted, 1 Proxies and gateways Converted, 1 ACL tokens Skipped, \
+        1 Intentions Skipped, 3 Connect CA records Skipped, 1 Configuration entries Skipped, \
+        1 Federation states Skipped, 1 Consul servers Skipped, 1 Keys Rejected, 1 Binding rules Rejected";
+    assert_eq!(summary(&report).join(", "), expected);
+    assert_eq!(report.rejected().next().unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
+    assert!(!format!("{report:?}").contains("22222222"), "a report has no secrets");
+    assert_eq!((entry(&state, "app/limit").flags, entry(&state, "app/empty").value.is_empty()), (u64::MAX, true));
+    assert!(entry(&state, "app/lock").session.is_some() && state.acl().bootstrapped() > Index(0));
+    let scope = AccessScope { datacenter: DatacenterName::new("dc1").unwrap(), default: DefaultPolicy::Deny };
+    let token = state.authorize(&TokenSecret::new("22222222-2222-4222-8222-222222222222"), &scope, Timestamp(0));
+    let may_write = |key| token.as_ref().unwrap().rights.allows(Resource::Key, key, Access::Write);
+    assert_eq!([may_write("app/x"), may_write("app/limit"), may_write("x")], [true, false, false]);
+}
+
+#[test]
+fn an_export_is_imported_as_the_same_state_and_keeps_what_only_consul_has() {
+    let (state, report) = import(ARCHIVE).unwrap();
+    let foreign = ForeignRecords::read(ARCHIVE, &state).unwrap();
+    let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
+    let (again, second_report) = import(&export.archive).unwrap();
+    let records = |state: &State| state.records().map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>();
+    assert_eq!(records(&again), records(&state));
+    let mut expected = summary(&report);
+    expected.retain(|row| !row.contains("Consul servers"));
+    let sorted = |mut rows: Vec<String>| {
+        rows.sort();
+        rows
+    };
+    assert_eq!(sorted(summary(&second_report)), sorted(expected));
+    // Consul rejects any padding after the two empty blocks.
+    let mut tar = Vec::new();
+    std::io::copy(&mut flate2::read::GzDecoder::new(export.archive.as_slice()), &mut tar).unwrap();
+    assert!(tar.ends_with(&[0; 1024]) && tar[tar.len() - 1536] != 0);
+}
+
+#[test]
+fn keys_and_values_of_any_bytes_and_size_are_kept_or_rejected() {
+    let (all, large): (Vec<u8>, _) = ((0..=255).collect(), vec![7; 512 * 1024]);
+    let key = |key: &[u8], value: &[u8]| {
+        let bytes = |bytes: &[u8]| ConsulValue::Bytes(bytes.to_vec().into());
+        (record_type::KEY, record! {"Key": bytes(key), "Value": bytes(value)})
+    };
+    let records = (0..=255).map(|byte| key(&[b'k', byte], &all)).chain([key(b"large", &large), key(&large, b"")]);
+    let (state, report) = import(&with_state(&encode(records))).unwrap();
+    assert_eq!(summary(&report), ["129 Keys Converted", "129 Keys Rejected"]);
+    assert_eq!(
+        (entry(&state, "k\0").value.as_bytes(), entry(&state, "large").value.as_bytes()),
+        (&all[..], &large[..])
+    );
+}
+
+#[test]
+fn a_truncated_or_corrupt_archive_is_rejected_with_a_position() {
+    let archive = from_json(&[(2, json!({"Key": "a", "Value": "b"}))]);
+    for length in 10..archive.len() {
+        let text = import(&archive[..length]).unwrap_err().0;
+        assert!(text.contains(&format!("after reading {length} bytes")), "{length}: {text}");
+    }
+    // The first ten bytes are gzip's header, part of which is unused.
+    let whole = import(&archive).unwrap();
+    for at in 10..archive.len() {
+        let mut corrupt = archive.clone();
+        corrupt[at] ^= 0x10;
+        match import(&corrupt) {
+            Ok(imported) => assert_eq!(imported, whole, "byte {at}"),
+            Err(ArchiveError(text)) => assert!(text.contains("after reading"), "byte {at}: {text}"),
+        }
+    }
+    for length in (10..ARCHIVE.len()).step_by(211) {
+        assert!(import(&ARCHIVE[..length]).is_err(), "{length}");
+    }
+    let mut files = unpacked(ARCHIVE);
+    let at = files[1].1.windows(4).position(|bytes| bytes == b"held").unwrap();
+    files[1].1[at] ^= 1;
+    assert!(import(&packed(&files)).unwrap_err().0.contains("hash check failed"));
+}
+
+#[test]
+fn an_invalid_record_is_rejected_with_its_position() {
+    let state = encode([(2, json!({"Key": "a"}).into()), (2, json!({"Key": "b", "Value": "c"}).into())]);
+    for length in 21..state.len() {
+        let text = import(&with_state(&state[..length])).unwrap_err().0;
+        assert!(text.contains("invalid record at byte 20 of state.bin: unexpected EOF"), "{text}");
+    }
+    let raw = |record: &[u8]| with_state(&[&encode([])[..], record].concat());
+    for (archive, expected) in [
+        (from_json(&[(2, json!({"Key": {"a": 1}}))]), "at byte 12 of state.bin: Key is not a string"),
+        (from_json(&[(3, json!([1]))]), "the record is not a map"),
+        (from_json(&[(2, json!({"Key": "a", "Namespace": "team"}))]), "Namespace \"team\" of Consul Enterprise"),
+        (raw(&[0x91; 100]), "nested too deeply"),
+        (raw(&[2, 0xdd, 0xff, 0xff, 0xff, 0xff]), "too many values"),
+        (raw(&[2, 0xc1]), "not valid MessagePack"),
+    ] {
+        let text = import(&archive).unwrap_err().0;
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn records_of_later_versions_are_imported_in_any_order() {
+    let id = |n: u8| format!("00000000-0000-4000-8000-00000000000{n}");
+    let ports = json!([{"Name": "a", "Port": 1}, {"Name": "b", "Port": 2, "Default": true}]);
+    let templated = json!([{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "web"}}]);
+    let (state, report) = import(&from_json(&[
+        (32, json!({"Service": "web"})),
+        (0, json!({"Node": "n", "Locality": {"Zone": "a"}, "Check": {"CheckID": "c", "ServiceID": "web", "Interval": "5s"}})),
+        (0, json!({"Node": "n", "Partition": "default", "Service": {"ID": "web", "Service": "web", "Ports": ports, "New": [1]}})),
+        (0, json!({"Node": "other", "PeerName": "peer"})),
+        (2, json!({"Key": "lock", "Session": id(1)})),
+        (17, json!({"AccessorID": id(2), "SecretID": id(3), "TemplatedPolicies": templated})),
+        (35, json!("protobuf")),
+        (99, json!({"Any": [true]})),
+    ]))
+    .unwrap();
+    let expected = "1 Nodes Converted, 1 Service instances Converted, 1 Checks Converted, 1 Keys Converted, \
+        1 ACL tokens Converted, 1 Virtual IPs Skipped, 1 Catalog records of peers Skipped, 1 Peering records Skipped, \
+        1 Other records Skipped, 1 Locks Skipped";
+    assert_eq!(summary(&report).join(", "), expected);
+    let everything = Authority::unrestricted();
+    let instance = state.view(&everything).instances("web").next().unwrap();
+    assert_eq!((instance.service.value.port, instance.own_checks().next().unwrap().value.interval.as_str()), (2, "5s"));
+    assert_eq!(entry(&state, "lock").session, None);
+}
+
+#[test]
+fn a_token_is_not_imported_without_a_policy_that_may_deny() {
+    let id = |n: u8| format!("00000000-0000-4000-8000-00000000000{n}");
+    let (state, report) = import(&from_json(&[
+        (17, json!({"AccessorID": id(1), "SecretID": "a", "Roles": [{"ID": id(3)}]})),
+        (19, json!({"ID": id(2), "Name": "broken", "Rules": "key {{"})),
+        (23, json!({"ID": id(3), "Name": "role", "Policies": [{"ID": id(2)}]})),
+    ]))
+    .unwrap();
+    assert_eq!(summary(&report), ["1 ACL policies Rejected", "1 ACL roles Rejected", "1 ACL tokens Rejected"]);
+    assert_eq!(state.acl().objects().count(), 0);
+}
+
+#[test]
+fn tokens_of_an_unsupported_auth_method_are_skipped_and_those_of_a_missing_one_rejected() {
+    let id = |n: u8| format!("00000000-0000-4000-8000-00000000000{n}");
+    let (_, report) = import(&from_json(&[
+        (17, json!({"AccessorID": id(1), "SecretID": "a", "AuthMethod": "pods"})),
+        (17, json!({"AccessorID": id(2), "SecretID": "b", "AuthMethod": "lost"})),
+        (27, json!({"Name": "pods", "Type": "kubernetes"})),
+    ]))
+    .unwrap();
+    assert_eq!(summary(&report), ["1 Auth methods Skipped", "1 ACL tokens Skipped", "1 ACL tokens Rejected"]);
+}
+
+#[test]
+fn a_patch_has_the_changes_that_the_api_can_express() {
+    let (old, _) = import(ARCHIVE).unwrap();
+    let holder = entry(&old, "app/lock").session.unwrap();
+    let patch = |command: Command| {
+        let mut new = old.clone();
+        new.apply(Index(old.index().0 + 1), &command);
+        ConsulPatch::between(&old, &new, "dc1")
+    };
+    assert_eq!(ConsulPatch::between(&old, &old, "dc1"), Ok(ConsulPatch::default()));
+    let deleted = patch(Command::Kv(Box::new(KvChange::DeleteTree("app/l".into())))).unwrap();
+    let keys: Vec<_> = deleted.keys.iter().map(|key| key.operation["KV"]["Key"].clone()).collect();
+    assert_eq!(keys, ["app/limit", "app/lock"]);
+    let node = old.view(&Authority::unrestricted()).session(&holder).unwrap().value.node.clone();
+    let session = Session::new(SessionId::new("00000000-0000-4000-8000-000000000001").unwrap(), node);
+    assert_eq!(patch(Command::Session(Box::new(SessionChange::Create(session)))), Err("a session has been created"));
+}

@@ -1,0 +1,83 @@
+//! Bodies of `/v1/tribune/takeover`: the live migration from Consul.
+
+use serde::{Deserialize, Serialize};
+use tribune_core::takeover::ActiveRegistry;
+
+use crate::snapshot::consul::ConversionReport;
+
+/// Where one agent sends its requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TakeoverRoute {
+    /// The registry that serves them.
+    pub registry: ActiveRegistry,
+    /// Whether they are being held.
+    pub paused: bool,
+}
+
+/// What an operator can have the leader do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeoverAction {
+    /// Report what `Run` would do.
+    Check,
+    /// Switch from Consul to Tribune.
+    Run,
+    /// Switch from Tribune to Consul.
+    Undo,
+}
+
+impl TakeoverAction {
+    /// All actions.
+    pub const ALL: [Self; 3] = [Self::Check, Self::Run, Self::Undo];
+
+    /// Returns the last segment of the action's path.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Check => "check",
+            Self::Run => "run",
+            Self::Undo => "undo",
+        }
+    }
+}
+
+/// The progress and result of an action.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TakeoverJob {
+    /// A random ID, which is all that is needed to read the job.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The steps that have been started.
+    pub steps: Vec<String>,
+    /// What was or would be copied, once it is known.
+    pub conversion: Option<ConversionReport>,
+    /// What the operator should know.
+    pub findings: Vec<TakeoverFinding>,
+    /// The time from the decision to hold requests until the decision to resume them, in milliseconds.
+    pub pause_millis: Option<u64>,
+    /// Whether the job has ended.
+    pub done: bool,
+    /// Why the job failed, if it did.
+    pub error: Option<String>,
+}
+
+/// An observation about a migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TakeoverFinding {
+    /// Whether it prevents a switch.
+    pub severity: FindingSeverity,
+    /// The observation and what to do about it.
+    pub text: String,
+}
+
+/// The effect of a finding on a switch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum FindingSeverity {
+    /// None.
+    Note,
+    /// The switch must be forced.
+    Warning,
+    /// The switch is impossible.
+    Error,
+}

@@ -1,0 +1,26 @@
+//! The live migration from Consul: `/v1/tribune/takeover`. Only agents with a `takeover` block serve it.
+
+pub use tribune_api::takeover::{TakeoverAction, TakeoverJob, TakeoverRoute};
+
+use crate::api_query::ApiQuery;
+use crate::client::Client;
+use crate::error::Error;
+use crate::request::ApiRequest;
+
+/// Reads where the agent sends its requests.
+pub fn route() -> ApiQuery<TakeoverRoute> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "takeover"]))
+}
+
+/// Reads the progress of a job from the leader that runs it.
+pub fn job(id: &str) -> ApiQuery<TakeoverJob> {
+    ApiQuery::new(ApiRequest::get(&["tribune", "takeover", "jobs", id]))
+}
+
+impl Client {
+    /// Starts a job on the leader, and returns it without waiting for its end. `force` overrides its warnings.
+    pub async fn start_takeover(&self, action: TakeoverAction, force: bool) -> Result<TakeoverJob, Error> {
+        let request = ApiRequest::put(&["tribune", "takeover", action.as_str()]);
+        self.send_change_and_decode(&request.with_optional("force", force.then_some(""))).await
+    }
+}

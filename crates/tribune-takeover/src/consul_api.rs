@@ -1,0 +1,186 @@
+//! The HTTP client for a Consul agent.
+//!
+//! It uses hyper directly, because a proxy must send paths as they are. reqwest resolves `..`, with which a key could
+//! reach another endpoint.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls_pki_types::ServerName;
+use tribune_api::headers;
+use tribune_client::ClientTls;
+use tribune_core::acl::TokenSecret;
+use tribune_net::collect_body;
+
+/// Timeout for opening a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval of TCP keepalive probes, which end a blocking query to a host that has vanished.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Maximum number of idle connections. Consul counts them against `http_max_conns_per_client`.
+const IDLE_CONNECTIONS_MAX: usize = 32;
+
+/// Timeout of Tribune's own calls. The longest restores a snapshot.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Maximum size of a response to such a call, in bytes: that of a snapshot archive.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// The address of a Consul agent's HTTP API, and the certificates for it.
+#[derive(Debug, Clone)]
+pub struct ConsulEndpoint {
+    /// The scheme, host and port.
+    pub url: Uri,
+    /// The certificates for an `https` URL.
+    pub tls: ClientTls,
+}
+
+/// A client for one Consul agent. Clones share their connections.
+#[derive(Clone)]
+pub struct ConsulApi {
+    url: Uri,
+    client: Client<HttpsConnector<HttpConnector>, Body>,
+}
+
+/// A failed request.
+#[derive(Debug)]
+pub(crate) struct ConsulFailure {
+    /// The status of the response, if there was one.
+    pub(crate) status: Option<StatusCode>,
+    /// Whether the request is known not to have been sent.
+    pub(crate) is_unsent: bool,
+    pub(crate) text: String,
+}
+
+impl From<ConsulFailure> for String {
+    fn from(failure: ConsulFailure) -> Self {
+        failure.text
+    }
+}
+
+impl ConsulApi {
+    /// Creates a client. Fails if the certificates are unusable.
+    pub fn new(endpoint: &ConsulEndpoint) -> Result<Self, String> {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
+        tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+        let tls = endpoint.tls.to_rustls().map_err(|error| error.to_string())?;
+        let mut connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+        if let Some(name) = &endpoint.tls.server_name {
+            let name = ServerName::try_from(name.clone()).map_err(|error| format!("server name: {error}"))?;
+            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .http1_title_case_headers(true)
+            .build(connector.enable_http1().wrap_connector(tcp));
+        Ok(Self { url: endpoint.url.clone(), client })
+    }
+
+    /// Passes a request to Consul and returns its response, with a streaming body.
+    pub(crate) async fn forward(&self, request: Request) -> Result<Response, ConsulFailure> {
+        let (mut head, body) = request.into_parts();
+        let mut target = self.url.clone().into_parts();
+        target.path_and_query = head.uri.path_and_query().cloned();
+        head.uri = Uri::from_parts(target).map_err(|error| self.failure(&error, true))?;
+        head.version = Version::HTTP_11;
+        head.extensions.clear();
+        remove_connection_headers(&mut head.headers);
+        let response = self.client.request(Request::from_parts(head, body)).await;
+        let mut response = response.map_err(|error| self.failure(&error, error.is_connect()))?.map(Body::new);
+        *response.version_mut() = Version::default();
+        response.extensions_mut().clear();
+        remove_connection_headers(response.headers_mut());
+        Ok(response)
+    }
+
+    /// Sends a request and returns the response, if its status is 200. Without a token, Consul uses its default one.
+    pub(crate) async fn call(
+        &self,
+        method: Method,
+        target: &str,
+        token: Option<&TokenSecret>,
+        body: impl Into<Bytes>,
+    ) -> Result<http::Response<Bytes>, ConsulFailure> {
+        let request = Request::builder().method(&method).uri(target).body(Body::from(body.into()));
+        let mut request = request.map_err(|error| self.failure(&error, true))?;
+        token.into_iter().for_each(|token| set_token(request.headers_mut(), token));
+        let sent = tokio::time::timeout(CALL_TIMEOUT, self.forward(request)).await;
+        let (head, body) = sent.map_err(|error| self.failure(&error, false))??.into_parts();
+        let body = collect_body(body, RESPONSE_BYTES_MAX, CALL_TIMEOUT).await;
+        let body = body.map_err(|error| self.failure(&error, false))?;
+        if head.status == StatusCode::OK {
+            return Ok(http::Response::from_parts(head, body));
+        }
+        let (path, message) = (target.split('?').next().unwrap_or(target), String::from_utf8_lossy(&body));
+        let text =
+            format!("Consul responded to {method} {path} with {}: {:.300}", head.status.as_u16(), message.trim());
+        Err(ConsulFailure { status: Some(head.status), is_unsent: false, text })
+    }
+
+    /// Sends a `GET` without a body. See [`Self::call`].
+    pub(crate) async fn get(&self, target: &str, token: &TokenSecret) -> Result<http::Response<Bytes>, ConsulFailure> {
+        self.call(Method::GET, target, Some(token), Bytes::new()).await
+    }
+
+    /// Returns the `X-Consul-Index` of a read, which may find nothing.
+    pub(crate) async fn index_of(&self, target: &str, token: &TokenSecret) -> Result<u64, String> {
+        let mut request = Request::get(target).body(Body::empty()).map_err(|error| error.to_string())?;
+        set_token(request.headers_mut(), token);
+        let response = tokio::time::timeout(CALL_TIMEOUT, self.forward(request)).await;
+        let response = response.map_err(|error| self.failure(&error, false))??;
+        let index = response.headers().get(headers::INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
+        let is_read = [StatusCode::OK, StatusCode::NOT_FOUND].contains(&response.status());
+        index.filter(|_| is_read).ok_or_else(|| format!("Consul responded to GET {target} with {}", response.status()))
+    }
+
+    fn failure(&self, error: &dyn std::error::Error, is_unsent: bool) -> ConsulFailure {
+        let cause = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error);
+        let address = self.url.authority().map_or("", |authority| authority.as_str());
+        ConsulFailure { status: None, is_unsent, text: format!("no response from Consul at {address}: {cause}") }
+    }
+}
+
+/// Sets the token header. A secret that is invalid in a header becomes one that Consul does not know.
+pub(crate) fn set_token(headers: &mut HeaderMap, token: &TokenSecret) {
+    let mut value = HeaderValue::from_str(token.expose_secret()).unwrap_or(HeaderValue::from_static("invalid"));
+    value.set_sensitive(true);
+    headers.insert(headers::TOKEN, value);
+}
+
+/// Returns the token of a request, or the anonymous one. Consul would otherwise grant its agent's default token.
+pub(crate) fn request_token(request: &Request) -> TokenSecret {
+    let query = tribune_api::QueryParameters::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
+    let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"));
+    headers::find_token(&query, text(headers::TOKEN), text("authorization"))
+        .map_or(TokenSecret::ANONYMOUS, TokenSecret::new)
+}
+
+/// Escapes text for a path segment or a query parameter.
+pub(crate) fn escape(text: &str) -> String {
+    let escape_byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(escape_byte).collect()
+}
+
+fn remove_connection_headers(headers: &mut HeaderMap) {
+    for name in [CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE] {
+        headers.remove(name);
+    }
+}

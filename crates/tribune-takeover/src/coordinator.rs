@@ -1,0 +1,258 @@
+//! The leader's part in a migration: it answers the agents' polls and runs one job at a time.
+//!
+//! Jobs are not replicated. A leader that finds a pause without a job ends it, in favor of the registry in charge.
+
+mod attempt;
+mod findings;
+mod run;
+mod undo;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::{info, warn};
+use tribune_api::takeover::{TakeoverAction, TakeoverJob};
+use tribune_core::acl::{Access, Resource, TokenSecret};
+use tribune_core::takeover::{ActiveRegistry, TakeoverState};
+use tribune_core::{Authority, Authorizer, Command, CommandOutcome, DatacenterName};
+use tribune_raft::{RaftRole, Replica};
+
+use crate::consul_api::ConsulApi;
+use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TakeoverMember, TakeoverRequest};
+use attempt::TakeoverAttempt;
+
+/// Maximum number of finished jobs that can still be read.
+const JOBS_MAX: usize = 8;
+
+/// Interval at which an idle leader looks for a pause that nobody will end.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Timeout for checking an operator's token with Consul.
+const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The inputs of a coordinator.
+pub struct CoordinatorConfig {
+    /// The name of this datacenter.
+    pub datacenter: DatacenterName,
+    /// The name of the primary datacenter.
+    pub primary: DatacenterName,
+    /// The other datacenters that are reached through Consul's API.
+    pub consul_datacenters: Vec<DatacenterName>,
+    /// This server's replica.
+    pub replica: Replica,
+    /// Resolves Tribune's tokens.
+    pub authorizer: Arc<dyn Authorizer>,
+    /// The Consul agent on this host.
+    pub consul: ConsulApi,
+    /// Returns the members of Tribune's gossip pool.
+    pub members: Box<dyn Fn() -> Vec<TakeoverMember> + Send + Sync>,
+}
+
+/// Coordinates the migration while this server is the leader.
+pub struct TakeoverCoordinator {
+    config: CoordinatorConfig,
+    /// The running survey. Also notified after each change of the recorded state.
+    survey: watch::Sender<Option<u64>>,
+    /// The last report of each agent that the running job waits for.
+    reports: watch::Sender<BTreeMap<String, Option<ReceivedReport>>>,
+    jobs: Mutex<JobQueue>,
+    job_added: Notify,
+}
+
+/// A report with the instruction that it is for.
+type ReceivedReport = (AgentInstruction, Arc<AgentReport>);
+
+#[derive(Default)]
+struct JobQueue {
+    /// The most recent jobs, newest first. Only that one can be unfinished.
+    recent: VecDeque<TakeoverJob>,
+    /// The parameters of the newest job, until it is started.
+    waiting: Option<JobRequest>,
+}
+
+struct JobRequest {
+    action: TakeoverAction,
+    force: bool,
+    token: TokenSecret,
+}
+
+/// Returns how long the leader holds a poll. It is short in a pause, so that agents notice a silent leader.
+pub(crate) fn poll_wait(followed: Option<AgentInstruction>) -> Duration {
+    match followed {
+        None => Duration::ZERO,
+        Some(instruction) if instruction.state.is_paused => Duration::from_secs(1),
+        Some(_) => Duration::from_secs(10),
+    }
+}
+
+impl TakeoverCoordinator {
+    /// Creates a coordinator, which does nothing until [`Self::run`].
+    pub fn new(config: CoordinatorConfig) -> Self {
+        let (survey, reports, jobs, job_added) = Default::default();
+        Self { config, survey, reports, jobs, job_added }
+    }
+
+    /// Runs jobs whenever this server is the leader. Returns when the replica has stopped.
+    pub async fn run(&self) {
+        let mut leadership = self.config.replica.watch_leadership();
+        let mut role = leadership.next_role().await;
+        while let Some(current) = role {
+            let lead = async {
+                match current {
+                    RaftRole::Leader { term } => self.lead(term).await,
+                    RaftRole::Other => std::future::pending().await,
+                }
+            };
+            role = tokio::select! {
+                next = leadership.next_role() => next,
+                () = lead => role,
+            };
+            self.finish_job(Err("the leader has changed".to_owned()));
+        }
+    }
+
+    async fn lead(&self, term: u64) {
+        loop {
+            self.end_pause(term).await;
+            let waiting = self.jobs.lock().waiting.take();
+            let Some(request) = waiting else {
+                let _ = timeout(IDLE_INTERVAL, self.job_added.notified()).await;
+                continue;
+            };
+            let result = Box::pin(TakeoverAttempt::new(self, term, request).execute()).await;
+            self.end_pause(term).await;
+            self.finish_job(result);
+        }
+    }
+
+    /// Lets agents resume on the registry in charge, if they are paused.
+    async fn end_pause(&self, term: u64) {
+        let state = self.config.replica.state().takeover();
+        if state.is_paused
+            && let Err(error) = self.commit(term, state.resumed_on(state.registry)).await
+        {
+            warn!(error, "failed to end the pause of a takeover; retrying");
+        }
+    }
+
+    /// Records the successor of the current state, and wakes the agents' polls.
+    async fn commit(&self, term: u64, next: TakeoverState) -> Result<(), String> {
+        let everything = Authority::unrestricted();
+        let outcome = self.config.replica.propose_as_leader(term, &everything, Command::SetTakeover(next)).await;
+        self.survey.send_replace(None);
+        match outcome.map_err(|error| error.to_string())? {
+            CommandOutcome::Applied => Ok(()),
+            _ => Err("the state of the takeover has changed in the meantime".to_owned()),
+        }
+    }
+
+    fn update_job(&self, update: impl FnOnce(&mut TakeoverJob)) {
+        self.jobs.lock().recent.front_mut().filter(|job| !job.done).map(update);
+    }
+
+    fn finish_job(&self, result: Result<(), String>) {
+        self.jobs.lock().waiting = None;
+        self.survey.send_replace(None);
+        self.reports.send_replace(BTreeMap::new());
+        self.update_job(|job| {
+            result.as_ref().err().into_iter().for_each(|error| warn!(error, "takeover job failed"));
+            (job.done, job.error) = (true, result.err());
+        });
+    }
+
+    /// Handles a call from an agent, and returns the reply.
+    pub async fn answer(&self, TakeoverRequest(call): TakeoverRequest) -> impl Serialize + use<> {
+        match call {
+            _ if !self.is_leader() => LeaderReply::NotLeader,
+            LeaderCall::Poll { node, followed, report } => {
+                if let Some(report) = followed.zip(report.map(Arc::new)) {
+                    self.reports
+                        .send_if_modified(|reports| reports.get_mut(&node).map(|it| *it = Some(report)).is_some());
+                }
+                self.wait_for_instruction(followed).await.map_or(LeaderReply::NotLeader, LeaderReply::Instruction)
+            }
+            LeaderCall::Start { action, force, token } => {
+                match self.start_job(JobRequest { action, force, token }).await {
+                    Ok(job) => LeaderReply::Job(job),
+                    Err((status, text)) => LeaderReply::Refused(status.as_u16(), text),
+                }
+            }
+            LeaderCall::ReadJob { id } => {
+                let job = self.jobs.lock().recent.iter().find(|job| job.id == id).cloned();
+                job.map_or_else(|| LeaderReply::Refused(404, "the leader has changed".to_owned()), LeaderReply::Job)
+            }
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.config.replica.watch_leadership().current_role() != RaftRole::Other
+    }
+
+    /// Returns the instruction once it differs from `followed`, or when the poll's time is up.
+    async fn wait_for_instruction(&self, followed: Option<AgentInstruction>) -> Option<AgentInstruction> {
+        let (deadline, mut surveys) = (Instant::now() + poll_wait(followed), self.survey.subscribe());
+        loop {
+            let survey = *surveys.borrow_and_update();
+            let state = self.config.replica.confirmed_state().await.ok().filter(|_| self.is_leader())?.takeover();
+            let instruction = AgentInstruction { state, survey: survey.filter(|_| !state.is_paused) };
+            if Some(instruction) != followed || timeout_at(deadline, surveys.changed()).await.is_err() {
+                return Some(instruction);
+            }
+        }
+    }
+
+    async fn start_job(&self, request: JobRequest) -> Result<TakeoverJob, (StatusCode, String)> {
+        let registry = self.config.replica.state().takeover().registry;
+        match (request.action, registry) {
+            (TakeoverAction::Undo, ActiveRegistry::Tribune) => self.authorize_in_tribune(&request.token).await?,
+            (TakeoverAction::Check | TakeoverAction::Run, ActiveRegistry::Consul) => {
+                self.authorize_in_consul(&request.token).await?;
+            }
+            _ => return Err((StatusCode::CONFLICT, format!("{registry} is already in charge"))),
+        }
+        let mut jobs = self.jobs.lock();
+        if jobs.recent.front().is_some_and(|job| !job.done) {
+            return Err((StatusCode::CONFLICT, "another takeover command is running".to_owned()));
+        }
+        info!(action = request.action.as_str(), request.force, "starting a takeover job");
+        let job = TakeoverJob { id: uuid::Uuid::new_v4().to_string(), ..TakeoverJob::default() };
+        jobs.recent.push_front(job.clone());
+        jobs.recent.truncate(JOBS_MAX);
+        jobs.waiting = Some(request);
+        self.job_added.notify_one();
+        Ok(job)
+    }
+
+    async fn authorize_in_tribune(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
+        let authority = self.config.authorizer.authorize(token).await.map_err(|error| error.to_string());
+        let allowed =
+            authority.and_then(|it| it.require(Resource::Acl, "", Access::Write).map_err(|why| why.to_string()));
+        allowed.map_err(|why| (StatusCode::FORBIDDEN, why))
+    }
+
+    /// Rejects most callers before they occupy the leader. Consul checks the token fully when it is asked for a
+    /// snapshot, which every job starts with.
+    async fn authorize_in_consul(&self, token: &TokenSecret) -> Result<(), (StatusCode, String)> {
+        let Ok(response) = timeout(AUTHORIZE_TIMEOUT, self.config.consul.get("/v1/acl/policies", token)).await else {
+            return Err((StatusCode::INTERNAL_SERVER_ERROR, "Consul did not respond in time".to_owned()));
+        };
+        match response {
+            Ok(_) => Ok(()),
+            Err(failure) => match failure.status {
+                // ACLs are disabled.
+                Some(StatusCode::UNAUTHORIZED) => Ok(()),
+                Some(StatusCode::FORBIDDEN) => Err((
+                    StatusCode::FORBIDDEN,
+                    "Permission denied: a management token of Consul is required".to_owned(),
+                )),
+                _ => Err((StatusCode::INTERNAL_SERVER_ERROR, failure.text)),
+            },
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! The steps that all jobs share: surveying the agents, and switching within a pause.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout, timeout_at};
+use tracing::info;
+use tribune_api::takeover::{FindingSeverity, TakeoverAction, TakeoverFinding};
+use tribune_core::State;
+use tribune_core::takeover::ActiveRegistry;
+
+use super::findings::{self, list_names};
+use super::{CoordinatorConfig, JobRequest, TakeoverCoordinator};
+use crate::messages::{AgentInstruction, AgentReport};
+
+/// Maximum duration of a pause. A session with the shortest TTL survives it.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// How long agents have to confirm a pause. They wait two seconds for their writes.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long agents have to respond to a survey. They wait ten seconds for their probes.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The agents' reports by node name.
+pub(super) type AgentReports = BTreeMap<String, Arc<AgentReport>>;
+
+/// One job, in one term of the leader.
+pub(super) struct TakeoverAttempt<'a> {
+    pub(super) coordinator: &'a TakeoverCoordinator,
+    pub(super) config: &'a CoordinatorConfig,
+    pub(super) term: u64,
+    pub(super) request: JobRequest,
+}
+
+impl<'a> TakeoverAttempt<'a> {
+    pub(super) fn new(coordinator: &'a TakeoverCoordinator, term: u64, request: JobRequest) -> Self {
+        Self { coordinator, config: &coordinator.config, term, request }
+    }
+
+    pub(super) async fn execute(self) -> Result<(), String> {
+        let state = self.confirmed_state().await?.takeover();
+        if state.is_paused
+            || (state.registry == ActiveRegistry::Tribune) != (self.request.action == TakeoverAction::Undo)
+        {
+            return Err("the state of the takeover has changed in the meantime".to_owned());
+        }
+        self.note(findings::of_members(&(self.config.members)()));
+        match self.request.action {
+            TakeoverAction::Check => self.check().await,
+            TakeoverAction::Run => self.run().await,
+            TakeoverAction::Undo => self.undo().await,
+        }
+    }
+
+    pub(super) async fn confirmed_state(&self) -> Result<Arc<State>, String> {
+        self.config.replica.confirmed_state().await.map_err(|error| error.to_string())
+    }
+
+    pub(super) fn begin_step(&self, step: &str) {
+        info!(step, "takeover in progress");
+        self.coordinator.update_job(|job| job.steps.push(step.to_owned()));
+    }
+
+    pub(super) fn note(&self, findings: impl IntoIterator<Item = TakeoverFinding>) {
+        self.coordinator.update_job(|job| {
+            for finding in findings {
+                if !job.findings.contains(&finding) {
+                    job.findings.push(finding);
+                }
+            }
+        });
+    }
+
+    /// Fails if a finding prevents the switch.
+    pub(super) fn require_no_obstacle(&self) -> Result<(), String> {
+        let mut worst = None;
+        self.coordinator.update_job(|job| worst = job.findings.iter().map(|finding| finding.severity).max());
+        match worst {
+            Some(FindingSeverity::Error) => Err("the errors above must be resolved first".to_owned()),
+            Some(FindingSeverity::Warning) if !self.request.force => {
+                Err("resolve the warnings above, or accept them with -force".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes a snapshot of Consul that includes every acknowledged write.
+    pub(super) async fn fetch_snapshot(&self) -> Result<Bytes, String> {
+        Ok(self.config.consul.get("/v1/snapshot", &self.request.token).await?.into_body())
+    }
+
+    /// Returns the indexes of the last changes to Consul's keys and sessions.
+    pub(super) async fn consul_indexes(&self) -> Result<[u64; 2], String> {
+        // The index of a missing key, and of the sessions of any node, is that of the whole table.
+        let index_of = |target| self.config.consul.index_of(target, &self.request.token);
+        let (keys, sessions) = tokio::join!(
+            index_of("/v1/kv/tribune-takeover-probe?consistent"),
+            index_of("/v1/session/node/-?consistent")
+        );
+        Ok([keys?, sessions?])
+    }
+
+    /// Has all agents copy their registrations, without holding requests. Returns the reports and who sent none.
+    pub(super) async fn survey(&self) -> Result<(AgentReports, Vec<String>), String> {
+        let (state, survey) = (self.confirmed_state().await?.takeover(), Some(rand::random()));
+        self.expect_reports();
+        self.coordinator.survey.send_replace(survey);
+        Ok(self.collect_reports(AgentInstruction { state, survey }, SURVEY_TIMEOUT).await)
+    }
+
+    /// Names the agents whose reports are stored.
+    fn expect_reports(&self) {
+        let members = (self.config.members)().into_iter().filter(|member| member.is_alive && member.is_proxy);
+        self.coordinator.reports.send_replace(members.map(|member| (member.name, None)).collect());
+    }
+
+    async fn collect_reports(&self, instruction: AgentInstruction, limit: Duration) -> (AgentReports, Vec<String>) {
+        let mut reports = self.coordinator.reports.subscribe();
+        let current = |report: &Option<(_, Arc<AgentReport>)>| report.clone().filter(|(of, _)| *of == instruction);
+        let _ = timeout(limit, reports.wait_for(|reports| reports.values().all(|it| current(it).is_some())))
+            .await
+            .map(drop);
+        let (mut received, mut missing) = (AgentReports::new(), Vec::new());
+        for (node, report) in reports.borrow().iter() {
+            match current(report) {
+                Some((_, report)) => drop(received.insert(node.clone(), report)),
+                None => missing.push(node.clone()),
+            }
+        }
+        (received, missing)
+    }
+
+    /// Pauses all agents, runs `copy` on their reports, and resumes them on `target`. After an error, the caller must
+    /// end the pause.
+    pub(super) async fn switch<T, F>(
+        &self,
+        target: ActiveRegistry,
+        copy: impl FnOnce(AgentReports) -> F,
+    ) -> Result<T, String>
+    where
+        F: Future<Output = Result<T, String>>,
+    {
+        self.begin_step("Holding requests");
+        let (state, begun) = (self.confirmed_state().await?.takeover().paused(), Instant::now());
+        self.expect_reports();
+        self.coordinator.commit(self.term, state).await?;
+        let copying = async {
+            let (reports, missing) =
+                self.collect_reports(AgentInstruction { state, survey: None }, CONFIRM_TIMEOUT).await;
+            self.note(findings::of_reports(&reports, &missing));
+            self.require_no_obstacle()?;
+            let confirmed: BTreeSet<String> = reports.keys().cloned().collect();
+            Ok::<_, String>((copy(reports).await?, confirmed))
+        };
+        let too_long = |_| format!("the pause would have exceeded {} s", PAUSE_MAX.as_secs());
+        let (copied, confirmed) = timeout_at(begun + PAUSE_MAX, copying).await.map_err(too_long)??;
+        let unconfirmed: Vec<_> =
+            (self.config.members)().into_iter().filter(|it| !confirmed.contains(&it.name)).collect();
+        self.note(findings::of_members(&unconfirmed));
+        self.require_no_obstacle()?;
+        let joined: Vec<_> = unconfirmed.into_iter().filter(|it| it.is_alive).map(|it| it.name).collect();
+        if !joined.is_empty() {
+            return Err(format!("these agents have not held their requests: {}", list_names(&joined)));
+        }
+        self.coordinator.commit(self.term, state.resumed_on(target)).await?;
+        let pause = begun.elapsed();
+        metrics::histogram!("tribune.takeover.pause").record(pause.as_secs_f64() * 1e3);
+        self.coordinator.update_job(|job| job.pause_millis = u64::try_from(pause.as_millis()).ok());
+        Ok(copied)
+    }
+}
+
+/// Runs a long computation without blocking the runtime.
+pub(super) async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+}

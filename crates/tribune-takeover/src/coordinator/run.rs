@@ -1,0 +1,193 @@
+//! The switch from Consul to Tribune, and the check that precedes it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, sleep};
+use tribune_api::snapshot::consul::ConsulOrigin;
+use tribune_api::snapshot::{ArchiveContents, read_archive};
+use tribune_api::takeover::FindingSeverity::{Error, Note, Warning};
+use tribune_core::state::SnapshotRecord;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{Authority, State};
+
+use super::attempt::{AgentReports, TakeoverAttempt, compute};
+use super::findings::{self, about, finding};
+
+/// How long agents have to become ready once Tribune has the tokens. With `auto_encrypt`, they first need a
+/// certificate.
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Delay between surveys until then.
+const SURVEY_PAUSE: Duration = Duration::from_millis(500);
+
+/// A converted snapshot of Consul.
+pub(super) struct ConsulCopy {
+    pub(super) index: u64,
+    pub(super) records: Vec<SnapshotRecord>,
+    pub(super) origin: ConsulOrigin,
+}
+
+impl ConsulCopy {
+    /// Converts an archive. Blocks the thread.
+    pub(super) fn read(archive: &[u8]) -> Result<Self, String> {
+        let ArchiveContents { meta, records, consul } = read_archive(archive).map_err(|error| error.0)?;
+        let origin = consul.ok_or("takeover.http is the address of a Tribune agent, not of Consul's")?;
+        Ok(Self { index: meta.index, records, origin })
+    }
+}
+
+impl TakeoverAttempt<'_> {
+    pub(super) async fn check(&self) -> Result<(), String> {
+        self.begin_step("Reading the registrations of all agents");
+        let (reports, missing) = self.survey().await?;
+        self.note(findings::of_reports(&reports, &missing));
+        let copy = self.examine_consul().await?;
+        self.note(findings::of_registrations(&copy.origin, &copy.records, &reports));
+        self.require_no_obstacle()
+    }
+
+    pub(super) async fn run(&self) -> Result<(), String> {
+        let mut copy = self.examine_consul().await?;
+        self.require_no_obstacle()?;
+        // An agent that knows of an earlier switch has data here that must not be overwritten.
+        self.begin_step("Reading the registrations of all agents");
+        let (reports, _) = self.survey().await?;
+        self.note(findings::of_reports(&reports, &[]));
+        self.require_no_obstacle()?;
+        self.begin_step("Copying the state, so that the agents' tokens work");
+        // Sessions are renewed in Consul, so they would expire here.
+        copy.records.retain(|record| !matches!(record, SnapshotRecord::Session(_)));
+        self.restore(copy.records).await?;
+        self.wait_until_ready().await?;
+        let index = self.switch(ActiveRegistry::Tribune, |reports| self.copy_in_pause(reports)).await?;
+        self.begin_step("Looking for writes that bypassed the proxy");
+        if let Err(why) = self.report_later_writes(index).await {
+            self.note([finding(Note, format!("Could not look for writes that bypassed the proxy: {why}"))]);
+        }
+        Ok(())
+    }
+
+    async fn copy_consul(&self) -> Result<ConsulCopy, String> {
+        let archive = self.fetch_snapshot().await?;
+        compute(move || ConsulCopy::read(&archive)).await
+    }
+
+    /// Takes a snapshot, and notes what stands against importing it.
+    async fn examine_consul(&self) -> Result<ConsulCopy, String> {
+        self.begin_step("Reading a snapshot of Consul");
+        let (copy, config) = (self.copy_consul().await?, self.config);
+        self.coordinator.update_job(|job| job.conversion = Some(copy.origin.report.clone()));
+        self.note(findings::of_archive(&copy.origin, &(config.members)()));
+        let archived = State::with_acl_of(&copy.records);
+        let is_manager = archived.acl().management_accessor(&self.request.token, SystemTime::now().into()).is_some();
+        self.note(match config.authorizer.default_policy() {
+            None if archived.acl().has_tokens() => {
+                Some(finding(Warning, "Consul has ACL tokens, but acl.enabled is not set in Tribune."))
+            }
+            Some(_) if !is_manager => Some(finding(
+                Error,
+                "Your token would not be a management token in Tribune. Both must have ACLs enabled, and a secondary \
+                 datacenter needs acl.enable_token_replication in Consul.",
+            )),
+            _ => None,
+        });
+        let response = config.consul.get("/v1/catalog/datacenters", &self.request.token).await?;
+        let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
+        if others.extract_if(.., |name| name == config.datacenter.as_str()).count() == 0
+            || copy.origin.datacenter != config.datacenter.as_str()
+        {
+            let (theirs, own) = (&copy.origin.datacenter, &config.datacenter);
+            self.note([finding(
+                Error,
+                format!("Consul's datacenter is {theirs:?}, but Tribune's is {:?}.", own.as_str()),
+            )]);
+        }
+        let state = self.confirmed_state().await?;
+        let joined = state.federation().datacenters().filter(|entry| !entry.is_removed).map(|entry| entry.name.clone());
+        let reachable: Vec<_> = joined.chain(config.consul_datacenters.iter().cloned()).collect();
+        self.note(findings::of_federation(&others, &reachable, &copy.records));
+        Ok(copy)
+    }
+
+    async fn restore(&self, mut records: Vec<SnapshotRecord>) -> Result<(), String> {
+        let state = self.confirmed_state().await?;
+        state.complete_import(&mut records);
+        if *state.federation().primary(&self.config.primary) != self.config.datacenter {
+            hash_global_secrets(&mut records);
+        }
+        self.config.replica.admin().restore_state_as_leader(self.term, records).await.map_err(|error| error.to_string())
+    }
+
+    async fn wait_until_ready(&self) -> Result<(), String> {
+        self.begin_step("Waiting until all agents are ready");
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            let (reports, missing) = self.survey().await?;
+            let without_dns: Vec<_> =
+                reports.iter().filter(|(_, it)| !it.serves_dns).map(|(node, _)| node.clone()).collect();
+            if missing.is_empty() && without_dns.is_empty() || Instant::now() >= deadline {
+                self.note(findings::of_reports(&reports, &missing));
+                self.note(about(Warning, "Agents whose DNS token is unknown", &without_dns, "Set acl.tokens.dns."));
+                return self.require_no_obstacle();
+            }
+            sleep(SURVEY_PAUSE).await;
+        }
+    }
+
+    /// Replaces Tribune's state with Consul's, and returns the index of the snapshot.
+    async fn copy_in_pause(&self, reports: AgentReports) -> Result<u64, String> {
+        self.begin_step("Taking the final snapshot");
+        let ConsulCopy { index, records, origin } = self.copy_consul().await?;
+        self.note(findings::of_archive(&origin, &(self.config.members)()));
+        self.note(findings::of_registrations(&origin, &records, &reports));
+        self.coordinator.update_job(|job| job.conversion = Some(origin.report));
+        self.require_no_obstacle()?;
+        self.begin_step("Restoring it");
+        self.restore(records).await?;
+        if self.consul_indexes().await?.iter().any(|changed| *changed > index) {
+            let text = "Keys or sessions changed in Consul while all agents held their requests. A client bypasses the \
+                        proxy, or a session has expired.";
+            self.note([finding(Warning, text)]);
+        }
+        self.require_no_obstacle().map(|()| index)
+    }
+
+    /// Names the keys that have changed in Consul since the snapshot at `index`.
+    async fn report_later_writes(&self, index: u64) -> Result<(), String> {
+        let [keys, sessions] = self.consul_indexes().await?;
+        if sessions > index {
+            self.note([finding(Note, "Sessions have changed in Consul since the final snapshot, but not in Tribune.")]);
+        }
+        if keys <= index {
+            return Ok(());
+        }
+        let in_consul = self.copy_consul().await?.records.into_iter().filter_map(|record| match record {
+            SnapshotRecord::Kv(entry) => Some((entry.value.key, entry.modified.0)),
+            _ => None,
+        });
+        let (in_consul, state, everything) =
+            (in_consul.collect::<BTreeMap<_, _>>(), self.config.replica.state(), Authority::unrestricted());
+        let written = in_consul.iter().filter(|(_, modified)| **modified > index).map(|(key, _)| key.to_string());
+        let copied = state.view(&everything).keys_under("").filter(|entry| entry.created.0 <= index);
+        let deleted =
+            copied.filter(|it| !in_consul.contains_key(&it.value.key)).map(|it| format!("{} (deleted)", it.value.key));
+        let what = "Keys that a client has changed directly in Consul since the final snapshot";
+        self.note(about(
+            Warning,
+            what,
+            &written.chain(deleted).collect::<Vec<_>>(),
+            "Tribune does not have these changes.",
+        ));
+        Ok(())
+    }
+}
+
+/// Keeps the secrets of global tokens out of a secondary datacenter's log.
+fn hash_global_secrets(records: &mut [SnapshotRecord]) {
+    for record in records {
+        if let SnapshotRecord::Acl(object) = record {
+            object.value = object.value.with_hashed_secret().into_owned();
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The switch from Tribune back to Consul.
+//!
+//! Consul takes seconds to restore a large snapshot, so that happens before the pause. The pause only sends the
+//! changes since then. If Consul's API cannot express them, or its copy has drifted, it restores again.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tribune_api::snapshot::consul::{ConsulPatch, ForeignRecords, export_archive};
+use tribune_api::takeover::FindingSeverity::Note;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_core::{Authority, State};
+
+use super::attempt::{TakeoverAttempt, compute};
+use super::findings::{self, finding};
+use super::run::ConsulCopy;
+
+/// Time reserved between the last look at a patched copy and the first renewal of a session in Consul.
+const RESUME_ALLOWANCE: Duration = Duration::from_secs(2);
+
+/// A state that Consul has restored.
+struct RestoredCopy {
+    state: Arc<State>,
+    /// The index of each of Consul's tables after the restore.
+    index: u64,
+    /// When Consul started the TTLs of the sessions.
+    restored: Instant,
+}
+
+impl TakeoverAttempt<'_> {
+    pub(super) async fn undo(&self) -> Result<(), String> {
+        self.require_no_obstacle()?;
+        self.begin_step("Reading what only Consul has, such as intentions");
+        let archive = self.fetch_snapshot().await?;
+        let foreign = compute(move || {
+            let imported =
+                State::from_records(ConsulCopy::read(&archive)?.records).map_err(|error| error.to_string())?;
+            ForeignRecords::read(archive.as_ref(), &imported).map(Arc::new).map_err(|error| error.0)
+        });
+        let foreign = foreign.await?;
+        // This removes services while Consul still has their tokens. Those with new tokens are rejected until the pause.
+        self.begin_step("Registering services with Consul's agents");
+        let (mut reports, missing) = self.survey().await?;
+        reports.retain(|_, report| report.error.is_some());
+        self.note(findings::of_reports(&reports, &missing));
+        self.require_no_obstacle()?;
+        self.begin_step("Restoring a snapshot in Consul");
+        let copy = self.restore_in_consul(&foreign).await?;
+        self.switch(ActiveRegistry::Consul, |_| async {
+            self.begin_step("Sending the latest changes");
+            let Err(why) = self.patch_consul(&copy).await else { return Ok(()) };
+            self.note([finding(Note, format!("The pause included a second restore, because {why}."))]);
+            self.begin_step("Restoring the final snapshot");
+            self.restore_in_consul(&foreign).await.map(drop)
+        })
+        .await
+    }
+
+    async fn restore_in_consul(&self, foreign: &Arc<ForeignRecords>) -> Result<RestoredCopy, String> {
+        let state = self.confirmed_state().await?;
+        let (exported, datacenter, foreign) = (state.clone(), self.config.datacenter.clone(), foreign.clone());
+        let export = move || export_archive(&exported, datacenter.as_str(), &foreign, SystemTime::now().into());
+        let export = compute(move || export().map_err(|error| error.0)).await?;
+        self.coordinator.update_job(|job| job.conversion = Some(export.report));
+        // Consul cannot reject the restore of a former leader, which would undo the work of its successor.
+        if self.confirmed_state().await?.takeover() != state.takeover() {
+            return Err("the state of the takeover has changed in the meantime".to_owned());
+        }
+        self.config.consul.call(Method::PUT, "/v1/snapshot", Some(&self.request.token), export.archive).await?;
+        Ok(RestoredCopy { state, index: export.index, restored: Instant::now() })
+    }
+
+    /// Brings Consul from `copy` to the current state, or returns why that is not possible.
+    async fn patch_consul(&self, copy: &RestoredCopy) -> Result<(), String> {
+        let state = self.confirmed_state().await?;
+        if state.index().0 >= copy.index || state.restored() != copy.state.restored() {
+            return Err("Tribune's indexes have jumped".to_owned());
+        }
+        if self.consul_indexes().await? != [copy.index; 2] {
+            return Err("keys or sessions have changed in Consul".to_owned());
+        }
+        let patch = ConsulPatch::between(&copy.state, &state, self.config.datacenter.as_str())?;
+        for id in &patch.ended_sessions {
+            self.put(&format!("/v1/session/destroy/{id}"), &Value::Null).await?;
+        }
+        for (target, bodies) in
+            [("/v1/catalog/deregister", &patch.deregistrations), ("/v1/catalog/register", &patch.registrations)]
+        {
+            for body in bodies {
+                self.put(target, body).await?;
+            }
+        }
+        for key in &patch.keys {
+            if !key.is_confirmed_by(&self.put("/v1/txn", &json!([key.operation])).await?) {
+                return Err("a lock has changed hands".to_owned());
+            }
+        }
+        // A session lasts for twice its TTL from the restore, and must last for one TTL from its last renewal here.
+        let everything = Authority::unrestricted();
+        let shortest_ttl = state.view(&everything).sessions().filter_map(|session| session.value.ttl).min();
+        match shortest_ttl.is_some_and(|ttl| copy.restored.elapsed() + RESUME_ALLOWANCE > ttl) {
+            true => Err("sessions could have expired early".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    async fn put(&self, target: &str, body: &Value) -> Result<Value, String> {
+        let response =
+            self.config.consul.call(Method::PUT, target, Some(&self.request.token), body.to_string()).await?;
+        serde_json::from_slice(response.body()).map_err(|error| error.to_string())
+    }
+}

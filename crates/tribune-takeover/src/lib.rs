@@ -1,0 +1,30 @@
+//! Migration from a running Consul. Nothing here runs unless the agent is configured for it.
+//!
+//! ```text
+//!   request ─▶ proxy ─▶ gate ─┬─▶ the Consul agent on this host
+//!                        ▲    └─▶ Tribune's API
+//!                   participant ── long poll: report ⇄ instruction ──▶ coordinator (the leader) ─▶ run, undo
+//! ```
+//!
+//! The log records which registry is in charge. To switch, the leader commits a pause, waits until every agent has
+//! drained its writes and holds new requests, copies the state, and commits the end of the pause. An agent that has
+//! confirmed a pause holds requests until a leader tells it how the pause ended, so writes never go to both registries.
+
+mod consul_api;
+mod data_dir;
+mod datacenters;
+
+mod gate;
+mod messages;
+
+mod participant;
+mod proxy;
+
+mod coordinator;
+
+pub use consul_api::{ConsulApi, ConsulEndpoint};
+pub use coordinator::{CoordinatorConfig, TakeoverCoordinator};
+pub use data_dir::read_registrations;
+pub use datacenters::ConsulDatacenters;
+pub use messages::{TAKEOVER_PATH, TAKEOVER_REQUEST_BYTES_MAX, TakeoverMember, TakeoverRequest};
+pub use participant::{ParticipantConfig, TakeoverHost, TakeoverParticipant};

@@ -1,0 +1,83 @@
+//! The calls from agents to the leader.
+//!
+//! They carry no agent token, because Tribune has no ACLs before the first copy. The RPC port admits only the nodes of
+//! this datacenter, and each is trusted to report under its own name.
+
+use serde::{Deserialize, Serialize};
+use tribune_api::takeover::{TakeoverAction, TakeoverJob};
+use tribune_core::acl::TokenSecret;
+use tribune_core::takeover::TakeoverState;
+use tribune_core::{CheckId, HealthStatus, InstanceId, ServiceName};
+
+/// The path of these calls on the RPC port.
+pub const TAKEOVER_PATH: &str = "/rpc/takeover";
+
+/// Maximum size of a call, in bytes. A report on 20,000 instances with one check each fits.
+pub const TAKEOVER_REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// A call to the leader.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct TakeoverRequest(pub(crate) LeaderCall);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum LeaderCall {
+    /// Reports on the last instruction, and waits for another.
+    Poll {
+        node: String,
+        followed: Option<AgentInstruction>,
+        report: Option<AgentReport>,
+    },
+    Start {
+        action: TakeoverAction,
+        force: bool,
+        token: TokenSecret,
+    },
+    ReadJob {
+        id: String,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum LeaderReply {
+    Instruction(AgentInstruction),
+    Job(TakeoverJob),
+    /// The HTTP status and message for the operator.
+    Refused(u16, String),
+    NotLeader,
+}
+
+/// What the leader wants of all agents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AgentInstruction {
+    /// A state that a quorum has confirmed since the poll arrived.
+    pub(crate) state: TakeoverState,
+    /// The random ID of a survey, for which agents copy their registrations and report without holding requests.
+    pub(crate) survey: Option<u64>,
+}
+
+/// An agent's response to a survey or a pause.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct AgentReport {
+    /// Why the agent cannot switch.
+    pub(crate) error: Option<String>,
+    /// What would not work after a switch.
+    pub(crate) warnings: Vec<String>,
+    /// Whether Tribune knows the agent's DNS token.
+    pub(crate) serves_dns: bool,
+    pub(crate) node_id: String,
+    /// The ID, service and port of each instance that the agent would keep in the catalog.
+    pub(crate) instances: Vec<(InstanceId, ServiceName, u16)>,
+    pub(crate) checks: Vec<(CheckId, HealthStatus)>,
+}
+
+/// A member of Tribune's gossip pool that has not left.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TakeoverMember {
+    /// The node name.
+    pub name: String,
+    /// Whether it responds.
+    pub is_alive: bool,
+    /// Whether it has a `takeover` block with a Consul agent.
+    pub is_proxy: bool,
+}

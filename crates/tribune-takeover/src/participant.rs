@@ -1,0 +1,267 @@
+//! One agent's part in a migration: it follows the leader's instructions and reports on them.
+
+mod handback;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::{debug, info, warn};
+use tribune_api::takeover::TakeoverRoute;
+use tribune_core::acl::TokenSecret;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_local::{FIRST_RESULT_WAIT, ImportedRegistrations, LocalAgent, SyncToken};
+use tribune_net::{NodeClient, NodeEndpoint};
+
+use crate::consul_api::ConsulApi;
+use crate::coordinator::poll_wait;
+use crate::data_dir::read_registrations;
+use crate::gate::RequestGate;
+use crate::messages::{AgentInstruction, AgentReport, LeaderCall, LeaderReply, TAKEOVER_PATH, TakeoverRequest};
+
+/// How long a starting agent holds requests while it asks the leader whether it has missed a switch.
+const STARTUP_HOLD: Duration = Duration::from_secs(2);
+
+/// How long a pause waits for the writes in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a pause waits for the first results of the checks that were registered since the survey.
+const PAUSE_PROBE_WAIT: Duration = Duration::from_millis(250);
+
+/// Time by which a poll may exceed the leader's wait before another server is tried.
+const POLL_GRACE: Duration = Duration::from_secs(2);
+
+/// Delay between attempts to find the leader, while requests are held and otherwise.
+const HELD_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// What a participant needs from the rest of its agent.
+#[async_trait]
+pub trait TakeoverHost: Send + Sync + 'static {
+    /// Returns Tribune's servers.
+    fn servers(&self) -> Vec<NodeEndpoint>;
+
+    /// Sends DNS queries to `registry`.
+    fn route_dns(&self, registry: ActiveRegistry);
+
+    /// Stores the route durably, for [`ParticipantConfig::saved_route`].
+    async fn save_route(&self, route: TakeoverRoute) -> Result<(), String>;
+
+    /// Adopts the tokens that Consul's agent has persisted. Returns a warning if this agent needs one and has none.
+    async fn adopt_tokens(&self) -> Result<Option<String>, String>;
+
+    /// Discards cached permissions, because the ACLs have been replaced. Returns whether DNS is authorized.
+    async fn refresh_permissions(&self) -> bool;
+
+    /// Returns the secret that a registration is written with, or `None` for the default token.
+    fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret>;
+}
+
+/// The inputs of a participant.
+pub struct ParticipantConfig {
+    /// This node's name.
+    pub node: String,
+    /// This node's ID.
+    pub node_id: String,
+    /// The Consul agent on this host.
+    pub consul: ConsulApi,
+    /// Its data directory.
+    pub consul_data_dir: PathBuf,
+    /// The last route that this agent saved.
+    pub saved_route: TakeoverRoute,
+    /// This node's registrations. Their sync must be suspended.
+    pub local_agent: LocalAgent,
+    /// The client for Tribune's servers.
+    pub rpc_client: NodeClient,
+    /// The rest of the agent.
+    pub host: Arc<dyn TakeoverHost>,
+}
+
+/// An agent that stands in front of a Consul agent.
+pub struct TakeoverParticipant {
+    pub(crate) config: ParticipantConfig,
+    pub(crate) gate: RequestGate,
+    /// The position among the servers of the one to call first.
+    leader: AtomicUsize,
+}
+
+/// How far the participant has followed the leader.
+struct FollowerState {
+    saved_route: TakeoverRoute,
+    /// The version of the pause in which the registrations were copied.
+    copied_in: Option<u64>,
+}
+
+impl TakeoverParticipant {
+    /// Creates a participant that holds requests until [`Self::run`] has started.
+    pub fn new(config: ParticipantConfig) -> Self {
+        config.host.route_dns(config.saved_route.registry);
+        let gate = RequestGate::new(TakeoverRoute { paused: true, ..config.saved_route });
+        Self { config, gate, leader: AtomicUsize::new(0) }
+    }
+
+    /// Returns where requests go.
+    pub fn route(&self) -> TakeoverRoute {
+        self.gate.route()
+    }
+
+    /// Follows the leader. Never returns.
+    pub async fn run(&self) {
+        let mut state = FollowerState { saved_route: self.config.saved_route, copied_in: None };
+        let mut instruction = match timeout(STARTUP_HOLD, self.next_instruction(None, None)).await {
+            Ok(instruction) => instruction,
+            Err(_) => {
+                if !state.saved_route.paused {
+                    self.open(state.saved_route.registry);
+                }
+                self.next_instruction(None, None).await
+            }
+        };
+        loop {
+            let report = self.follow(instruction, &mut state).await;
+            instruction = self.next_instruction(Some(instruction), report).await;
+        }
+    }
+
+    async fn next_instruction(
+        &self,
+        followed: Option<AgentInstruction>,
+        mut report: Option<AgentReport>,
+    ) -> AgentInstruction {
+        loop {
+            let call = LeaderCall::Poll { node: self.config.node.clone(), followed, report: report.clone() };
+            match self.call_leader(call, poll_wait(followed) + POLL_GRACE).await {
+                Ok(LeaderReply::Instruction(next)) if Some(next) != followed => return next,
+                Ok(LeaderReply::Instruction(_)) => report = None,
+                failure => {
+                    debug!(?failure, "failed to poll the leader for the state of the takeover");
+                    sleep(if self.gate.route().paused { HELD_RETRY_PAUSE } else { RETRY_PAUSE }).await;
+                }
+            }
+        }
+    }
+
+    /// Calls each server in turn, for at most `limit` each, until one is the leader.
+    pub(crate) async fn call_leader(&self, call: LeaderCall, limit: Duration) -> Result<LeaderReply, String> {
+        let (servers, request) = (self.config.host.servers(), TakeoverRequest(call));
+        let (first, mut failure) = (self.leader.load(Ordering::Relaxed), String::new());
+        for at in (0..servers.len()).map(|offset| (first + offset) % servers.len()) {
+            match self.config.rpc_client.call(&servers[at], TAKEOVER_PATH, &request, Instant::now() + limit).await {
+                Ok(LeaderReply::NotLeader) => {}
+                Ok(reply) => {
+                    self.leader.store(at, Ordering::Relaxed);
+                    return Ok(reply);
+                }
+                Err(error) => failure = format!(" (last error: {})", error.reason()),
+            }
+        }
+        Err(format!("none of the {} known Tribune servers is a leader with a takeover block{failure}", servers.len()))
+    }
+
+    async fn follow(&self, instruction: AgentInstruction, state: &mut FollowerState) -> Option<AgentReport> {
+        let AgentInstruction { state: recorded, survey } = instruction;
+        // Servers that have lost their data do not know of an earlier switch.
+        let registry = if recorded.version == 0 { state.saved_route.registry } else { recorded.registry };
+        if registry != state.saved_route.registry {
+            self.switch_to(registry, state, recorded.version).await;
+        }
+        if recorded.is_paused {
+            let copied = self.pause(state).await;
+            state.copied_in = copied.is_ok().then_some(recorded.version);
+            return Some(self.build_report(copied, true));
+        }
+        self.save_or_warn(TakeoverRoute { registry, paused: false }, state).await;
+        self.open(registry);
+        survey?;
+        if registry != recorded.registry {
+            let why = format!(
+                "{registry} is in charge here, but the servers have no record of that; remove the takeover block"
+            );
+            return Some(self.build_report(Err(why), false));
+        }
+        let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
+        let serves_dns = registry == ActiveRegistry::Tribune || self.config.host.refresh_permissions().await;
+        Some(self.build_report(copied, serves_dns))
+    }
+
+    /// Holds requests, and copies the registrations to the other registry's agent.
+    async fn pause(&self, state: &mut FollowerState) -> Result<Vec<String>, String> {
+        let route = TakeoverRoute { paused: true, ..state.saved_route };
+        let drained = timeout_at(Instant::now() + DRAIN_TIMEOUT, self.gate.pause());
+        // After a restart, the agent must still hold requests.
+        let (drained, saved) = tokio::join!(drained, self.config.host.save_route(route));
+        state.saved_route = route;
+        drained.map_err(|_| format!("a write had no response after {} s", DRAIN_TIMEOUT.as_secs()))?;
+        saved?;
+        self.copy_registrations(route.registry, PAUSE_PROBE_WAIT).await
+    }
+
+    /// Completes a switch. An agent that was down during the pause copies its registrations now.
+    async fn switch_to(&self, registry: ActiveRegistry, state: &mut FollowerState, version: u64) {
+        if state.copied_in.map(|paused| paused + 1) != Some(version) {
+            let _ = timeout(DRAIN_TIMEOUT, self.gate.pause()).await;
+            while let Err(error) = self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await {
+                warn!(error, "failed to copy this agent's registrations after a takeover that it has missed");
+                // Without them, Tribune's agent would deregister its services.
+                if registry == ActiveRegistry::Consul {
+                    break;
+                }
+                sleep(FIRST_RESULT_WAIT).await;
+            }
+            self.config.host.refresh_permissions().await;
+        }
+        self.save_or_warn(TakeoverRoute { registry, paused: false }, state).await;
+        info!("{registry} now serves this agent's requests");
+    }
+
+    async fn save_or_warn(&self, route: TakeoverRoute, state: &mut FollowerState) {
+        if std::mem::replace(&mut state.saved_route, route) != route
+            && let Err(error) = self.config.host.save_route(route).await
+        {
+            warn!(error, "failed to save the state of the takeover");
+        }
+    }
+
+    fn open(&self, registry: ActiveRegistry) {
+        let route = TakeoverRoute { registry, paused: false };
+        if self.gate.route() != route {
+            self.config.local_agent.set_sync_suspended(registry == ActiveRegistry::Consul);
+            self.config.host.route_dns(registry);
+            self.gate.set_route(route);
+        }
+    }
+
+    /// Copies the registrations from the agent of the registry in charge to the other. Returns warnings.
+    async fn copy_registrations(&self, from: ActiveRegistry, probe_wait: Duration) -> Result<Vec<String>, String> {
+        let in_consul = self.read_consul_files().await?;
+        if from == ActiveRegistry::Tribune {
+            return self.hand_back(in_consul).await;
+        }
+        let (agent, warning) = (&self.config.local_agent, self.config.host.adopt_tokens().await?);
+        agent.import_registrations(in_consul).await.map_err(|error| error.to_string())?;
+        agent.wait_for_first_results(probe_wait).await;
+        Ok(warning.into_iter().collect())
+    }
+
+    async fn read_consul_files(&self) -> Result<ImportedRegistrations, String> {
+        let directory = self.config.consul_data_dir.clone();
+        tokio::task::spawn_blocking(move || read_registrations(&directory)).await.map_err(|error| error.to_string())?
+    }
+
+    fn build_report(&self, copied: Result<Vec<String>, String>, serves_dns: bool) -> AgentReport {
+        let registered = self.config.local_agent.snapshot();
+        let instances =
+            registered.services().map(|it| (it.instance.id.clone(), it.instance.name.clone(), it.instance.port));
+        AgentReport {
+            error: copied.as_ref().err().cloned(),
+            warnings: copied.unwrap_or_default(),
+            serves_dns,
+            node_id: self.config.node_id.clone(),
+            instances: instances.collect(),
+            checks: registered.checks().map(|check| (check.spec.id.clone(), check.status)).collect(),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Routes client requests to the registry in charge, and serves `/v1/tribune/takeover`.
+
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use http::header::CONTENT_TYPE;
+use http::{Method, StatusCode, Uri};
+use serde::Serialize;
+use tokio::time::timeout;
+use tribune_api::QueryParameters;
+use tribune_api::takeover::TakeoverAction;
+use tribune_core::takeover::ActiveRegistry;
+use tribune_net::collect_body;
+
+use crate::consul_api::{request_token, set_token};
+use crate::gate::is_read;
+use crate::messages::{LeaderCall, LeaderReply};
+use crate::participant::TakeoverParticipant;
+
+const API_PATH: &str = "/v1/tribune/takeover";
+
+/// Maximum time for which a request is held: three times the longest pause that a leader allows.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Bodies up to this size, in bytes, are received before the write is admitted, so that a slow client cannot prevent a
+/// pause. It covers everything but snapshots, unless a limit has been raised.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for an operator's call to the leader.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl TakeoverParticipant {
+    /// Handles a request of a client of this agent. `serve` is Tribune's API.
+    pub async fn answer_client<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        match request.uri().path().strip_prefix(API_PATH) {
+            Some(rest) => {
+                let rest = rest.to_owned();
+                self.answer_operator(&rest, request).await
+            }
+            None => self.route_request(request, serve).await,
+        }
+    }
+
+    /// Handles a request from another datacenter, which must not get the default token of Consul's agent.
+    pub async fn answer_datacenter<F>(&self, mut request: Request, serve: impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let token = request_token(&request);
+        set_token(request.headers_mut(), &token);
+        self.route_request(request, serve).await
+    }
+
+    /// Waits until Tribune is in charge.
+    pub async fn wait_for_tribune(&self) {
+        self.gate.wait_for(|route| route.registry == ActiveRegistry::Tribune && !route.paused).await;
+    }
+
+    async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
+    where
+        F: Future<Output = Response>,
+    {
+        let send = |registry, request| {
+            let serve = &serve;
+            async move {
+                match registry {
+                    ActiveRegistry::Tribune => serve(request).await,
+                    ActiveRegistry::Consul => self.proxy(request).await,
+                }
+            }
+        };
+        let (mut head, mut body) = request.into_parts();
+        if !is_read(&head.method) {
+            if body.size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BYTES_MAX as u64) {
+                body = match collect_body(body, BUFFERED_BYTES_MAX, BODY_TIMEOUT).await {
+                    Ok(bytes) => bytes.into(),
+                    Err(error) => return (error.status(), error.to_string()).into_response(),
+                };
+            }
+            let Ok((registry, _admitted)) = timeout(HOLD_TIMEOUT, self.gate.admit_write()).await else {
+                return held_too_long();
+            };
+            return send(registry, Request::from_parts(head, body)).await;
+        }
+        loop {
+            let Ok((registry, mut routes)) = timeout(HOLD_TIMEOUT, self.gate.wait_for(|route| !route.paused)).await
+            else {
+                return held_too_long();
+            };
+            // A response that arrives during a pause could show a change that the copy does not have.
+            tokio::select! {
+                biased;
+                _ = routes.changed() => head.uri = without_wait(&head.uri),
+                response = send(registry, Request::from_parts(head.clone(), Body::empty())) => return response,
+            }
+        }
+    }
+
+    async fn proxy(&self, request: Request) -> Response {
+        metrics::counter!("tribune.takeover.proxied").increment(1);
+        self.config.consul.forward(request).await.unwrap_or_else(|failure| {
+            let outcome = if failure.is_unsent { "" } else { "; the request may still take effect" };
+            (StatusCode::INTERNAL_SERVER_ERROR, format!("{}{outcome}", failure.text)).into_response()
+        })
+    }
+
+    async fn answer_operator(&self, path: &str, request: Request) -> Response {
+        let action = TakeoverAction::ALL.into_iter().find(|action| path.strip_prefix('/') == Some(action.as_str()));
+        let (method, query) =
+            (request.method().clone(), QueryParameters::parse(request.uri().query().unwrap_or_default()));
+        let call = match (method, action, path.strip_prefix("/jobs/")) {
+            (Method::GET, ..) if path.is_empty() => return json_response(&self.gate.route()),
+            (Method::GET, _, Some(id)) => LeaderCall::ReadJob { id: id.to_owned() },
+            (Method::PUT, Some(action), _) => {
+                let force = query.is_ok_and(|query| query.has_flag("force"));
+                LeaderCall::Start { action, force, token: request_token(&request) }
+            }
+            _ => return (StatusCode::NOT_FOUND, "no such takeover endpoint").into_response(),
+        };
+        match self.call_leader(call, OPERATOR_TIMEOUT).await {
+            Ok(LeaderReply::Job(job)) => json_response(&job),
+            Ok(LeaderReply::Refused(status, text)) => {
+                (StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), text).into_response()
+            }
+            Ok(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+            Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, why).into_response(),
+        }
+    }
+}
+
+/// Turns a blocking query into an ordinary read. It has used up part of its wait, and its client would time out.
+fn without_wait(uri: &Uri) -> Uri {
+    let is_kept = |pair: &&str| !matches!(pair.split('=').next(), Some("index" | "hash" | "wait"));
+    let kept: Vec<&str> = uri.query().unwrap_or_default().split('&').filter(is_kept).collect();
+    format!("{}?{}", uri.path(), kept.join("&")).trim_end_matches('?').parse().unwrap_or_else(|_| uri.clone())
+}
+
+fn held_too_long() -> Response {
+    let text = "the request was not sent: a takeover is in progress, and this agent has not learned its outcome. \
+                Restore the quorum of Tribune's servers and this agent's connection to them";
+    (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+}
+
+fn json_response(body: &impl Serialize) -> Response {
+    ([(CONTENT_TYPE, "application/json")], serde_json::to_vec(body).unwrap_or_default()).into_response()
+}

@@ -1,0 +1,146 @@
+//! `tribune takeover`: switches a running datacenter from Consul to Tribune, and back.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use tokio::time::{Instant, sleep};
+use tribune_api::takeover::{FindingSeverity, TakeoverFinding};
+use tribune_client::takeover::{self, TakeoverAction, TakeoverJob};
+use tribune_client::{Client, Error};
+use tribune_core::takeover::ActiveRegistry;
+
+use super::connection::{ConnectionArguments, block_on};
+use super::conversion::format_conversion;
+use super::output::{
+    CommandResult, OutputFormat, error_text, print, replace_controls, request_failed, succeed_with_json,
+};
+use crate::columns::wrap_text;
+
+/// Interval at which the job is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long to wait for the agent to resume after a job has ended or was lost with its leader.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Width of a finding's text.
+const FINDING_COLUMNS: usize = 90;
+
+/// Switches a running datacenter from Consul to Tribune without downtime, and back.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum TakeoverCommand {
+    /// Reports what a switch would copy, what it would not, and which hosts bypass the proxy. Changes nothing in
+    /// Consul. Exits with 0 if `run` can proceed without -force. Needs a management token.
+    Check(TakeoverArguments),
+    /// Holds all requests briefly, copies Consul's state, and resumes them on Tribune. After any failure, Consul stays
+    /// in charge. Needs a management token.
+    Run(TakeoverArguments),
+    /// Copies Tribune's state to Consul and resumes all requests there. After any failure, Tribune stays in charge.
+    /// Needs a token that is a management token in both.
+    Undo(TakeoverArguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct TakeoverArguments {
+    /// Proceeds despite warnings, which name what would be lost or changed.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
+    let (action, arguments) = match command {
+        TakeoverCommand::Check(arguments) => (TakeoverAction::Check, arguments),
+        TakeoverCommand::Run(arguments) => (TakeoverAction::Run, arguments),
+        TakeoverCommand::Undo(arguments) => (TakeoverAction::Undo, arguments),
+    };
+    let client = arguments.connection.build_client()?;
+    let (job, registry) = block_on(async {
+        let job = follow_job(&client, start_job(&client, action, arguments.force).await?).await;
+        Ok((job, wait_until_resumed(&client).await))
+    })?;
+    if arguments.format.is_json() {
+        succeed_with_json(&job)?;
+    } else {
+        print(describe_job(&job, action))?;
+    }
+    let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
+    let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
+        (TakeoverAction::Check, Some(why), _) => bail!("Not ready: {why}."),
+        (TakeoverAction::Check, None, _) => "Ready. To switch: tribune takeover run".to_owned(),
+        (_, Some(why), registry) if registry != target => bail!("Error: {why}. {registry} is still in charge."),
+        _ => match job.pause_millis {
+            Some(millis) => format!("{target} is in charge. Requests were held for {millis} ms."),
+            None => format!("{target} is in charge."),
+        },
+    };
+    if !arguments.format.is_json() {
+        print(format!("{verdict}\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn start_job(client: &Client, action: TakeoverAction, force: bool) -> anyhow::Result<TakeoverJob> {
+    client.start_takeover(action, force).await.map_err(|error| match error {
+        Error::Refused { status: 404, .. } => {
+            anyhow!("Error: this agent has no takeover block. Use -http-addr to select a Tribune agent that has one.")
+        }
+        _ => request_failed("Error starting the takeover", &error),
+    })
+}
+
+/// Prints the steps of a job to standard error until it ends, or until it can no longer be read.
+async fn follow_job(client: &Client, mut job: TakeoverJob) -> TakeoverJob {
+    let (begun, mut last_read, mut printed) = (Instant::now(), Instant::now(), 0);
+    while !job.done {
+        sleep(POLL_INTERVAL).await;
+        match client.query(&takeover::job(&job.id)).await {
+            Ok(response) => (job, last_read) = (response.value, Instant::now()),
+            Err(Error::Refused { status: 404, message }) => (job.done, job.error) = (true, Some(message)),
+            Err(error) if last_read.elapsed() > SETTLE_TIMEOUT => {
+                (job.done, job.error) = (true, Some(error_text(&error)))
+            }
+            Err(_) => {}
+        }
+        for step in job.steps.iter().skip(std::mem::replace(&mut printed, job.steps.len())) {
+            eprintln!("{:5.1} s  {}", begun.elapsed().as_secs_f32(), replace_controls(step));
+        }
+    }
+    job
+}
+
+/// Returns the registry that the agent uses once it no longer holds requests.
+async fn wait_until_resumed(client: &Client) -> anyhow::Result<ActiveRegistry> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        match client.query(&takeover::route()).await.map(|response| response.value) {
+            Ok(route) if !route.paused => return Ok(route.registry),
+            _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            _ => bail!(
+                "Error: the outcome is unknown. Restore the quorum of Tribune's servers, then run tribune status."
+            ),
+        }
+    }
+}
+
+fn describe_job(job: &TakeoverJob, action: TakeoverAction) -> String {
+    let converted = if action == TakeoverAction::Check || job.error.is_some() { "can move" } else { "moved" };
+    let mut text = job
+        .conversion
+        .as_ref()
+        .map(|report| format!("\n{}\n", format_conversion(report, converted)))
+        .unwrap_or_default();
+    for TakeoverFinding { severity, text: finding } in &job.findings {
+        let label = match severity {
+            FindingSeverity::Note => "Note:",
+            FindingSeverity::Warning => "Warning:",
+            FindingSeverity::Error => "Error:",
+        };
+        let lines = wrap_text(&replace_controls(finding), FINDING_COLUMNS).join("\n         ");
+        text.push_str(&format!("{label:<9}{lines}\n\n"));
+    }
+    text
+}
