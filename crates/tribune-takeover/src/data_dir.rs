@@ -72,7 +72,11 @@ fn read_file(path: &Path) -> io::Result<(Vec<u8>, Timestamp)> {
 }
 
 fn read_failure(path: &Path, error: &io::Error) -> String {
-    format!("cannot read {}: {error}; run Tribune as the user that Consul runs as", path.display())
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => "; run Tribune as the user that Consul runs as",
+        _ => "",
+    };
+    format!("cannot read {}: {error}{advice}", path.display())
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ pub trait TakeoverHost: Send + Sync + 'static {
     /// Discards cached permissions, because the ACLs have been replaced. Returns whether DNS is authorized.
     async fn refresh_permissions(&self) -> bool;
 
+    /// Returns the token that is most likely to have `agent:read` on Consul's agent.
+    fn agent_secret(&self) -> TokenSecret;
     /// Returns the secret that a registration is written with, or `None` for the default token.
     fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret>;
 }
@@ -70,6 +72,10 @@ pub struct ParticipantConfig {
     pub consul: ConsulApi,
     /// Its data directory.
     pub consul_data_dir: PathBuf,
+    /// Maximum size of a request body other than a snapshot, in bytes.
+    pub body_bytes_max: usize,
+    /// Whether this agent has watches in its configuration.
+    pub has_watches: bool,
     /// The last route that this agent saved.
     pub saved_route: TakeoverRoute,
     /// This node's registrations. Their sync must be suspended.
@@ -183,8 +189,24 @@ impl TakeoverParticipant {
             return Some(self.build_report(Err(why), false));
         }
         let copied = self.copy_registrations(registry, FIRST_RESULT_WAIT).await;
-        let serves_dns = registry == ActiveRegistry::Tribune || self.config.host.refresh_permissions().await;
-        Some(self.build_report(copied, serves_dns))
+        if registry == ActiveRegistry::Tribune {
+            return Some(self.build_report(copied, true));
+        }
+        let mut report = self.build_report(copied, self.config.host.refresh_permissions().await);
+        report.warnings.extend(self.warning_about_watches().await);
+        Some(report)
+    }
+
+    /// Consul's own watches would keep running after a switch, and report its checks and sessions as they expire.
+    async fn warning_about_watches(&self) -> Option<String> {
+        let response = self.config.consul.get("/v1/agent/self", &self.config.host.agent_secret()).await.ok();
+        let agent = response.and_then(|it| serde_json::from_slice::<serde_json::Value>(it.body()).ok());
+        let has = match agent.as_ref().and_then(|it| it["DebugConfig"]["Watches"].as_array()) {
+            Some(watches) if !watches.is_empty() => "has watches",
+            None if self.config.has_watches => "may have watches (no token of this agent has agent:read)",
+            _ => return None,
+        };
+        Some(format!("Consul's agent {has}, which would report outdated data. Only Tribune's agent should have them."))
     }
 
     /// Holds requests, and copies the registrations to the other registry's agent.
@@ -201,7 +223,9 @@ impl TakeoverParticipant {
 
     /// Completes a switch. An agent that was down during the pause copies its registrations now.
     async fn switch_to(&self, registry: ActiveRegistry, state: &mut FollowerState, version: u64) {
-        if state.copied_in.map(|paused| paused + 1) != Some(version) {
+        // A host that was set up after the switch has nothing to copy.
+        let has_consul = self.config.consul_data_dir.try_exists().unwrap_or(true);
+        if has_consul && state.copied_in.map(|paused| paused + 1) != Some(version) {
             let _ = timeout(DRAIN_TIMEOUT, self.gate.pause()).await;
             while let Err(error) = self.copy_registrations(state.saved_route.registry, FIRST_RESULT_WAIT).await {
                 warn!(error, "failed to copy this agent's registrations after a takeover that it has missed");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::header::CONTENT_TYPE;
@@ -10,7 +10,8 @@ use http::{Method, StatusCode, Uri};
 use serde::Serialize;
 use tokio::time::timeout;
 use tribune_api::QueryParameters;
-use tribune_api::takeover::TakeoverAction;
+use tribune_api::query_parameters::routed_path;
+use tribune_api::takeover::{TakeoverAction, TakeoverRoute};
 use tribune_core::takeover::ActiveRegistry;
 use tribune_net::collect_body;
 
@@ -20,13 +21,16 @@ use crate::messages::{LeaderCall, LeaderReply};
 use crate::participant::TakeoverParticipant;
 
 const API_PATH: &str = "/v1/tribune/takeover";
+const SNAPSHOT_PATH: &str = "/v1/snapshot";
+
+/// Consul's leader exits if it is given one of Tribune's archives, and the proxy cannot tell without reading it all.
+const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's format would crash it. Restore one in \
+    Consul's format through Consul's own HTTP port";
 
 /// Maximum time for which a request is held: three times the longest pause that a leader allows.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bodies up to this size, in bytes, are received before the write is admitted, so that a slow client cannot prevent a
-/// pause. It covers everything but snapshots, unless a limit has been raised.
-const BUFFERED_BYTES_MAX: usize = 1 << 20;
+/// Timeout for receiving a body. That happens before the write is admitted, so that no client can prevent a pause.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for an operator's call to the leader.
@@ -57,9 +61,12 @@ impl TakeoverParticipant {
         self.route_request(request, serve).await
     }
 
-    /// Waits until Tribune is in charge.
-    pub async fn wait_for_tribune(&self) {
-        self.gate.wait_for(|route| route.registry == ActiveRegistry::Tribune && !route.paused).await;
+    /// Returns the response to a request that another node has forwarded, unless Tribune may serve it. Its idle copy
+    /// would accept tokens that Consul has revoked, and writes that the next switch discards.
+    pub fn refusal_for_node(&self, path: &str) -> Option<Response> {
+        let is_idle = self.route() == TakeoverRoute { registry: ActiveRegistry::Consul, paused: false };
+        (is_idle && !routed_path(path).starts_with("/v1/status/"))
+            .then(|| (StatusCode::SERVICE_UNAVAILABLE, "Consul is in charge of this datacenter").into_response())
     }
 
     async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
@@ -77,8 +84,9 @@ impl TakeoverParticipant {
         };
         let (mut head, mut body) = request.into_parts();
         if !is_read(&head.method) {
-            if body.size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BYTES_MAX as u64) {
-                body = match collect_body(body, BUFFERED_BYTES_MAX, BODY_TIMEOUT).await {
+            let is_restore = routed_path(head.uri.path()) == SNAPSHOT_PATH;
+            if !is_restore {
+                body = match collect_body(body, self.config.body_bytes_max, BODY_TIMEOUT).await {
                     Ok(bytes) => bytes.into(),
                     Err(error) => return (error.status(), error.to_string()).into_response(),
                 };
@@ -86,6 +94,9 @@ impl TakeoverParticipant {
             let Ok((registry, _admitted)) = timeout(HOLD_TIMEOUT, self.gate.admit_write()).await else {
                 return held_too_long();
             };
+            if is_restore && registry == ActiveRegistry::Consul {
+                return (StatusCode::CONFLICT, NO_RESTORE).into_response();
+            }
             return send(registry, Request::from_parts(head, body)).await;
         }
         loop {
@@ -143,7 +154,7 @@ fn without_wait(uri: &Uri) -> Uri {
 
 fn held_too_long() -> Response {
     let text = "the request was not sent: a takeover is in progress, and this agent has not learned its outcome. \
-                Restore the quorum of Tribune's servers and this agent's connection to them";
+                Look at its log, and check the quorum of Tribune's servers and its connection to them";
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 

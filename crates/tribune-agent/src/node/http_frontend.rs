@@ -153,14 +153,7 @@ impl HttpFrontend {
     pub(crate) fn into_agent(self) -> InProcessAgent {
         InProcessAgent::new(move |mut request| {
             request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("tribune-watch"));
-            let (frontend, takeover) = (self.clone(), self.active.load().as_ref().and_then(|it| it.takeover.clone()));
-            Box::pin(async move {
-                // Until then, Consul's agent runs the same watches.
-                if let Some(takeover) = takeover {
-                    takeover.wait_for_tribune().await;
-                }
-                frontend.answer_in_process(request).await
-            })
+            Box::pin(self.clone().answer_in_process(request))
         })
     }
 
@@ -238,13 +231,16 @@ impl HttpFrontend {
             return refusal_response(StatusCode::FORBIDDEN, text);
         }
         record_client_address(request);
-        match &active.takeover {
+        if let Some(takeover) = &active.takeover {
             // A node has passed its own gate.
-            Some(takeover) if !matches!(self.listener, ListenerKind::Nodes) => {
-                self.answer_in_takeover(takeover, &active, take(request)).await
+            if !matches!(self.listener, ListenerKind::Nodes) {
+                return self.answer_in_takeover(takeover, &active, take(request)).await;
             }
-            _ => self.serve(&active, request).await,
+            if let Some(refusal) = takeover.refusal_for_node(request.uri().path()) {
+                return refusal;
+            }
         }
+        self.serve(&active, request).await
     }
 
     /// Boxed to keep the future of all other requests small.

@@ -14,6 +14,7 @@ use tribune_core::takeover::ActiveRegistry;
 use tribune_core::{Authority, DatacenterName};
 use tribune_dns::LiveDnsConfig;
 use tribune_gossip::{GossipMember, GossipPool, MemberStatus};
+use tribune_http::{CONFIGURED_BYTES_MAX, REQUEST_BYTES_MAX};
 use tribune_local::SyncToken;
 use tribune_net::NodeEndpoint;
 use tribune_takeover::{
@@ -67,6 +68,8 @@ impl TakeoverParts {
             node_id: node_id.to_owned(),
             consul: consul.clone(),
             consul_data_dir: agent.data_dir.clone(),
+            body_bytes_max: settings.entry.txn_bytes_max.clamp(REQUEST_BYTES_MAX, CONFIGURED_BYTES_MAX),
+            has_watches: !settings.watches.is_empty(),
             saved_route: host.file.as_deref().map(read_route).transpose()?.unwrap_or_default(),
             local_agent: parts.local_agent.clone(),
             rpc_client: parts.security.lan_client(),
@@ -197,6 +200,14 @@ impl TakeoverHost for AgentTakeoverHost {
             }
         };
         authority.map(|authority| self.dns_config.authorize(Some(&authority))).is_ok()
+    }
+
+    fn agent_secret(&self) -> TokenSecret {
+        let tokens = self.tokens.load();
+        tokens
+            .get(AgentTokenPurpose::AgentRecovery)
+            .cloned()
+            .unwrap_or_else(|| tokens.for_use(AgentTokenPurpose::Agent))
     }
 
     fn secret_of(&self, token: &SyncToken) -> Option<TokenSecret> {

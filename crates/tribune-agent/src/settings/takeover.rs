@@ -80,16 +80,16 @@ fn resolve_agent(config: &mut Config, network: &NetworkSettings) -> Option<Consu
     let mut text = |key, about| config.get(key, String::new(), about);
     let url =
         text(HTTP, "URL of the Consul agent on this host, which serves all requests until `tribune takeover run`");
-    let dns = text(DNS, "`IP:port` of that agent's DNS server");
-    let data_dir = text(DATA_DIR, "that agent's data directory, which is only read");
+    let dns = text(DNS, "`IP:port` of the Consul agent's DNS server");
+    let data_dir = text(DATA_DIR, "the Consul agent's data directory, which is only read");
     let mut api = ConsulApiSettings {
         urls: Vec::new(),
         ca_file: text("takeover.ca_file", "CA certificates for an `https` URL in `takeover.http`"),
-        cert_file: text("takeover.cert_file", "client certificate for that URL"),
-        key_file: text("takeover.key_file", "key of that certificate"),
+        cert_file: text("takeover.cert_file", "client certificate for `takeover.http`"),
+        key_file: text("takeover.key_file", "key of `takeover.cert_file`"),
         server_name: text(
             "takeover.tls_server_name",
-            "name in that agent's certificate, if it is not the host in the URL",
+            "name in the Consul agent's certificate, if it is not the host in the URL",
         ),
     };
     if url.is_empty() {

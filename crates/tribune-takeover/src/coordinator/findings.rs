@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use tribune_api::snapshot::consul::ConsulOrigin;
 use tribune_api::takeover::FindingSeverity::{self, Error, Note, Warning};
 use tribune_api::takeover::TakeoverFinding;
+use tribune_core::acl::DefaultPolicy;
 use tribune_core::reconcile::SERVER_INSTANCE;
 use tribune_core::state::{LIVENESS_CHECK, SnapshotRecord};
 use tribune_core::{DatacenterName, FoldedName};
@@ -54,6 +56,28 @@ pub(super) fn of_reports(reports: &AgentReports, missing: &[String]) -> Vec<Take
         .flat_map(|(node, it)| it.warnings.iter().map(move |text| finding(Warning, format!("{node}: {text}"))));
     let silent = about(Error, "Agents that did not respond", missing, "Look at their logs.");
     silent.into_iter().chain(errors.chain(warnings).take(QUOTES_MAX)).collect()
+}
+
+/// Finds the Consul agents that would not get their registrations back.
+pub(super) fn of_handback(origin: &ConsulOrigin, members: &[TakeoverMember]) -> Option<TakeoverFinding> {
+    let proxies: BTreeSet<_> = members.iter().map(|it| FoldedName::new(&it.name)).collect();
+    let absent = origin.agents.iter().filter(|(name, _)| !proxies.contains(&name.folded()));
+    let absent: Vec<_> = absent.map(|(name, _)| name.to_string()).collect();
+    about(Warning, "Consul members without a Tribune proxy", &absent, "They would return to their old registrations.")
+}
+
+/// Compares the default ACL policy of Consul, from `/v1/agent/self`, with Tribune's.
+pub(super) fn of_default_policy(agent: &Value, own: DefaultPolicy) -> Option<TakeoverFinding> {
+    // Later versions nest the setting.
+    let places = [&agent["DebugConfig"], &agent["DebugConfig"]["ACLResolverSettings"]];
+    let theirs = places.iter().find_map(|it| it["ACLDefaultPolicy"].as_str()).unwrap_or("unknown");
+    let (severity, own) = match (theirs, own) {
+        ("deny", DefaultPolicy::Allow) => (Error, "allow"),
+        ("unknown", DefaultPolicy::Allow) => (Warning, "allow"),
+        ("allow", DefaultPolicy::Deny) => (Warning, "deny"),
+        _ => return None,
+    };
+    Some(finding(severity, format!("acl.default_policy is {theirs} in Consul, but {own} in Tribune.")))
 }
 
 /// Compares Consul's members with Tribune's, and reports the records that Tribune does not accept.

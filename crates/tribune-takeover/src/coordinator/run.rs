@@ -39,10 +39,10 @@ impl ConsulCopy {
 
 impl TakeoverAttempt<'_> {
     pub(super) async fn check(&self) -> Result<(), String> {
+        let copy = self.examine_consul().await?;
         self.begin_step("Reading the registrations of all agents");
         let (reports, missing) = self.survey().await?;
         self.note(findings::of_reports(&reports, &missing));
-        let copy = self.examine_consul().await?;
         self.note(findings::of_registrations(&copy.origin, &copy.records, &reports));
         self.require_no_obstacle()
     }
@@ -92,6 +92,13 @@ impl TakeoverAttempt<'_> {
             )),
             _ => None,
         });
+        if let Some(policy) = config.authorizer.default_policy() {
+            let response = config.consul.get("/v1/agent/self", &self.request.token).await?;
+            self.note(findings::of_default_policy(
+                &serde_json::from_slice(response.body()).unwrap_or_default(),
+                policy,
+            ));
+        }
         let response = config.consul.get("/v1/catalog/datacenters", &self.request.token).await?;
         let mut others: Vec<String> = serde_json::from_slice(response.body()).map_err(|error| error.to_string())?;
         if others.extract_if(.., |name| name == config.datacenter.as_str()).count() == 0

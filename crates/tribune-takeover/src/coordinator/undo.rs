@@ -35,13 +35,15 @@ impl TakeoverAttempt<'_> {
         self.require_no_obstacle()?;
         self.begin_step("Reading what only Consul has, such as intentions");
         let archive = self.fetch_snapshot().await?;
-        let foreign = compute(move || {
-            let imported =
-                State::from_records(ConsulCopy::read(&archive)?.records).map_err(|error| error.to_string())?;
-            ForeignRecords::read(archive.as_ref(), &imported).map(Arc::new).map_err(|error| error.0)
+        let read = compute(move || {
+            let ConsulCopy { records, origin, .. } = ConsulCopy::read(&archive)?;
+            let imported = State::from_records(records).map_err(|error| error.to_string())?;
+            Ok((Arc::new(ForeignRecords::read(archive.as_ref(), &imported).map_err(|error| error.0)?), origin))
         });
-        let foreign = foreign.await?;
-        // This removes services while Consul still has their tokens. Those with new tokens are rejected until the pause.
+        let (foreign, origin) = read.await?;
+        self.note(findings::of_handback(&origin, &(self.config.members)()));
+        self.require_no_obstacle()?;
+        // This removes services while Consul still has their tokens. Those with new tokens follow in the pause.
         self.begin_step("Registering services with Consul's agents");
         let (mut reports, missing) = self.survey().await?;
         reports.retain(|_, report| report.error.is_some());

@@ -1,7 +1,7 @@
 //! Makes the Consul agent on this host register what Tribune's agent has. It would otherwise revert the catalog to
 //! its own registrations, in which all TTL checks have expired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use futures::{StreamExt as _, stream};
 use http::Method;
@@ -54,7 +54,12 @@ impl TakeoverParticipant {
             self.ttl_renewals(&own),
         ];
         let mut warnings = Vec::new();
-        for writes in stages {
+        // Until Consul has restored Tribune's tokens, its agent would cache a new one as unknown.
+        let tokens = in_consul.services.iter().map(|it| &it.1).chain(in_consul.checks.iter().map(|it| &it.1));
+        let known: HashSet<_> = tokens.flatten().map(TokenSecret::expose_secret).collect();
+        let is_known = |token: &TokenSecret| self.route().paused || known.contains(token.expose_secret());
+        for mut writes in stages {
+            writes.retain(|write| write.token.as_ref().is_none_or(is_known));
             let calls = writes.into_iter().map(|AgentWrite { target, token, body }| async move {
                 self.config.consul.call(Method::PUT, &target, token.as_ref(), body).await
             });

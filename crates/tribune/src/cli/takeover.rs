@@ -70,7 +70,9 @@ pub(super) fn run(command: &TakeoverCommand) -> CommandResult {
     let target = if action == TakeoverAction::Undo { ActiveRegistry::Consul } else { ActiveRegistry::Tribune };
     let verdict = match (action, job.error.as_deref().map(replace_controls), registry?) {
         (TakeoverAction::Check, Some(why), _) => bail!("Not ready: {why}."),
-        (TakeoverAction::Check, None, _) => "Ready. To switch: tribune takeover run".to_owned(),
+        (TakeoverAction::Check, None, _) => {
+            format!("Ready. To switch: tribune takeover run{}", if arguments.force { " -force" } else { "" })
+        }
         (_, Some(why), registry) if registry != target => bail!("Error: {why}. {registry} is still in charge."),
         _ => match job.pause_millis {
             Some(millis) => format!("{target} is in charge. Requests were held for {millis} ms."),

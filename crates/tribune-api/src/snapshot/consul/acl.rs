@@ -13,7 +13,7 @@ use super::value::{ConsulValue, RecordFields, record};
 use super::{RecordError, msgpack, record_type};
 use crate::acl::{JwtConfig, builtin_policies, parse_rules};
 
-pub(super) const LEGACY_TOKEN: &str = "legacy tokens with embedded rules must be converted in Consul first";
+pub(super) const LEGACY_TOKEN: &str = "legacy tokens must be converted in Consul first";
 
 /// Reads a record of one of the five ACL types.
 pub(super) fn read_object(record_type: u8, fields: RecordFields<'_>) -> Result<AclObject, RecordError> {
@@ -33,7 +33,7 @@ pub(super) fn read_object(record_type: u8, fields: RecordFields<'_>) -> Result<A
 
 fn read_token(fields: RecordFields<'_>) -> Result<AclToken, RecordError> {
     if !fields.text("Rules")?.is_empty() || fields.text("AccessorID")?.is_empty() {
-        return Err(RecordError::Unsupported(LEGACY_TOKEN));
+        return Err(RecordError::rejected(LEGACY_TOKEN));
     }
     let secret: SmolStr = fields.string("SecretID")?;
     if secret.is_empty() {

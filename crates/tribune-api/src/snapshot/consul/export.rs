@@ -24,8 +24,8 @@ use crate::snapshot::{ArchiveError, ArchiveMeta};
 /// blocks a query with an index that it has not reached. Covers two days at 100 writes per second.
 const INDEX_MARGIN: u64 = 1 << 24;
 
-/// Consul's tables that an export replaces.
-const TABLES: [&str; 13] = [
+/// Consul's tables whose index an export raises above all that Tribune has returned.
+const TABLES: [&str; 16] = [
     "nodes",
     "services",
     "checks",
@@ -39,6 +39,9 @@ const TABLES: [&str; 13] = [
     "acl-roles",
     "acl-binding-rules",
     "acl-auth-methods",
+    "config-entries",
+    "connect-intentions",
+    "connect-ca-roots",
 ];
 
 /// An archive in Consul's format.
@@ -111,16 +114,19 @@ pub fn export_archive(
     let index = state.index().0.saturating_add(INDEX_MARGIN);
     let mut writer = StateWriter::default();
     msgpack::encode(&record! {"LastIndex": index}, &mut writer.encoded);
+    // These come first, so that a token that was created again in Tribune replaces the one with the same secret.
+    writer.encoded.extend_from_slice(&foreign.encoded);
     writer.write_catalog(state, datacenter);
     state.records().for_each(|record| writer.write_record(&record, state.acl(), foreign));
-    writer.encoded.extend_from_slice(&foreign.encoded);
     // These come last, because Consul sets indexes while it restores the other records.
     let everything = Authority::unrestricted();
     let services = state.view(&everything).services().map(|service| format!("service.{}", service.name()));
     for name in TABLES.into_iter().map(str::to_owned).chain(services) {
         writer.put(record_type::INDEX, &record! {"Key": &name, "Value": index});
     }
-    if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now) {
+    // A secondary must not look bootstrapped, because it would then refuse to replicate after another import.
+    let owns_acls = state.acl().bootstrapped() > Index(0) || state.federation().promotion().is_some();
+    if let Some(Index(bootstrapped)) = state.acl().bootstrap_reset_index(now).filter(|_| owns_acls) {
         writer.put(record_type::INDEX, &record! {"Key": BOOTSTRAP_INDEX, "Value": bootstrapped});
     }
     let meta = ArchiveMeta::new(1, index, now.0, Vec::new());

@@ -106,7 +106,10 @@ impl ConsulImport {
             }
             // A restore renews all indexes. The others are unfinished writes and the metadata of Consul's servers.
             record_type::INDEX | record_type::TOMBSTONE | 29 | 31 => return Ok(()),
-            4 => ("ACL tokens", acl::LEGACY_TOKEN),
+            4 => {
+                self.origin.report.note("ACL tokens", Rejected, acl::LEGACY_TOKEN, "");
+                return Ok(());
+            }
             12 => ("Intentions", NO_MESH),
             13..=15 => ("Connect CA records", NO_MESH),
             22 => ("Configuration entries", "Tribune has no service mesh; write sameness groups and exports again"),

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tribune_core::state::{NodeView, View};
-use tribune_core::{Authority, KvEntry, SessionId, State, Topic};
+use tribune_core::{Authority, KvEntry, SessionBehavior, SessionId, State, Topic};
 
 use super::catalog;
 use super::value::{ConsulValue, record};
@@ -87,14 +87,15 @@ impl ConsulPatch {
             }
             let (entry, before) = (&stored.value, before.map(|before| &before.value));
             let holder = before.and_then(|before| before.session.as_ref());
+            let is_released_with = |holder| {
+                old.session(holder).is_some_and(|session| session.value.behavior == SessionBehavior::Release)
+                    && before.is_some_and(|it| KvEntry { session: None, ..it.clone() } == *entry)
+            };
             let (verb, session) = match (&entry.session, holder) {
                 (Some(session), Some(holder)) if session == holder && entry.lock_index == 0 => ("set", None),
                 (Some(session), _) => ("lock", Some(session)),
                 (None, Some(holder)) if new.session(holder).is_some() => ("unlock", Some(holder)),
-                // Destroying the session releases the key.
-                (None, Some(_)) if before.is_some_and(|it| KvEntry { session: None, ..it.clone() } == *entry) => {
-                    continue;
-                }
+                (None, Some(holder)) if is_released_with(holder) => continue,
                 (None, _) => ("set", None),
             };
             let operation = json!({"KV": {

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 use tribune_core::acl::{Access, DefaultPolicy, Resource, TokenSecret};
-use tribune_core::state::AccessScope;
+use tribune_core::state::{AccessScope, SnapshotRecord};
 use tribune_core::{
     Authority, Command, DatacenterName, Index, KvChange, KvEntry, KvKey, Session, SessionChange, SessionId, State,
     Timestamp,
@@ -57,11 +57,11 @@ fn every_record_of_consul_is_imported_or_reported() {
     let expected = "2 Nodes Converted, 2 Service instances Converted, 2 Checks Converted, 4 Keys Converted, \
         2 Sessions Converted, 1 Locks Converted, 2 Prepared queries Converted, 1 Coordinates Converted, \
         1 Autopilot settings Converted, 3 ACL policies Converted, 1 ACL roles Converted, 4 ACL tokens Converted, \
-        1 Auth methods Converted, 1 Binding rules Converted, 1 Proxies and gateways Converted, 1 ACL tokens Skipped, \
+        1 Auth methods Converted, 1 Binding rules Converted, 1 Proxies and gateways Converted, \
         1 Intentions Skipped, 3 Connect CA records Skipped, 1 Configuration entries Skipped, \
-        1 Federation states Skipped, 1 Consul servers Skipped, 1 Keys Rejected, 1 Binding rules Rejected";
+        1 Federation states Skipped, 1 Consul servers Skipped, 1 ACL tokens Rejected, 1 Keys Rejected, 1 Binding rules Rejected";
     assert_eq!(summary(&report).join(", "), expected);
-    assert_eq!(report.rejected().next().unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
+    assert_eq!(report.rejected().nth(1).unwrap().examples, ["a\\xffb (not valid UTF-8)"]);
     assert!(!format!("{report:?}").contains("22222222"), "a report has no secrets");
     assert_eq!((entry(&state, "app/limit").flags, entry(&state, "app/empty").value.is_empty()), (u64::MAX, true));
     assert!(entry(&state, "app/lock").session.is_some() && state.acl().bootstrapped() > Index(0));
@@ -77,7 +77,11 @@ fn an_export_is_imported_as_the_same_state_and_keeps_what_only_consul_has() {
     let foreign = ForeignRecords::read(ARCHIVE, &state).unwrap();
     let export = export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap();
     let (again, second_report) = import(&export.archive).unwrap();
-    let records = |state: &State| state.records().map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>();
+    // An export has a higher index, which is all that the leasing record holds.
+    let records = |state: &State| {
+        let data = state.records().filter(|record| !matches!(record, SnapshotRecord::Leasing { .. }));
+        data.map(|record| record.rebased_to(Index(500))).collect::<Vec<_>>()
+    };
     assert_eq!(records(&again), records(&state));
     let mut expected = summary(&report);
     expected.retain(|row| !row.contains("Consul servers"));
@@ -222,4 +226,32 @@ fn a_patch_has_the_changes_that_the_api_can_express() {
     let node = old.view(&Authority::unrestricted()).session(&holder).unwrap().value.node.clone();
     let session = Session::new(SessionId::new("00000000-0000-4000-8000-000000000001").unwrap(), node);
     assert_eq!(patch(Command::Session(Box::new(SessionChange::Create(session)))), Err("a session has been created"));
+}
+
+#[test]
+fn a_patch_keeps_a_key_that_was_released_before_its_deleting_session_ended() {
+    let id = "00000000-0000-4000-8000-000000000001";
+    let node = (0, json!({"Node": "n"}));
+    let key =
+        |session: &str, index: u64| (2, json!({"Key": "k", "Session": session, "LockIndex": 1, "ModifyIndex": index}));
+    let (new, _) = import(&from_json(&[node.clone(), key("", 6)])).unwrap();
+    for (behavior, writes) in [("release", 0), ("delete", 1)] {
+        let session = (3, json!({"ID": id, "Node": "n", "Behavior": behavior}));
+        let (old, _) = import(&from_json(&[node.clone(), session, key(id, 5)])).unwrap();
+        assert_eq!(ConsulPatch::between(&old, &new, "dc1").unwrap().keys.len(), writes, "{behavior}");
+    }
+}
+
+#[test]
+fn a_token_that_was_created_again_replaces_the_rejected_one_in_an_export() {
+    let token = |n: u8, rules: &str| {
+        (17, json!({"AccessorID": format!("00000000-0000-4000-8000-00000000000{n}"), "SecretID": "s", "Rules": rules}))
+    };
+    let legacy = from_json(&[token(1, "old rules")]);
+    let foreign = ForeignRecords::read(legacy.as_slice(), &import(&legacy).unwrap().0).unwrap();
+    let (state, _) = import(&from_json(&[token(3, "")])).unwrap();
+    let exported = unpacked(&export_archive(&state, "dc1", &foreign, Timestamp(0)).unwrap().archive).remove(1).1;
+    let position = |text: &[u8]| exported.windows(text.len()).position(|bytes| bytes == text).unwrap();
+    // Consul keeps the last token with a secret.
+    assert!(position(b"old rules") < position(b"000000000003"));
 }
