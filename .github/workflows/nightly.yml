@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [deny, docs, faults, federation, nacos, upgrades, packages, simulations, fuzz]
+        script: [consul, deny, docs, faults, federation, nacos, upgrades, packages, simulations, fuzz]
         include:
           # These need namespaces and mounts. The volumes are there because an overlay file system cannot keep its
           # upper layer on the container's own overlay.

@@ -1,0 +1,14 @@
+//! Migration from Consul, with real processes of both products. They are too slow for the gate, which runs only one;
+//! `.ci/consul` runs all.
+//!
+//! Times are printed but never asserted.
+
+#![allow(clippy::unwrap_used, reason = "helpers of tests may panic as tests do")]
+
+mod archives;
+mod data_dir;
+mod datacenters;
+mod faults;
+mod lab;
+mod live;
+mod workload;
