@@ -104,3 +104,25 @@ fn consul_stays_when_an_agent_or_consul_does_not_respond() {
     // Requests may fail until Consul has recovered, but the counter and the lock must be intact.
     workload.run_during(tribune.http(client), tribune.node(client).dns(), || {});
 }
+
+#[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn an_agent_that_cannot_learn_the_outcome_holds_requests_even_after_a_restart() {
+    let site = Site::start(3);
+    let (client, mut tribune) = (site.client(), site.start_proxies(&json!({})));
+    let root = Api(tribune.http(client), ROOT);
+    let lose_quorum = |_write| {
+        tribune.servers().for_each(|server| tribune.pause(server).unwrap());
+        assert_eq!(root.try_send("PUT", "/v1/kv/held", "").unwrap().status, 503);
+        tribune.node(client).signal(nix::sys::signal::SIGKILL).unwrap();
+    };
+    let text = with_fault_in_pause(&tribune, "run", lose_quorum).unwrap_err();
+    assert!(text.contains("the outcome is unknown"), "{text}");
+    tribune.kill(client).unwrap();
+    tribune.node_mut(client).relaunch().unwrap();
+    root.wait_for("/v1/tribune/takeover", |route| route["Paused"] == true);
+    assert_eq!(root.try_send("PUT", "/v1/kv/held", "").unwrap().status, 503);
+    tribune.servers().for_each(|server| tribune.resume(server).unwrap());
+    wait_until_all_use(&tribune, "Consul");
+    assert_eq!(root.try_send("GET", "/v1/kv/held", "").unwrap().status, 404);
+}

@@ -134,6 +134,32 @@ fn an_agent_that_has_missed_an_undo_cannot_write_to_the_idle_copy() {
 }
 
 #[test]
+#[ignore = "needs Consul; run .ci/consul"]
+fn watches_follow_the_registry_in_charge_and_a_new_host_needs_no_consul() {
+    let (site, folder) = (Site::start(1), tempfile::tempdir().unwrap());
+    let seen = folder.path().join("seen");
+    let handler = json!(["sh", "-c", format!("cat >> {}", seen.display())]);
+    let watch = json!({"type": "keyprefix", "prefix": "app/", "token": APP, "args": handler});
+    let mut tribune = site.start_proxies(&json!({"watches": [watch]}));
+    let root = Api(tribune.http(0), ROOT);
+    let write_and_see = |key: &str| {
+        root.put(&format!("/v1/kv/{key}"), &json!(1));
+        eventually(key, LIMIT, || Ok(std::fs::read_to_string(&seen).is_ok_and(|text| text.contains(key)))).unwrap();
+    };
+    write_and_see("app/first");
+    for command in ["run", "undo"] {
+        root.cli(&["takeover", command]).unwrap();
+        write_and_see(&format!("app/{command}"));
+    }
+    root.cli(&["takeover", "run"]).unwrap();
+    tribune.kill(1).unwrap();
+    std::fs::remove_file(tribune.node(1).data_dir().join("takeover.json")).unwrap();
+    tribune.node_mut(1).configure(&json!({"takeover": {"data_dir": folder.path().join("none")}})).unwrap();
+    tribune.restart(1).unwrap();
+    Api(tribune.http(1), APP).wait_for("/v1/kv/app/run", has_length(1));
+}
+
+#[test]
 #[ignore = "needs Consul and a release build; run .ci/consul"]
 fn a_large_datacenter_pauses_briefly() {
     let site = Site::start(3);
