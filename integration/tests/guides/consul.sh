@@ -1,4 +1,4 @@
-# Builds the Consul datacenter from which docs/consul/migration.md starts. Runs on the host "admin".
+# Builds the Consul datacenter from which the migration guides in docs/consul start. Runs on the host "admin".
 set -euo pipefail
 mkdir ~/migration
 cd ~/migration
@@ -75,3 +75,17 @@ head -c 300 /dev/urandom | consul kv put app/binary -
 
 all_registered() { [ "$(consul catalog services | xargs)" = "consul postgres web worker" ]; }
 retry all_registered
+
+# A lock that depends on the client agent, and a script that asserts that nothing has been lost.
+session=$(api -X PUT https://10.0.1.21:8501/v1/session/create | jq -r .ID)
+api -X PUT "$CONSUL_HTTP_ADDR/v1/kv/app/lock?acquire=$session"
+consul kv export >keys.json
+cat >assert-intact <<END
+set -euo pipefail
+[ "\$(tribune catalog services | xargs)" = "consul postgres web worker" ]
+tribune kv get -detailed app/lock | grep $session
+diff <(jq -S . keys.json) <(tribune kv export app/ | jq -S 'map(select(.key != "app/new"))')
+tribune kv put -http-addr=https://10.0.1.21:8501 -token-file=app.token app/new "\$1"
+if tribune kv put -token-file=app.token other/key no; then exit 1; fi
+dig +short @10.0.1.21 -p 8600 nearest-web.query.consul | grep 10.0.1.21
+END

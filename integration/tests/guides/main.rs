@@ -28,6 +28,7 @@ const PRODUCTION: &[&str] = &[
 ];
 const UPGRADE: &[&str] = &["operations/deployment.md", "operations/federation.md", "operations/upgrades.md"];
 const MIGRATION: &[&str] = &["consul/migration.md"];
+const OFFLINE_MIGRATION: &[&str] = &["consul/offline-migration.md"];
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -45,7 +46,7 @@ fn follow(name: &str, hosts: &str, installed: &str, pages: &[&str]) {
 
 #[test]
 fn every_shell_block_is_run_or_says_why_not() {
-    for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION].concat() {
+    for page in [README, TUTORIAL, PRODUCTION, UPGRADE, MIGRATION, OFFLINE_MIGRATION].concat() {
         assert!(!page::read(page).is_empty(), "{page} has no steps");
     }
 }
@@ -79,4 +80,10 @@ fn two_datacenters_are_upgraded_one_agent_at_a_time() {
 #[ignore = "needs root and network namespaces; run .ci/docs"]
 fn a_consul_datacenter_is_migrated_and_rolled_back() {
     follow("migration", DC1, BINARY, MIGRATION);
+}
+
+#[test]
+#[ignore = "needs root and network namespaces; run .ci/docs"]
+fn a_consul_datacenter_is_migrated_with_downtime_and_rolled_back() {
+    follow("offline-migration", DC1, BINARY, OFFLINE_MIGRATION);
 }
