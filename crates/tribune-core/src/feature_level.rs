@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_newer_level_is_refused_with_a_reason() {
-        let error = FeatureLevel::try_from(9).unwrap_err().to_string();
-        assert_eq!(error, "feature level 9 is in use, but this version supports only up to level 8");
+        let error = FeatureLevel::try_from(10).unwrap_err().to_string();
+        assert_eq!(error, "feature level 10 is in use, but this version supports only up to level 9");
     }
 }
