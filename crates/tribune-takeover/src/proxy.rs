@@ -23,6 +23,9 @@ use crate::participant::TakeoverParticipant;
 const API_PATH: &str = "/v1/tribune/takeover";
 const SNAPSHOT_PATH: &str = "/v1/snapshot";
 
+const TRIBUNE_IS_IDLE: &str =
+    "Consul is in charge of this datacenter: add a takeover block to this agent, or retry if it has one";
+
 /// Consul's leader exits if it is given one of Tribune's archives, and the proxy cannot tell without reading it all.
 const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's format would crash it. Restore one in \
     Consul's format through Consul's own HTTP port";
@@ -30,7 +33,8 @@ const NO_RESTORE: &str = "Consul is in charge, and a snapshot in Tribune's forma
 /// Maximum time for which a request is held: three times the longest pause that a leader allows.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for receiving a body. That happens before the write is admitted, so that no client can prevent a pause.
+/// Timeout for receiving a body. Except for a snapshot, that happens before the write is admitted, so that a slow
+/// sender does not prevent a pause.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for an operator's call to the leader.
@@ -66,7 +70,7 @@ impl TakeoverParticipant {
     pub fn refusal_for_node(&self, path: &str) -> Option<Response> {
         let is_idle = self.route() == TakeoverRoute { registry: ActiveRegistry::Consul, paused: false };
         (is_idle && !routed_path(path).starts_with("/v1/status/"))
-            .then(|| (StatusCode::SERVICE_UNAVAILABLE, "Consul is in charge of this datacenter").into_response())
+            .then(|| (StatusCode::SERVICE_UNAVAILABLE, TRIBUNE_IS_IDLE).into_response())
     }
 
     async fn route_request<F>(&self, request: Request, serve: impl Fn(Request) -> F) -> Response
