@@ -11,6 +11,9 @@ use super::{AutopilotInput, AutopilotPeer, AutopilotStep, RemovalReason, ServerH
 use crate::membership::Liveness;
 use crate::time::Timestamp;
 
+/// The fewest voters that tolerate a failure.
+const VOTERS_KEPT: usize = 3;
+
 /// The total and healthy voter counts.
 #[derive(Debug, Clone, Copy)]
 struct VoterCounts {
@@ -108,7 +111,8 @@ impl<'a> StepPlanner<'a> {
     }
 
     /// Removes dead servers if they are fewer than half of the voters, rounded down. Three servers with one dead stay
-    /// three until a fourth is ready to vote, so a restarting server keeps its vote.
+    /// three until a fourth is ready to vote, so a restarting server keeps its vote. More are removed if the
+    /// expected number of voters remains, as after scaling down from five to three.
     ///
     /// The dead server is removed before the new one is promoted. Otherwise the quorum of three would depend on the new
     /// server, and its failure would leave two healthy servers without a leader.
@@ -126,7 +130,8 @@ impl<'a> StepPlanner<'a> {
         let after = self.votes.without_voter(is_healthy(self.histories, first));
         let enough = after.all as u64 >= self.input.config.min_quorum;
         let minority = voters.len() < (self.votes.all + usize::from(self.promote_learner().is_some())) / 2;
-        (minority && enough && self.votes.keeps_quorum_with(after)).then(|| self.removal_step(first))
+        let surplus = self.votes.all - voters.len() >= self.input.bootstrap_expect.max(VOTERS_KEPT);
+        ((minority || surplus) && enough && self.votes.keeps_quorum_with(after)).then(|| self.removal_step(first))
     }
 
     /// Returns whether a voter died too recently to be removed.

@@ -248,6 +248,16 @@ fn of_five_a_failed_one_goes_after_a_while_and_two_never() {
 }
 
 #[test]
+fn two_of_five_are_removed_if_only_three_are_expected() {
+    let mut dc = Dc::of(5);
+    dc.expected = 3;
+    dc.live("s4", Liveness::Failed);
+    dc.live("s5", Liveness::Failed);
+    assert_eq!(dc.after(1), None);
+    assert_eq!(dc.after(10), removed("s4", RemovalReason::Failed));
+}
+
+#[test]
 fn a_server_that_comes_back_in_time_is_not_put_out() {
     let mut dc = Dc::of(5);
     dc.live("s5", Liveness::Failed);
